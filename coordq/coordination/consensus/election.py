@@ -183,6 +183,7 @@ class Election:
         self._renewal = BackgroundTasks()
         self._lease: LeaderLease | None = None
         self._may_hold = False
+        """Whether the register may name this candidate, even after a write without a reply."""
         self._late_wins = 0
 
     async def campaign(
@@ -223,7 +224,8 @@ class Election:
                 self._may_hold = True
                 won, register = await scope().write(self._key, self._record(epoch), seen.version)
                 lease = LeaderLease(epoch, valid_until(now, self._lease_s))
-                if won and lease.remaining_s > self._lease_s / RENEWALS_PER_LEASE:
+                has_time_to_renew = lease.remaining_s > self._lease_s / RENEWALS_PER_LEASE
+                if won and has_time_to_renew:
                     self._lease = lease
                     self._late_wins = 0
                     self._renewal.start(self._keep_renewing(lease, seen.version + 1))
@@ -298,7 +300,10 @@ class Election:
         """Waits until this candidate does not lead."""
         lease = self._lease
         while lease is not None and (wait_s := lease.remaining_s) > 0:
-            await (self._renewal.wait(wait_s) if self._renewal else asyncio.sleep(wait_s))
+            if self._renewal:
+                await self._renewal.wait(wait_s)
+            else:
+                await asyncio.sleep(wait_s)
 
     async def resign(self) -> None:
         """Ends the term, and lets the next candidate in. Without a store that one waits a lease."""

@@ -67,8 +67,9 @@ class Register:
         """Reads what `encode` wrote; nothing is a new register. Raises UnrecognizedData."""
         if not stored:
             return cls()
-        stored, crc = stored[:-_CHECKSUM_BYTES], stored[-_CHECKSUM_BYTES:]
-        start = _HEADER.size + stored.startswith(_MAGIC_FEWER_IDS)
+        crc = stored[-_CHECKSUM_BYTES:]
+        stored = stored[:-_CHECKSUM_BYTES]
+        start = _HEADER.size + 1 if stored.startswith(_MAGIC_FEWER_IDS) else _HEADER.size
         if len(stored) >= start and crc == _checksum(stored):
             magic, version, has_value = _HEADER.unpack_from(stored)
             count = min(version, KEPT_WRITE_IDS) if magic == _MAGIC else stored[start - 1]
@@ -111,10 +112,12 @@ class RegisterWrite:
         Raises OutcomeUnknown if it `was_sent` before, and the register no longer has the id of the
         write in question.
         """
-        at = (register.version - self.if_version - 1) * WRITE_ID_BYTES
-        if was_sent and (at >= len(register.write_ids) or (self.guards and not register.version)):
+        later_writes = register.version - self.if_version - 1
+        offset = later_writes * WRITE_ID_BYTES  # where this write's id is, if it took effect
+        may_be_dropped = self.guards and not register.version
+        if was_sent and (offset >= len(register.write_ids) or may_be_dropped):
             raise outcome_unknown(key, "Too many writes have followed it.")
-        return WriteResult(at >= 0 and register.write_ids.startswith(self.id, at), register)
+        return WriteResult(offset >= 0 and register.write_ids.startswith(self.id, offset), register)
 
 
 def encode_value(value: Any, *, what: str = "The value") -> bytes:

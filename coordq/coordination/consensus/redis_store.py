@@ -67,7 +67,7 @@ class RedisStore:
             ) from None
 
     async def _run(self, script: str, key: str, *args: Argument, stale: bool = False) -> Register:
-        """Runs a script that returns a register. stale: any server will do."""
+        """Runs a script that returns a register. With `stale`, the server is not verified."""
 
         def read(reply: Any) -> Register:
             refusal, data = reply
@@ -101,7 +101,8 @@ class RedisStore:
             async with self._request(timeout_s):
                 register = await self._run("consensus/read_register", key, 0)
                 if register.version == write.if_version:
-                    is_sent, data = True, write.apply(register).encode()
+                    data = write.apply(register).encode()
+                    is_sent = True
                     register = await self._run(
                         "consensus/compare_and_set", key, write.if_version, data
                     )
@@ -125,17 +126,17 @@ class RedisStore:
 
     async def list_keys(self, prefix: str, *, timeout_s: float) -> list[str]:
         index = keys.registers(keys.root(self._address.namespace, 0))
-        found: list[bytes] = []
+        names: list[bytes] = []
         end = b"(" + prefix.encode() + b"\xff"  # no UTF-8 has this byte
         async with self._request(timeout_s):
             await self._run("consensus/read_register", "", 0)  # refuses an unsafe server
             while page := await self._engine.execute(
                 0,
-                *("ZRANGEBYLEX", index, b"(" + found[-1] if found else f"[{prefix}", end),
+                *("ZRANGEBYLEX", index, b"(" + names[-1] if names else f"[{prefix}", end),
                 *("LIMIT", 0, PAGE_KEYS),
             ):
-                found += page
-        return [key.decode(errors="replace") for key in found]
+                names += page
+        return [key.decode(errors="replace") for key in names]
 
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
         shown = self._address.shown

@@ -107,10 +107,10 @@ class ReplicatedRegistry:
     async def list(self, prefix: str = "") -> list[RegistryEntry]:
         """Returns the entries whose keys have a prefix; an unreadable one is logged instead."""
         keys = await self.scope.list_keys(prefix)
-        found = []
-        for at in range(0, len(keys), PAGE):
-            found += await gather_all(map(self._get_if_readable, keys[at : at + PAGE]))
-        return [entry for entry in found if entry]
+        entries = []
+        for start in range(0, len(keys), PAGE):
+            entries += await gather_all(map(self._get_if_readable, keys[start : start + PAGE]))
+        return [entry for entry in entries if entry]
 
     async def _get_if_readable(self, key: str) -> RegistryEntry | None:
         try:

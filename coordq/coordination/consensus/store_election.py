@@ -96,7 +96,7 @@ class StoreElection(LeaderElection):
         while True:
             with suppress(CoordqError):  # the campaign reports it
                 status = await self._store.status(timeout_s=TIMEOUT_S)
-                voters = {one.address for one in status.voters if one.state != "catching-up"}
+                voters = {voter.address for voter in status.voters if voter.state != "catching-up"}
                 if status.has_majority and voters != set(self._url.addresses):
                     self._url = self._url.with_addresses(sorted(voters))
             await asyncio.sleep(VOTERS_EVERY_S)
@@ -152,8 +152,10 @@ class StoreElection(LeaderElection):
         """Returns the shards that answer; none unless shard 0 does."""
         candidate = self._candidate_now()
         shards = range(self._engine.shards)
-        found = await asyncio.gather(*(self._ask(register_candidate(n, candidate)) for n in shards))
-        return [shard for shard in found if shard] if found[0] else []
+        replies = await asyncio.gather(
+            *(self._ask(register_candidate(n, candidate)) for n in shards)
+        )
+        return [shard for shard in replies if shard] if replies[0] else []
 
     async def _win(self, shards: list[ShardEpoch]) -> LeaderLease:
         await self._read_store_id()
@@ -215,7 +217,8 @@ class StoreElection(LeaderElection):
         self, term: LeadershipTerm, lease: LeaderLease, shard: int, confirmed: asyncio.Event
     ) -> None:
         confirmed_at = clock.monotonic()
-        while shard or clock.monotonic() - confirmed_at < self._lease_s:
+        # Only the silence of shard 0 ends the term.
+        while shard != 0 or clock.monotonic() - confirmed_at < self._lease_s:
             try:
                 is_confirmed = await self._confirm(lease, shard)
             except (StaleEpoch, WrongConsensusStore) as error:
@@ -228,16 +231,17 @@ class StoreElection(LeaderElection):
         term.end(f"Redis has not confirmed it for {format_duration(self._lease_s * 1000)}")
 
     async def _confirm(self, lease: LeaderLease, shard: int) -> bool:
-        found = await self._ask(register_candidate(shard, self._candidate_now()))
+        """Tells a shard that this supervisor leads, and returns whether it has stored that."""
+        registered = await self._ask(register_candidate(shard, self._candidate_now()))
         # In this order: the server that has answered was a primary before anybody else could lead.
         left_ms = math.floor(lease.remaining_s * 1000)
-        if found is None or not left_ms:
+        if registered is None or not left_ms:
             return False
         call = confirm_leader(
             shard,
             replace(self._candidate, lease_ms=left_ms),
             epoch=lease.epoch,
-            server=found.server,
+            server=registered.server,
             store_id=self._store_id,
             url=self._url.shown,
         )

@@ -61,15 +61,15 @@ class StoreURL:
         Raises InvalidInput (invalid-url).
         """
         authority, certificate, key = map(self.tls_files.get, _TLS_FILES)
-        what = "ssl_ca_certs"
+        parameters = "ssl_ca_certs"
         try:
             context = ssl.create_default_context(cafile=authority)
             if certificate or key:
-                what = "ssl_certfile and ssl_keyfile"
+                parameters = "ssl_certfile and ssl_keyfile"
                 # without a password, OpenSSL would ask for one on the terminal
                 context.load_cert_chain(certificate or "", key, password="")
         except (OSError, ValueError) as error:
-            raise _invalid(f"{what} cannot be used: {error}") from None
+            raise _invalid(f"{parameters} cannot be used: {error}") from None
         return context
 
 

@@ -6,7 +6,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -14,7 +16,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
-from coordq.base.ids import is_id
+from coordq.base import features
+from coordq.base.ids import is_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, json_lines, listing, records, validation
@@ -28,18 +31,37 @@ from coordq.coordination.memory.model import (
 )
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
-from coordq.coordination.memory.search.steps import LIMIT_MAX, MemorySearch
+from coordq.coordination.memory.search.memory_search import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search.warm_index import AsyncMemoryIndex
 from coordq.coordination.memory.stores.model import ALL_ROWS, ANY_TENANT, MemoryRow, RowFilter
+from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.mover import TierMover
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
-from coordq.coordination.memory.work_history.api import RECORDS_MAX, AsyncWorkHistoryAPI
+from coordq.coordination.memory.work_history import recorder_settings, task_summaries
+from coordq.coordination.memory.work_history.model import (
+    FLEET_EVENT_TAG,
+    SNAPSHOT_NAMESPACE,
+    TASK_EVENT_TAG,
+    Assignment,
+    MemoryRule,
+    make_rule,
+    snapshot_tag,
+)
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
+from coordq.coordination.memory.work_history.task_entries import (
+    merge_past_work,
+    record_entry,
+    shared_terms,
+    storable,
+)
+from coordq.engine import keys
+from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import per_loop, run_in_thread
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, chunks
 from coordq.errors import (
+    CoordqError,
     InvalidOption,
     NotFound,
     ReadOnly,
@@ -48,13 +70,31 @@ from coordq.errors import (
     is_error,
     suppress_errors,
 )
+from coordq.fleet.agents import track_record_cache
+from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
+from coordq.fleet.agents.selection import update_directory
+from coordq.fleet.agents.track_record import AgentResolver, TrackRecord
 from coordq.fleet.routing.similarity.embedder import Embedding
+from coordq.work.tasks.listing.model import Selection
+from coordq.work.tasks.listing.search import AsyncTaskSearch
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.progress import parse_progress
+
+_SOLUTIONS_MAX: Final = 50
+RUNNING_MAX: Final = 10_000
+"""How many running tasks are read to find those of one agent."""
+RECORDS_MAX: Final = 10_000
+"""How many of the tasks that ended last are read at most, for each shard and state."""
+RECORDS_PAGE: Final = 200
+
+_log = logging.getLogger("coordq")
+
 
 T = TypeVar("T")
 EXPORT_PAGE: Final = 500
 
 
-class AsyncMemoryAPI(AsyncWorkHistoryAPI):
+class AsyncMemoryAPI(AsyncAPIBase):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
     Bad arguments raise InvalidInput, and nothing is stored.
@@ -62,6 +102,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
 
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
+        self._directory = Directory()
         self._index = per_loop(lambda: AsyncMemoryIndex(engine))
         self._cold = ColdTier(engine)
         self._mover = TierMover(engine, self._cold)
@@ -157,6 +198,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         return added
 
     async def _with_room(self, call: Call[T]) -> T:
+        """Runs a call. If the memory is full, it moves entries out of Redis and tries again."""
         try:
             return await self._engine.run(call)
         except Refused as error:
@@ -233,7 +275,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         data: Mapping[str, Any] | None = None,
         ttl: float | timedelta | None = None,
     ) -> AddedEntry:
-        """Adds a new version of an entry and hides the old one from searches, in one step.
+        """Adds a new version of an entry and hides the old one from searches, atomically.
 
         The arguments are those of `add`. What is not given is taken from the old entry, including
         its data and the time when it expires; so is the author, unless the view has a `me`.
@@ -258,8 +300,8 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
             data=old.data if data is None else data,
             author=self._agent or old.author,
         )
-        given = {"importance": importance, "tags": tags, "ttl": ttl}
-        kept = [name for name, value in given.items() if value is None]
+        requested = {"importance": importance, "tags": tags, "ttl": ttl}
+        kept = [name for name, value in requested.items() if value is None]
         added = await self._store(calls.supersede(old, entry, ttl, kept))
         await self._mover.update_row(old.id)
         return added
@@ -304,6 +346,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         )
 
     async def _search(self, search: MemorySearch) -> list[MemoryEntry]:
+        """Collects candidates from each tier, until Redis has confirmed enough of them."""
         whole("limit", search.limit, 1, LIMIT_MAX)
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
@@ -437,8 +480,266 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
             self._filter(tags, scope, "expert_consensus"),
             min_agreement=validation.check_fraction("min_agreement", min_agreement),
         )
-        found = await self._search(MemorySearch(text, where, limit, TIERS, count_use=count_use))
-        return [records.read_consensus(entry) for entry in found]
+        entries = await self._search(MemorySearch(text, where, limit, TIERS, count_use=count_use))
+        return [records.read_consensus(entry) for entry in entries]
+
+    # -- running and past work, plans and solutions ----------------------------------------------
+
+    async def assignments(self, agent: str = "", *, limit: int = 100) -> list[Assignment]:
+        """Returns the running tasks of the view's tenant, with agent, progress and blockers.
+
+        Args:
+            agent: Only those of this one.
+            limit: 1 to 10,000. Defaults to 100.
+        """
+        whole("limit", limit, 1, RUNNING_MAX)
+        name = "" if agent == "" else check_name("agent", agent)
+        tasks = await self._running(limit if self._tenant == "*" and not name else RUNNING_MAX)
+        tasks = [task for task in tasks if self._tenant in {"*", task.spec.tenant or None}]
+        await update_directory(self._engine, self._directory)
+        resolver = AgentResolver(self._directory)
+        agents = {task.id: resolver.agent_of(task.worker or "", task.name) for task in tasks}
+        tasks = [task for task in tasks if name in {"", agents[task.id]}][:limit]
+        assignments = []
+        for shard in range(self._shards):
+            root = keys.root(self._namespace, shard)
+            for page in chunks([task for task in tasks if shard_of(task.id) == shard]):
+                texts = await self._engine.execute(
+                    shard, "MGET", *(keys.progress(root, task.id) for task in page)
+                )
+                assignments += [
+                    Assignment(
+                        task.id,
+                        task.name,
+                        task.queue,
+                        agents[task.id] or None,
+                        (task.worker or "").partition("/")[0],
+                        task.since_ms,
+                        parse_progress(text),
+                    )
+                    for task, text in zip(page, texts, strict=True)
+                ]
+        return sorted(assignments, key=lambda assignment: (assignment.since_ms, assignment.task_id))
+
+    async def free_agents(
+        self, task: str = "", *, role: str = "", capabilities: Collection[str] = ()
+    ) -> list[AgentView]:
+        """Returns the online agents that have room for a task, least busy first.
+
+        The conditions are those of `client.agents.find`; loads are a few seconds old. An agent
+        outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
+        """
+        query = make_query(task=task, role=role, capabilities=capabilities)
+        await update_directory(self._engine, self._directory)
+        views = [view for view in self._directory.find(query) if view.load < 1]
+        if all(view.state != OUTSIDE for view in views):
+            return views
+        held = Counter(task.worker for task in await self._running(RUNNING_MAX))
+        return [view for view in views if held[view.name] < (view.max_concurrency or 1)]
+
+    async def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns what happened to tasks: the best match of `text` first, then the latest.
+
+        It searches the events that rules have kept; each shard's last 10,000 succeeded and failed
+        tasks while their records exist; and the last success and failure of each agent at each task
+        name, which the leader keeps like `track_records`. The last two have the task's id.
+        `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
+
+        It shows only the tasks of the view's tenant, or else those without one; see `using`.
+        """
+        scope = self._tenant and ("*" if self._tenant == "*" else "tenant")
+        kept = await self.search(text, "episodic", [TASK_EVENT_TAG], 0, scope, limit)
+        ended = await self._outcomes(self._tenant, text, max(limit, RECORDS_PAGE))
+        return merge_past_work(text, ended + kept)[:limit]
+
+    async def _outcomes(self, tenant: str | None, text: str, enough: int) -> list[MemoryEntry]:
+        """Returns the task summaries and ended tasks of a tenant that have a word of `text`.
+
+        Args:
+            enough: After this many matches in one state, no older records in it are read.
+        """
+        scope = f"tenant:{tenant}" if tenant else validation.GLOBAL
+        terms = frozenset(query_terms(text))
+
+        def matching(entries: Iterable[MemoryEntry]) -> list[MemoryEntry]:
+            own = (entry for entry in entries if tenant == "*" or entry.scope == scope)
+            return [entry for entry in own if shared_terms(terms, entry)]
+
+        await update_directory(self._engine, self._directory)
+        agent_of = AgentResolver(self._directory).agent_of
+        summaries = matching(await task_summaries.read_summaries(self._engine))
+        for state in (TaskState.SUCCEEDED, TaskState.FAILED):
+            wanted = len(summaries) + enough
+            cursor = None
+            for _ in range(0, RECORDS_MAX * self._shards, RECORDS_PAGE):
+                search = AsyncTaskSearch(self._engine, Selection(state))
+                page = await search.page(RECORDS_PAGE, cursor, max_scanned=RECORDS_PAGE)
+                ended = (
+                    record_entry(task, agent_of(task.worker or "", task.name)) for task in page
+                )
+                summaries += await task_summaries.without_forgotten(self._engine, matching(ended))
+                if (cursor := page.cursor) is None or len(summaries) >= wanted:
+                    break
+        return summaries
+
+    async def track_records(self) -> list[TrackRecord]:
+        """Returns how the last 32 runs of each agent at each task ended, by agent and task.
+
+        The leader keeps them once the memory has an entry, a rule or a head start. Until then they
+        are taken from the last few hundred events.
+        """
+        await update_directory(self._engine, self._directory)
+        records = await track_record_cache.read_records(self._engine, self._directory)
+        return sorted(records, key=lambda record: (record.agent, record.task))
+
+    async def plan_snapshots(self, plan: str, *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns earlier states of a plan, the latest first, also after the plan was deleted.
+
+        The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
+        status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
+        At most 24 of a plan are kept, and fewer when those of all plans take too much room.
+        """
+        view = self.using(SNAPSHOT_NAMESPACE)
+        snapshots = await view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)
+        whole("limit", limit, 1, 1000)
+        return sorted(snapshots, key=lambda entry: -entry.created_us)[:limit]
+
+    async def snapshot_plan(self, plan: str) -> AddedEntry:
+        """Takes a snapshot of a plan now; see `plan_snapshots`.
+
+        Raises:
+            NotFound: The plan does not exist (`plan-not-found`).
+        """
+        with features.loading:
+            from coordq.coordination.plans.memory_entry import prune_plan_entries, read_plan_entry
+        make_entry = await read_plan_entry(self._engine, plan)
+        entry = await run_in_thread(make_entry)
+        added = await self._engine.run(calls.add(entry))
+        await prune_plan_entries(self._engine, entry)
+        return added
+
+    async def add_solution(
+        self, blocker: str, solution: str, *, importance: float = 0.7, scope: str | None = None
+    ) -> AddedEntry:
+        """Remembers what helped against a blocker, as a `procedural` entry tagged `solution`."""
+        validation.check_text("blocker", blocker)
+        validation.check_text("solution", solution)
+        return await self.add(
+            solution, "procedural", importance, ["solution"], scope, data={"blocker": blocker}
+        )
+
+    async def solutions(self, blocker: str, *, limit: int = 3) -> list[MemoryEntry]:
+        """Returns up to `limit` (1 to 50) entries that may help against a blocker, best first.
+
+        It leaves out `working` entries, the events of rules and the traces of failed attempts.
+        """
+        validation.check_text("blocker", blocker)
+        whole("limit", limit, 1, _SOLUTIONS_MAX)
+        types = tuple(name for name in validation.TYPES if name != "working")
+        events = (TASK_EVENT_TAG, FLEET_EVENT_TAG)
+        where = replace(self._filter((), None), types=types, without_tags=events)
+        search = MemorySearch(
+            blocker,
+            where,
+            limit,
+            validation.TIERS,
+            accepts=lambda entry: entry.data.get("success") is not False,
+        )
+        return await self._search(search)
+
+    async def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
+        """Returns the `solutions` of each blocker, for contexts and claims.
+
+        An error is logged and ends the search: a task must not fail for lack of advice.
+        """
+        solutions: dict[str, MemoryEntry] = {}
+        try:
+            for blocker in filter(str.strip, map(storable, blockers)):
+                solutions |= {entry.id: entry for entry in await self.solutions(blocker)}
+        except CoordqError as error:
+            _log.warning("the memory was not searched for solutions: %s", error)
+        return list(solutions.values())
+
+    async def set_rule(
+        self,
+        name: str,
+        events: Collection[str] = ("failed",),
+        *,
+        task: str = "*",
+        queue: str = "*",
+        importance: float = 0.3,
+        tags: Iterable[str] = (),
+        scope: str = "global",
+        payloads: bool = False,
+    ) -> MemoryRule:
+        """Sets a rule by which the leader keeps new events as episodic entries.
+
+        Each event is kept once, by the first rule in the order of names that matches. Its entry has
+        the tags `task-event` or `fleet-event`, and the event's kind. A rule of the same name is
+        replaced.
+
+        Args:
+            name: The name of the rule.
+            events: Any of running, succeeded, failed, retrying, cancelled, skipped, released,
+                crashed, lease-expired, approved, rejected, requeued, stale-outcome,
+                partition-detected and partition-healed. With refined, a task that has ended after
+                several attempts gets a `refinement_trace`.
+            task: The name of the tasks, in which * stands for any text. Defaults to "*".
+            queue: The name of their queue, likewise. Defaults to "*".
+            importance: As for `add`. Defaults to 0.3.
+            tags: As for `add`.
+            scope: As for `add`; "agent" is the one that ran the task; events without one are
+                skipped. The entries of a tenant's tasks always get the scope of that tenant.
+                Defaults to "global".
+            payloads: Also keeps the first 500 characters of arguments and result, which may be
+                secret.
+
+        Raises:
+            Refused: There are 100 rules already.
+        """
+        rule = make_rule(
+            name,
+            events=events,
+            task=task,
+            queue=queue,
+            importance=importance,
+            tags=tags,
+            scope=scope,
+            namespace=self._memory_namespace,
+            payloads=payloads,
+        )
+        return await self._engine.run(recorder_settings.set_rule(rule))
+
+    async def rules(self) -> list[MemoryRule]:
+        """Returns the rules of all namespaces of the memory, by name."""
+        settings = await self._engine.run(recorder_settings.get_settings())
+        return [rule for _, rule in settings.rules]
+
+    async def delete_rule(self, name: str) -> bool:
+        """Deletes a rule; its entries stay. Returns whether it existed."""
+        call = recorder_settings.delete_rule(name)
+        existed = name in {rule.name for rule in await self.rules()}
+        await self._engine.run(call)
+        return existed
+
+    async def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
+        """Gives idle agents with a clearly better track record at similar tasks the first claim.
+
+        It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
+        fewer than three such runs, or with none in the last ten minutes, leaves nothing to others.
+
+        Args:
+            head_start: For so many seconds, at most 10, worse agents leave a new task to them;
+                after that anybody takes it. 0 ends the preference within ten seconds. Defaults to
+                0.5.
+        """
+        seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
+        await self._engine.run(recorder_settings.set_head_start(seconds))
+
+    async def _running(self, limit: int) -> list[Task]:
+        return await AsyncTaskSearch(self._engine, Selection(TaskState.RUNNING)).page(limit)
+
+    # -- counting, listing, export and import ----------------------------------------------------
 
     async def stats(self) -> MemoryStats:
         """Returns the number of entries in this namespace by tier and type, and how it ranks."""
@@ -535,11 +836,11 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
             Refused: There is no room for more (memory-full). The entries before it are stored.
         """
         counts = dict.fromkeys(("imported", "known", "expired"), 0)
+        # An edited line gets a new id, and an expired one is skipped, so successors are looked up.
         stored_as: dict[str | None, str | None] = {}
         newer: set[str] = set()  # imported now, and so are all their successors
-        for name, line in await run_in_thread(
-            lambda: json_lines.read(lines, self._memory_namespace)
-        ):
+        parsed = await run_in_thread(lambda: json_lines.read(lines, self._memory_namespace))
+        for name, line in parsed:
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
             known = "supersede" if successor in newer else "keep"
@@ -566,6 +867,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         return {kind: f"{kind}:{name}" for kind, name in names.items() if name}
 
     def _scope(self, scope: object) -> str:
+        """Checks a scope, and completes "agent", "team" or "tenant" with the name in this view."""
         if scope not in ("agent", "team", "tenant"):
             return validation.check_scope(scope)
         if self._own_scopes().get(str(scope)) in {None, ANY_TENANT}:
@@ -579,10 +881,10 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
         own = self._own_scopes()
         scopes = one_or_many(scope) or (GLOBAL, *own)
-        named = (own.get(str(one)) or self._scope(one) for one in scopes)
+        named = (own.get(str(name)) or self._scope(name) for name in scopes)
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(named),
             tags=validation.check_tags(tags),
-            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
+            types=tuple(check_choice("type", name, TYPES) for name in one_or_many(type)),
         )

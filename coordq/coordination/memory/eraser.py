@@ -46,17 +46,20 @@ class MemoryEraser:
 
     async def forget_entries(self, ids: Sequence[str]) -> bool:
         """Forgets one or more entries with their earlier versions. Returns whether any existed."""
-        replies = []
+        any_existed = False
+        versions = []
         for entry_id in ids:
             await self._forget_outcome(entry_id)
             call = calls.forget(entry_id)
-            while (reply := await self._engine.run(call))[0] < 0:
-                pass
-            replies.append(reply)
-        await self._cold.forget(replies[0][1])
+            existed, version = await self._engine.run(call)
+            while existed < 0:  # it has more earlier versions than one call removes
+                existed, version = await self._engine.run(call)
+            any_existed |= bool(existed)
+            versions.append(version)
+        await self._cold.forget(since_us=versions[0])
         # A replica that confirms this repeat of the last call also has all earlier ones.
         await self._forget_confirmed(ids[-1], call)
-        return any(found for found, _ in replies)
+        return any_existed
 
     async def forget_scope(self, namespace: str, scope: str) -> int:
         """Forgets the entries that Redis knows, and then the rows that are left in the store."""
@@ -79,7 +82,9 @@ class MemoryEraser:
         """
         needs_replica = self._engine.address.kind == "sentinel"
         try:
-            result, confirmed = await self._engine.run(replicated(call, lambda one, ok: (one, ok)))
+            result, confirmed = await self._engine.run(
+                replicated(call, lambda reply, ok: (reply, ok))
+            )
         except NotReplicated:
             result = await self._engine.run(call)
             confirmed = not needs_replica
@@ -111,7 +116,7 @@ class MemoryEraser:
 def _with_earlier_versions(states: Mapping[str, bytes], where: RowFilter) -> list[str]:
     pairs = ((entry_id.encode(), state) for entry_id, state in states.items())
     entries = read_each("memory entry", without_text, pairs)
-    ids = {one.id for one in entries if where.accepts(one)}
-    while earlier := {one.id for one in entries if one.superseded_by in ids} - ids:
+    ids = {entry.id for entry in entries if where.accepts(entry)}
+    while earlier := {entry.id for entry in entries if entry.superseded_by in ids} - ids:
         ids |= earlier
     return list(ids)

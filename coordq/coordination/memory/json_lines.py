@@ -49,7 +49,9 @@ def read(lines: Iterable[str | bytes], namespace: str) -> list[tuple[str, Memory
         message = f"Line {number} is not an entry, so nothing was imported: {error}"
         raise invalid_entry("lines", message) from None
     try:
-        return [(name, one) for name in order.static_order() for one in entries.get(name, ())]
+        return [
+            (name, version) for name in order.static_order() for version in entries.get(name, ())
+        ]
     except CycleError as error:
         message = f"The entry {error.args[1][0]} is its own successor, so nothing was imported."
         raise invalid_entry("lines", f"{message} Correct its superseded_by.") from None
@@ -65,6 +67,8 @@ def _read_line(line: object, namespace: str) -> tuple[str, MemoryEntry]:
         raise ValueError(unknown_key(unknown[0], _FIELDS))
     entry = new_entry(**{name: fields[name] for name in _GIVEN if name in fields})
     limits = _NUMBERS | _TIMES
-    state: Any = {one: whole(one, fields[one], 0, limits[one]) for one in limits if one in fields}
+    state: Any = {
+        name: whole(name, fields[name], 0, limits[name]) for name in limits if name in fields
+    }
     successor = check_id(fields["superseded_by"]) if "superseded_by" in fields else None
     return check_id(fields.get("id", entry.id)), replace(entry, superseded_by=successor, **state)

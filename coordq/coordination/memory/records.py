@@ -69,7 +69,7 @@ def read_consensus(entry: MemoryEntry) -> ConsensusRecord:
     is_object = entry.content.lstrip().startswith("{")
     data = entry.data or (parse_object(entry.content) if is_object else {})
     listed = data["votes"] if has_shape(data.get("votes"), [_VOTE]) else []
-    votes = tuple(ExpertVote(one["agent"], one["agrees"], one["reason"]) for one in listed)
+    votes = tuple(ExpertVote(vote["agent"], vote["agrees"], vote["reason"]) for vote in listed)
     counts = data["votes"] if isinstance(data.get("votes"), dict) else {}
 
     def count(side: str) -> int:
@@ -112,15 +112,15 @@ def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
     }
 
 
-def _check_vote(given: Any) -> ExpertVote:
-    vote = given
+def _check_vote(value: Any) -> ExpertVote:
+    vote = value
     with suppress(TypeError):
-        if isinstance(given, Mapping):
-            vote = ExpertVote(**given)
-        elif isinstance(given, tuple | list):
-            vote = ExpertVote(*given)
+        if isinstance(value, Mapping):
+            vote = ExpertVote(**value)
+        elif isinstance(value, tuple | list):
+            vote = ExpertVote(*value)
     if not isinstance(vote, ExpertVote) or not isinstance(vote.agrees, bool):
-        raise _invalid("vote", given, "give ExpertVote(agent, agrees=True or False, reason)")
+        raise _invalid("vote", value, "give ExpertVote(agent, agrees=True or False, reason)")
     check_text("agent", vote.agent)
     check_text("reason", vote.reason, may_be_empty=True)
     return vote
@@ -133,8 +133,8 @@ def trace_fields(
 
     Raises InvalidInput (invalid-memory-entry).
     """
-    steps = list(iterations) if isinstance(iterations, list | tuple) else None
-    count = iterations if steps is None else len(steps)
+    listed = list(iterations) if isinstance(iterations, list | tuple) else None
+    count = iterations if listed is None else len(listed)
     if not is_whole(count, 0, COUNT_MAX):
         raise _invalid("iterations", iterations, "give a list of them, or their number")
     if not isinstance(success, bool):
@@ -143,7 +143,7 @@ def trace_fields(
         raise _invalid("duration_ms", duration_ms, "give milliseconds, 0 or more")
     data = {
         "task_id": check_text("task_id", task_id),
-        "iterations": steps or [],
+        "iterations": listed or [],
         "iteration_count": count,
         "final_result": final_result,
         "success": success,

@@ -39,7 +39,10 @@ SETTINGS_EVERY_S: Final = 2.0
 
 
 class MemoryJanitor(LeaderService):
-    """Imports and opens nothing until the fleet has a memory entry, or names a cold store."""
+    """Expires entries, moves them between the tiers, and embeds cold ones.
+
+    It imports and opens nothing until the fleet has a memory entry, or names a cold store.
+    """
 
     name: ClassVar[str] = "memory-janitor"
 
@@ -50,17 +53,18 @@ class MemoryJanitor(LeaderService):
         self._maintained_at = -math.inf
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Judge all entries in the first round."""
+        """Makes the first round of a term check the tier of every entry."""
         self._maintained_at = -math.inf
 
     async def stop(self) -> None:
         """End the loop. The store is closed in a thread, since a call to it may still hang."""
         await super().stop()
         if self._tiers is not None:
-            BackgroundTasks.start_thread(self._tiers[0].close)
+            cold, _ = self._tiers
+            BackgroundTasks.start_thread(cold.close)
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Do a page of each duty."""
+        """Expires, purges, moves, restores and embeds some entries. Returns seconds to pause."""
         root = keys.root(term.engine.namespace, 0)
         used = (memory_keys.memory_known(root), memory_keys.memory_forgotten(root))
         is_used = await term.engine.execute(0, "EXISTS", *used)

@@ -31,14 +31,14 @@ _ID: Final = re.compile(r"[0-9a-f]{32}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
-def check_text(what: str, text: object, *, may_be_empty: bool = False) -> str:
+def check_text(label: str, text: object, *, may_be_empty: bool = False) -> str:
     """Returns valid Unicode text. Raises InvalidInput (invalid-memory-entry)."""
     if not isinstance(text, str):
-        raise invalid_entry(what, f"{what} is {type(text).__name__}: give text.")
+        raise invalid_entry(label, f"{label} is {type(text).__name__}: give text.")
     if not may_be_empty and not text.strip():
-        raise invalid_entry(what, f"{what} is empty: give some text.")
+        raise invalid_entry(label, f"{label} is empty: give some text.")
     if _SURROGATE.search(text):
-        raise invalid_entry(what, f"{what} holds half a surrogate pair: give valid Unicode.")
+        raise invalid_entry(label, f"{label} holds half a surrogate pair: give valid Unicode.")
     return text
 
 
@@ -90,8 +90,8 @@ def one_or_many(value: object) -> tuple[Any, ...]:
 
 def check_tags(tags: object) -> tuple[str, ...]:
     """Returns the tags, each once. Raises InvalidOption."""
-    given = one_or_many(tags)
-    for tag in given:
+    listed = one_or_many(tags)
+    for tag in listed:
         printable = isinstance(tag, str) and tag.isprintable() and tag.strip()
         if not printable or "," in tag or len(tag) > TAG_LENGTH_MAX:
             raise InvalidOption(
@@ -99,7 +99,7 @@ def check_tags(tags: object) -> tuple[str, ...]:
                 "characters without a comma.",
                 option="tags",
             )
-    unique = tuple(dict.fromkeys(unicodedata.normalize("NFC", tag) for tag in given))
+    unique = tuple(dict.fromkeys(unicodedata.normalize("NFC", tag) for tag in listed))
     if len(unique) > TAGS_MAX:
         raise InvalidOption(
             f"There are {len(unique)} tags: give at most {TAGS_MAX}.", option="tags"

@@ -96,9 +96,9 @@ class AsyncPlansAPI(AsyncAPIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        at = first_cursor(name, self._shards)
-        options = await self._engine.run(calls.create(at, "", PlanOptions()))
-        stored = await storage.load(self._engine, at)
+        cursor = first_cursor(name, self._shards)
+        options = await self._engine.run(calls.create(cursor, "", PlanOptions()))
+        stored = await storage.load(self._engine, cursor)
         return PlanView(await run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
 
     async def list(self) -> list[PlanInfo]:
@@ -113,11 +113,11 @@ class AsyncPlansAPI(AsyncAPIBase):
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        at = first_cursor(name, self._shards)
-        key = plan_keys.plan(keys.root(self._namespace, at.shard), name)
-        plan_id = await self._engine.execute(at.shard, "HGET", key, "id")
+        cursor = first_cursor(name, self._shards)
+        key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
+        plan_id = await self._engine.execute(cursor.shard, "HGET", key, "id")
         await self._engine.run(
-            calls.delete(replace(at, id=(plan_id or b"").decode(errors="replace")))
+            calls.delete(replace(cursor, id=(plan_id or b"").decode(errors="replace")))
         )
         return plan_id is not None
 

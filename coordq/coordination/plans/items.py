@@ -111,7 +111,7 @@ class PlanItem(StateHandle):
     def counters(self) -> dict[str, float]:
         """The values of the counters that are not 0."""
         with self._state() as state:
-            return {one.partition(".")[2]: state.value(one) for one in sorted(state.counters)}
+            return {field.partition(".")[2]: state.value(field) for field in sorted(state.counters)}
 
     @property
     def reads(self) -> list[str]:
@@ -185,7 +185,9 @@ def item_writes(
             if not isinstance(value, Mapping | None):
                 raise invalid(item, field, value, "a dict")
             entries = (value or {}).items()
-            yield from (FieldWrite(item, free_field(item, key), "set", one) for key, one in entries)
+            yield from (
+                FieldWrite(item, free_field(item, key), "set", entry) for key, entry in entries
+            )
         elif field == "reads":
             yield from _read_writes(generation, state, _texts(item, field, value))
         else:
@@ -232,8 +234,8 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
 
 def _texts(item: str, field: str, value: object) -> list[str]:
     if isinstance(value, Iterable | None) and not isinstance(value, str):
-        listed = [item_id(one) for one in value or ()]
-        if all(isinstance(one, str) for one in listed):
+        listed = [item_id(element) for element in value or ()]
+        if all(isinstance(element, str) for element in listed):
             return sorted(set(listed))
     raise invalid(item, field, value, "a list of texts")
 

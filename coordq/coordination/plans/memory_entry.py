@@ -42,11 +42,13 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
         for item in replica.plan:
             statuses[item.status] += 1
             if size < ITEMS_BYTES_MAX:
-                fields = {one: getattr(item, one) for one in ("status", "assignee", "progress")}
+                fields = {
+                    field: getattr(item, field) for field in ("status", "assignee", "progress")
+                }
                 items[item.id] = {"title": storable(item.title[:200]), **fields}
                 size += len(json.dumps([item.id, items[item.id]]))
         summary = ", ".join(f"{count} {status}" for status, count in statuses.most_common(10))
-        at = stored.cursor
+        cursor = stored.cursor
         return new_entry(
             storable(f"Plan {name}: {summary or 'no items'}"),
             importance=0.3,
@@ -54,7 +56,7 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
             namespace=SNAPSHOT_NAMESPACE,
             data={
                 "plan": name,
-                "position": f"{at.id} {at.generation} {at.position}",
+                "position": f"{cursor.id} {cursor.generation} {cursor.position}",
                 "items": items,
                 "left_out": statuses.total() - len(items),
             },

@@ -4,26 +4,81 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from datetime import timedelta
-from typing import Any, Self
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from datetime import datetime, timedelta
+from textwrap import shorten
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from coordq.base import clock
+from coordq.base.names import check_name
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.crdt.cycles import dependency_cycles
+from coordq.coordination.plans.items import PlanItem, item_id
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.progress import (
+    MILESTONES_MAP,
+    ItemForecast,
+    PlanMilestone,
+    PlanProgress,
+    compute_plan_progress,
+)
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
 from coordq.coordination.plans.replication.stored_plan import read_conflict
-from coordq.coordination.plans.runs.api import AsyncPlanTasks
+from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
+from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
+from coordq.coordination.plans.runs.model import (
+    CLAIM_RESULT_TTL_S,
+    CLAIM_TASK,
+    ENDED_STATUSES,
+    ItemRun,
+    ItemStart,
+)
+from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
+from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of
-from coordq.errors import ClientClosed
+from coordq.errors import (
+    ClientClosed,
+    Conflict,
+    CoordqError,
+    FlowNotFound,
+    InvalidInput,
+    InvalidOption,
+    NotFound,
+    ReadOnly,
+    RedisFull,
+    Refused,
+    UnrecognizedData,
+    invalid_time,
+    suppress_errors,
+)
+from coordq.work.claims.api import AsyncClaimedTask
+from coordq.work.claims.calls import Claimant
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE, make_claimant
+from coordq.work.flows.api import AsyncFlowHandle
+from coordq.work.flows.lookup import get_flow_view, read_flow_progress
+from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks import arguments
+from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
+from coordq.work.tasks.builtin_names import check_not_reserved
+from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
+from coordq.work.tasks.options import DEFAULTS, to_unix_ms
+from coordq.work.tasks.spec import PRIORITIES
+
+if TYPE_CHECKING:
+    from coordq.work.flows.flow import Flow
+
+R = TypeVar("R")
 
 
-class AsyncPlan(AsyncPlanTasks):
+class AsyncPlan(PlanView, AsyncAPIBase):
     """A replica of a shared plan, which threads may share. Made by `client.plans.open`.
 
     Reads and edits are local and never wait for Redis. Edits are sent in the background; until
@@ -37,7 +92,7 @@ class AsyncPlan(AsyncPlanTasks):
         self._plans = plans
         self._replicator = replicator
         self.name = replicator.name
-        self.me = replicator.steps.me
+        self.me = replicator.exchange.me
 
     @property
     def unsent(self) -> int:
@@ -77,7 +132,7 @@ class AsyncPlan(AsyncPlanTasks):
             CoordqError: The errors of `sync`.
         """
         await self._call(self._replicator.report_all)
-        cursor = self._replicator.steps.cursor
+        cursor = self._replicator.exchange.cursor
         key = plan_keys.plan_conflicts(keys.root(self._namespace, cursor.shard), cursor.name)
         texts = await self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
         return read_each("conflict", read_conflict, zip(texts))
@@ -118,10 +173,10 @@ class AsyncPlan(AsyncPlanTasks):
             CoordqError: The errors of `sync`. The plan is closed anyway, and the unsent edits are
                 lost.
         """
-        one = self._replicator
+        replicator = self._replicator
         plans = self._plans
-        if not (one.is_closed or one.is_inherited):
-            await result_of(plans.thread.submit(lambda: plans.close_plan(one)))
+        if not (replicator.is_closed or replicator.is_inherited):
+            await result_of(plans.thread.submit(lambda: plans.close_plan(replicator)))
 
     async def __aenter__(self) -> Self:
         return self
@@ -131,3 +186,340 @@ class AsyncPlan(AsyncPlanTasks):
 
     def __repr__(self) -> str:
         return f"<AsyncPlan {self.name!r} as {self.me!r}>"
+
+    # -- tasks, claims and progress --------------------------------------------------------------
+
+    @property
+    def _runs(self) -> ItemRuns:
+        """The runs of the items, on the engine of the caller and not that of the plan's thread."""
+        return ItemRuns(self._engine, self._replicator.name, self._replicator.exchange.cursor.shard)
+
+    async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        self._replicator.check_open()
+        return await result_of(self._plans.thread.submit(work))
+
+    async def start(
+        self,
+        item: str | PlanItem,
+        /,
+        *,
+        flow: Flow | None = None,
+        again: bool = False,
+        **options: Any,
+    ) -> AsyncTaskHandle[Any] | AsyncFlowHandle:
+        """Syncs, and starts the task or flow of an item: once, whoever asks and however often.
+
+        The task gets the item's args, options, role, capabilities, priority and estimate; for the
+        steps of its flow, all but args and estimate are defaults. The item then follows its run,
+        see `refresh`. If it has a run already, that is returned, with `created` False.
+
+        Args:
+            flow: Runs in place of what the item carries, with its own options.
+            again: Also starts an item that is done, failed or cancelled, and replaces its run.
+            **options: Of coordq.TaskOptions, except id, unique and on_full="shed".
+
+        Raises:
+            NotFound: The plan has no such item (`plan-item-not-found`).
+            Conflict: An item in `after` is not done, or the item has ended without a run.
+            Refused: Items wait for each other (`dependency-cycle`).
+            CoordqError: The errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After
+                any error it is safe to repeat the call.
+        """
+        fields, run, start = await self._prepare_start(item, again=again)
+        if run and not start.replaces:
+            return self._handle(run, EnqueueResult(run.id, created=False))
+        self._check_ready(start.item, None, again=again)
+        result = await self._start_item(fields, flow, options, start)
+        run = await self._started_run(start.item, result)
+        check_replicated([result])
+        return self._handle(run, result)
+
+    async def claim(
+        self,
+        item: str | PlanItem | EllipsisType = ...,
+        /,
+        *,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        again: bool = False,
+    ) -> AsyncClaimedTask | None:
+        """Syncs, and claims an item without a task or flow for this agent, `plan.me`.
+
+        Of all agents that claim an item at once, exactly one gets it. The item then follows the
+        claim as it follows a run. After `release`, or when the lease expires, it can be claimed
+        again.
+
+        Args:
+            item: The item or its id. By default, the most urgent one that is free and fits.
+            role: The role of the agent. An item fits if it names this role or none.
+            capabilities: Those of the agent. An item fits if it needs no others.
+            lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1 to
+                12 hours. The default is 60.
+            again: Also claims the given item if it is done, failed or cancelled.
+
+        Returns:
+            The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`. Its
+            `args["item"]` is the id. None if the item is claimed or waits for a retry, or if none
+            was given and none is free.
+
+        Raises:
+            Conflict: If the item has ended, does not fit, or an item in its `after` is not done.
+            InvalidInput: If the item has a task or flow (invalid-plan-edit).
+            NotFound: If the plan has no such item (plan-item-not-found).
+            Refused: If the item is part of a cycle (dependency-cycle).
+        """
+        fit = {"capabilities": capabilities, "names": (), "queues": (), "lease": lease}
+        me = make_claimant(self._replicator.exchange.me, role=role, **fit)
+        if not isinstance(item, EllipsisType):
+            return await self._claim_item(item, me, again=again)
+        if again:
+            raise InvalidOption("again=True needs an item: give its id.", option="again")
+        await self._call(self._replicator.sync)
+        await self._runs.requeue_due()
+        runs = await self._follow()
+        with self._replica.lock:
+            free = [
+                (candidate.id, PRIORITIES.index(candidate.priority))
+                for candidate in self
+                if (
+                    runs[candidate.id].is_free
+                    if candidate.id in runs
+                    else candidate.status == "todo"
+                )
+                and not find_obstacle(self, candidate.id, (me.role, me.capabilities))
+            ]
+        for name, _ in sorted(free, key=lambda pair: pair[1]):
+            with suppress_errors(Conflict, "plan-item-not-found", "invalid-plan-edit"):  # changed
+                if task := await self._claim_item(name, me, again=False):
+                    return task
+        return None
+
+    async def _claim_item(
+        self, item: str | PlanItem, me: Claimant, *, again: bool
+    ) -> AsyncClaimedTask | None:
+        fields, run, start = await self._prepare_start(item, again=again)
+        name = start.item
+        if run and not (run.is_claim or start.replaces):
+            raise not_claimable(name)
+        self._check_ready(name, me, again=again)
+        if run is None or start.replaces:
+            options = DEFAULTS.merge(
+                queue=PLAN_ITEMS_QUEUE,
+                estimate=fields["estimate"] or 0,
+                result_ttl=CLAIM_RESULT_TTL_S,
+            )
+            args = {"plan": self._replicator.name, "item": name}
+            request = self._runs.task_request(CLAIM_TASK, args, options)
+            run = await self._started_run(name, await self._runs.start_task(start, request))
+        held = await self._runs.claim(run, me.name, me.lease_ms) if run.is_claim else None
+        if held is None:
+            return None
+        with suppress(CoordqError):  # the caller has the claim, and the item follows later
+            await self._follow([name])
+        return AsyncClaimedTask(self._client, held)
+
+    async def _prepare_start(
+        self, item: str | PlanItem, *, again: bool
+    ) -> tuple[dict[str, Any], ItemRun | None, ItemStart]:
+        """Syncs, and returns an item's `to_dict()`, its run, and the `ItemStart` for a new run."""
+        if type(again) is not bool:
+            raise InvalidOption(f"again={again!r} must be True or False.", option="again")
+        while True:
+            added_by = self._added_by(item)
+            await self._call(self._replicator.sync)
+            name = self[item].id
+            run = (await self._follow([name, *self[item].after])).get(name)
+            with self._replica.lock:
+                # Only an incarnation that was here before the sync is sure to be in Redis.
+                if sent := added_by & self._added_by(name):
+                    replaces = run.id if run and again and run.status in ENDED_STATUSES else ""
+                    return self[name].to_dict(), run, ItemStart(name, min(sent), replaces)
+
+    def _added_by(self, item: str | PlanItem) -> AbstractSet[str]:
+        with self._replica.lock:
+            return (
+                {*self._replica.generation.item(self[item].id).added_by} if item in self else set()
+            )
+
+    async def _started_run(self, name: str, result: EnqueueResult) -> ItemRun:
+        if run := (await self._follow([name])).get(name):
+            return run
+        raise UnrecognizedData(
+            f"The run of item {self[name].id!r} is damaged, or was just detached. Forget it with "
+            f"`plan.detach({name!r})`.",
+            id=result.id,
+        )
+
+    async def _start_item(
+        self, item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any], start: ItemStart
+    ) -> EnqueueResult:
+        """Starts an item, given as `to_dict()`. Raises InvalidInput."""
+        name = item["id"]
+        if flow is None and (item["task"] is None) == (item["flow"] is None):
+            has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
+            raise InvalidInput(
+                f"Item {name!r} has {has}: give it one of them.",
+                code="invalid-plan-edit",
+                item=name,
+            )
+        if flow is None and item["flow"] is None:
+            options = {"estimate": item["estimate"] or 0, **options_of(item), **overrides}
+            request = self._runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
+            check_not_reserved(item["task"])
+            return await self._runs.start_task(start, request)
+        checked = DEFAULTS.merge(**{**options_of(item), **overrides})
+        return await self._runs.start_flow(
+            start, flow_of(item, flow, overrides).plan(self._runs.shard), checked
+        )
+
+    def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
+        """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""
+        with self._replica.lock:
+            profile = (me.role, me.capabilities) if me else None
+            if (error := find_obstacle(self, name, profile, again=again)) is None:
+                return
+            cycles = dependency_cycles(self._replica.generation, [name])
+        cycle = next((conflict.kept for conflict in cycles if name in conflict.kept), None)
+        if cycle and "after" in error.facts:
+            raise Refused(
+                f"Item {name!r} cannot start, because the items {shorten(', '.join(cycle), 200)} "
+                "wait for each other: change the `after` of one of them.",
+                code="dependency-cycle",
+                path=cycle,
+            )
+        raise error
+
+    def _handle(
+        self, run: ItemRun, result: EnqueueResult
+    ) -> AsyncTaskHandle[Any] | AsyncFlowHandle:
+        if run.is_flow:
+            return AsyncFlowHandle(self._client.flows, result.id, created=result.created)
+        return AsyncTaskHandle(self._client.tasks, result)
+
+    async def _follow(self, items: list[str] | None = None) -> dict[str, ItemRun]:
+        await self._call(self._replicator.catch_up)
+        runs = await self._call(lambda: self._replicator.follower.follow(items))
+        if self._replicator.replica.unsent:
+            with suppress(ReadOnly, RedisFull):  # any replica can make these edits later
+                await self._call(self._replicator.sync)
+        return runs
+
+    async def refresh(self) -> None:
+        """Catches up, and gives each started item the status, progress and assignee of its run.
+
+        This also happens when a plan is opened, and every second while any replica is open. The
+        status is queued, running, blocked, done, failed or cancelled; progress moves in steps of 5.
+        The run overwrites manual edits of what it sets, until `detach`.
+
+        Raises:
+            RedisUnreachable: Redis cannot be reached.
+        """
+        await self._follow()
+
+    async def detach(self, item: str | PlanItem) -> bool:
+        """Lets an item no longer follow its run, which goes on. Returns whether it had one.
+
+        Unless it has ended, its status is todo again. A claim of the item is cancelled.
+
+        Raises:
+            InvalidInput: A name is not valid (`invalid-name`).
+            ReadOnly: The namespace is read-only.
+            RedisUnreachable: Redis cannot be reached.
+        """
+        name = check_name("item", item_id(item))
+        run = (await self._follow([name])).get(name)
+        had_run = await self._runs.detach(name)
+        if run:
+            await self._runs.cancel_claim(run)
+        await self._follow([name])
+        return had_run
+
+    def set_milestone(
+        self, name: str, /, *, needs: Iterable[str | PlanItem], by: datetime | float | None = None
+    ) -> None:
+        """Adds or replaces a milestone, as a local edit. It is reached when `needs` are done.
+
+        Args:
+            by: Its target date, an aware datetime or seconds since 1970.
+
+        Raises:
+            InvalidInput: A value is not valid (`invalid-plan-edit`).
+            InvalidOption: A time is not valid (`invalid-time`).
+            NotFound: The plan has no such item (`plan-item-not-found`).
+        """
+        if not isinstance(name, str) or not name.strip():
+            raise InvalidInput(f"Milestone {name!r:.60}: give it a name.", code="invalid-plan-edit")
+        listed = needs if isinstance(needs, Iterable) and not isinstance(needs, str) else ()
+        ids = {self[item].id for item in listed}
+        if not ids:
+            raise InvalidInput(
+                f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.",
+                code="invalid-plan-edit",
+            )
+        try:
+            by_ms = 0 if by is None else to_unix_ms(by)
+        except InvalidOption as error:
+            raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
+        self.map(MILESTONES_MAP)[name] = {"needs": sorted(ids), "by": by_ms}
+
+    def remove_milestone(self, name: str) -> None:
+        """Removes a milestone, as a local edit.
+
+        Raises:
+            NotFound: There is no such milestone.
+        """
+        if self.map(MILESTONES_MAP).pop(name, None) is None:
+            raise NotFound(
+                f"There is no milestone {name!r:.60}: `milestones` lists them.", name=name
+            )
+
+    async def milestones(self) -> tuple[PlanMilestone, ...]:
+        """Returns the milestones of `progress`: done, expected, at risk and why."""
+        return (await self.progress()).milestones
+
+    async def progress(self) -> PlanProgress:
+        """Refreshes, and returns how far the plan is, its expected end, and its milestones.
+
+        An item takes as long as its task reports, else as tasks of that name took, else as its
+        estimate says. Items run in parallel, except along `after`.
+
+        Raises:
+            RedisUnreachable: Redis cannot be reached. After `go_offline` it is not needed, because
+                the answer comes from the items alone.
+        """
+        if self._replicator.is_online:
+            runs = await self._follow()
+            shard = self._replicator.exchange.cursor.shard
+            items = await self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
+        else:
+            items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
+        declared = self.map(MILESTONES_MAP).to_dict()
+        return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())
+
+    async def _read_forecasts(
+        self,
+        shard: int,
+        items: Mapping[str, Mapping[str, Any]],
+        runs: Mapping[str, ItemRun],
+        now_ms: int,
+    ) -> dict[str, ItemForecast]:
+        """Returns what is expected of each item, by its run, by history, or by its estimate."""
+        flat = await self._engine.execute(
+            shard, "HGETALL", keys.task_durations(keys.root(self._namespace, shard))
+        )
+        durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
+        forecasts = {}
+        for key, item in items.items():
+            run = runs.get(key)
+            forecasts[key] = expected = forecast_item(item, durations_ms)
+            if run is None or run.status in ENDED_STATUSES:
+                continue
+            if not run.is_flow:
+                forecasts[key] = with_task(expected, run, durations_ms, now_ms)
+                continue
+            with suppress(FlowNotFound, UnrecognizedData):
+                view = await get_flow_view(self._engine, run.id, steps=True)
+                flow = await read_flow_progress(self._engine, view)
+                forecasts[key] = with_flow(expected, flow.forecast)
+        return forecasts

@@ -127,7 +127,7 @@ class PlanView:
         with self._replica.lock:
             if not isinstance(item, str) or not self._replica.generation.item(item).history:
                 raise item_not_found(item)
-            return [one.change() for one in self._replica.generation.item(item).history]
+            return [applied.change() for applied in self._replica.generation.item(item).history]
 
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, and the stale reads, cycles and similar titles that there are now."""
@@ -137,19 +137,19 @@ class PlanView:
         """A hash of all values: the same on all replicas that have received all edits."""
         return self._replica.digest()
 
-    def compare(self, one: PlanChange, other: PlanChange) -> CausalRelation:
-        """Whether `one` happened before `other`, after it, or concurrently, by vector clocks.
+    def compare(self, change: PlanChange, other: PlanChange, /) -> CausalRelation:
+        """Whether `change` happened before `other`, after it, or concurrently, by vector clocks.
 
         Trims keep the latest 256 KiB of this order; for two writers' edits that are both older, the
         answer is `unknown`. An edit that was repeated after a trim counts as made then. Raises
         InvalidInput.
         """
-        if not all(isinstance(change, PlanChange) for change in (one, other)):
+        if not isinstance(change, PlanChange) or not isinstance(other, PlanChange):
             raise InvalidInput("compare() takes two changes, as history() and watch() give them.")
-        if not one.edit or not other.edit:
+        if not change.edit or not other.edit:
             return CausalRelation.UNKNOWN
         with self._replica.lock:
-            return self._replica.generation.compare(one.edit, other.edit)
+            return self._replica.generation.compare(change.edit, other.edit)
 
     def register(self, name: str) -> SharedRegister:
         """A single value beside the items.

@@ -74,24 +74,29 @@ class PlanProgress(JSONFields):
 def compute_plan_progress(
     items: Mapping[str, ItemForecast], declared: Mapping[str, Any], *, now_ms: int
 ) -> PlanProgress:
-    """Sums up items by id. declared: the content of MILESTONES_MAP; invalid entries are skipped."""
+    """Returns the progress of a plan.
+
+    Args:
+        items: The forecast of each item, by id.
+        declared: The content of MILESTONES_MAP. Invalid entries are skipped.
+    """
     forecast = _PlanForecast(items, now_ms)
-    counted = {key: one for key, one in items.items() if one.status != "cancelled"}
-    usual = fmean([one.estimate_ms for one in counted.values() if one.estimate_ms] or [1])
-    weights = [one.estimate_ms or usual for one in counted.values()]
-    shares = [1 if one.status == "done" else one.fraction for one in counted.values()]
-    ends = [forecast.expected.get(key, 0) for key, one in counted.items() if one.status != "done"]
-    states = {key: one.status for key, one in items.items() if one.status in _LOST}
-    states |= {key: "succeeded" for key, one in items.items() if one.status == "done"}
+    counted = {key: item for key, item in items.items() if item.status != "cancelled"}
+    usual = fmean([item.estimate_ms for item in counted.values() if item.estimate_ms] or [1])
+    weights = [item.estimate_ms or usual for item in counted.values()]
+    shares = [1 if item.status == "done" else item.fraction for item in counted.values()]
+    ends = [forecast.expected.get(key, 0) for key, item in counted.items() if item.status != "done"]
+    states = {key: item.status for key, item in items.items() if item.status in _LOST}
+    states |= {key: "succeeded" for key, item in items.items() if item.status == "done"}
     listed = read_each("milestone", _read_milestone, sorted(declared.items()))
-    found = milestones({"milestones": listed}, states, now_ms=now_ms, expected_ms=forecast.expected)
+    dated = milestones({"milestones": listed}, states, now_ms=now_ms, expected_ms=forecast.expected)
     return PlanProgress(
         total=len(counted),
         done=len(counted) - len(ends),
-        statuses=dict(Counter(one.status for one in items.values())),
+        statuses=dict(Counter(item.status for item in items.values())),
         fraction=fmean(shares, weights) if counted else 0.0,
         expected_ms=max(ends) if ends and all(ends) else None,
-        milestones=tuple(map(forecast.explain, found)),
+        milestones=tuple(map(forecast.explain, dated)),
     )
 
 
@@ -105,10 +110,10 @@ class _PlanForecast:
     def __init__(self, items: Mapping[str, ItemForecast], now_ms: int) -> None:
         self._items = items
         self._now_ms = now_ms
-        self._done = {key for key, one in items.items() if one.status == "done"}
+        self._done = {key for key, item in items.items() if item.status == "done"}
         self._before = {
-            key: [other for other in one.after if other not in self._done]
-            for key, one in items.items()
+            key: [other for other in item.after if other not in self._done]
+            for key, item in items.items()
             if key not in self._done
         }
         self._ordered: set[str] = set()

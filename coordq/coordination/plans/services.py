@@ -37,10 +37,14 @@ class PlanSnapshotter(LeaderService):
                 await self._take(term, changed, cursor, settings.now_ms)
         return CHECK_S
 
-    async def _take(self, term: LeadershipTerm, plans: list[str], cursor: bytes, ms: int) -> None:
+    async def _take(
+        self, term: LeadershipTerm, plans: list[str], cursor: bytes, now_ms: int
+    ) -> None:
+        """Stores a snapshot of each plan. The cursor moves last, so a new leader misses none."""
         for name in plans:
             try:
-                entry = await asyncio.to_thread(await read_plan_entry(term.engine, name))
+                make_entry = await read_plan_entry(term.engine, name)
+                entry = await asyncio.to_thread(make_entry)
             except READ_ERRORS as error:  # NotFound is one of them
                 if not is_error(error, "plan-not-found"):
                     log_unreadable("plan", name, error)
@@ -48,4 +52,4 @@ class PlanSnapshotter(LeaderService):
             if await term.run(record(term.epoch, "plans", (cursor, cursor), (), [entry])):
                 await prune_plan_entries(term.engine, entry)
             self.counts["snapshots"] += 1
-        await term.run(record(term.epoch, "plans", (cursor, b"%d" % ms), (), ()))
+        await term.run(record(term.epoch, "plans", (cursor, b"%d" % now_ms), (), ()))

@@ -51,8 +51,10 @@ class SimilarTitles:
         if title is None:
             return
         text = title.write.value
-        found = numbers(text)
-        terms = frozenset((found, w.removesuffix("s")) for w in words(text) if w not in STOP_WORDS)
+        title_numbers = numbers(text)
+        terms = frozenset(
+            (title_numbers, w.removesuffix("s")) for w in words(text) if w not in STOP_WORDS
+        )
         if not terms:
             return
         if terms not in self._items:
@@ -75,7 +77,7 @@ class SimilarTitles:
 
     def hints(self) -> list[PlanConflict]:
         """For each item with an older similar title, one hint that names the oldest."""
-        found = []
+        hints = []
         for terms in self._groups:
             near = (self._items[other] for other in (terms, *self._similar.get(terms, ())))
             oldest = sorted(
@@ -88,8 +90,8 @@ class SimilarTitles:
                 if items:
                     own = signature(text)
                     first = next(item for (_, item), other in oldest if not differs(own, other))
-                    found += [self._hint(item, first) for item in items - {first}]
-        return sorted(found, key=lambda hint: hint.item)
+                    hints += [self._hint(item, first) for item in items - {first}]
+        return sorted(hints, key=lambda hint: hint.item)
 
     def _age(self, item: str) -> tuple[int, str]:
         return self.titles[item].write.at_ms, item

@@ -6,7 +6,7 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.coordination.memory.work_history.api import PAGE
+from coordq.coordination.memory.api import RECORDS_PAGE
 from coordq.testing import InProcessWorker
 from tests.coordination.memory.test_tiers import Tiers, each_store
 from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
@@ -89,14 +89,14 @@ def test_a_tenant_exports_its_own_entries(client: Client) -> None:
 def test_past_work_is_found_behind_the_tasks_of_others(client: Client) -> None:
     """No leader has summarized it, and more than a page of tasks has failed since."""
     ids = fail_for_each_tenant(client)
-    for _ in range(PAGE):
+    for _ in range(RECORDS_PAGE):
         client.tasks.enqueue("ping", tenant="globex")
         claim(client, "bob").fail("no answer", retry=False)
 
     assert [one.id for one in client.memory.using(tenant="acme").past_work()] == [ids[0]]
     globex = client.memory.using(tenant="globex")
     assert [one.id for one in globex.past_work("card")] == [ids[1]]
-    assert len(globex.past_work(limit=1000)) == PAGE + 1
+    assert len(globex.past_work(limit=1000)) == RECORDS_PAGE + 1
     globex.forget_scope("tenant")
     assert globex.past_work() == []
 

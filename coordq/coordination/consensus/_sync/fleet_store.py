@@ -1,9 +1,17 @@
 # Generated from ../fleet_store.py by scripts/generate_sync_client.py: do not edit.
 """Reads and changes the fleet's settings in the consensus store, and copies them to Redis.
 
-The store decides, Redis holds the copy that everybody reads. A change is a compare-and-set, then a
-copy; if its writer dies between the two, the leader or the next writer completes it. A copy has the
-version of the register, so a late one never replaces a newer one.
+The settings are the topology, the expected number of workers, and the operators' overrides of
+agents. A fleet is in one of two modes, which its `StoreBinding` in Redis records:
+
+- In *lease mode* it has no consensus store. The settings live only in Redis, and this module
+  changes nothing.
+- When it is *bound* to a store, one register there decides the settings, and Redis holds the copy
+  that everybody reads.
+
+A change is a compare-and-set of that register, followed by a copy. If the writer dies between the
+two, the leader or the next writer completes the copy in `refresh`. A copy carries the version of
+the register, so a late one never replaces a newer one.
 """
 
 from __future__ import annotations
@@ -52,7 +60,12 @@ Edit = Callable[[StoredSettings], StoredSettings]
 
 
 class FleetStore:
-    """The registers of a fleet."""
+    """The settings of one fleet in the consensus store.
+
+    Args:
+        run: Calls a function with the store, on the event loop that owns its connections.
+        timeout_s: How long each request to the store may take.
+    """
 
     def __init__(
         self,
@@ -74,7 +87,7 @@ class FleetStore:
         return f"{self._engine.namespace}/fleet/{name}"
 
     def read_id(self, *, create: bool = False) -> str:
-        """Returns what tells this store from others, whatever its voters are; "" if it has none."""
+        """Returns the random id of the store, which outlasts changes of its voters, or ""."""
         register = self._read("id")
         if create and register.value is None:
             new_id = secrets.token_hex(8).encode()
@@ -82,9 +95,14 @@ class FleetStore:
         return (register.value or b"").decode(errors="replace")
 
     def change(self, edit: Edit, *, epoch: int | None = None) -> bool:
-        """Changes the settings and their copy. Returns False, without a change, in lease mode.
+        """Changes the settings and their copy. In lease mode it only returns False.
 
-        epoch: that of a leader. Raises the errors of `refresh` and `edit`, and StaleEpoch.
+        Args:
+            edit: It is called again if somebody else has changed the settings meanwhile.
+            epoch: As for `refresh`.
+
+        Raises:
+            CoordqError: The errors of `refresh` and of `edit`.
         """
         for _ in range(TRIES):
             current = self.refresh(epoch=epoch)
@@ -112,44 +130,54 @@ class FleetStore:
         return True
 
     def refresh(self, *, epoch: int | None = None) -> CommittedSettings | None:
-        """Brings the copy up to date, and returns the settings; None in lease mode.
+        """Brings the copy in Redis up to date. Returns the settings, or None in lease mode.
 
-        epoch: that of a leader; from now on earlier leaders can change nothing.
-        Raises WrongConsensusStore, NoMajority, OutcomeUnknown, StaleEpoch.
+        Args:
+            epoch: The caller's epoch, if it is the leader. It is stored with the settings, so that
+                earlier leaders can change nothing from now on.
+
+        Raises:
+            WrongConsensusStore: If the fleet is bound to another store.
+            StaleEpoch: If there is a newer leader.
+            NoMajority, OutcomeUnknown: If the store does not answer.
         """
         for _ in range(TRIES):
             binding = self._engine.run(get_binding())
             if not binding.store_id and binding.unbound_us:
-                return None
+                return None  # an operator has chosen lease mode
             store_id = self.read_id()
             if binding.store_id not in ("", store_id):
                 raise wrong_store(binding.url)
             register = self._read("settings")
             stored = None if register.value is None else StoredSettings.decode(register.value)
             if stored is None and not binding.store_id:
-                return None
+                return None  # the fleet has never used this store
             _check_not_older(register, binding)
-            settings = _with_epoch(self._merge(stored, binding), epoch)
+            settings = _with_epoch(self._settings_to_keep(stored, binding), epoch)
             current = CommittedSettings(store_id, register.version, settings)
             is_copied = binding.store_id and binding.copied == register.version
             if settings != stored:
+                # Whether this write or another one wins, the next round reads and copies it.
                 self._commit(settings, register.version)
             elif is_copied or self._copy(current):
                 return current
         raise _too_many_changes()
 
-    def _merge(self, stored: StoredSettings | None, binding: StoreBinding) -> StoredSettings:
-        """Returns the settings that count: those of Redis if the fleet comes from lease mode."""
+    def _settings_to_keep(
+        self, stored: StoredSettings | None, binding: StoreBinding
+    ) -> StoredSettings:
+        """Returns what the register should hold, which is usually what it holds already."""
+        # If the fleet was in lease mode since the register was written, Redis has newer settings.
         if stored is None or stored.unbound_us < binding.unbound_us:
-            size = self._engine.execute(0, "HGET", keys.policy(self._root), "expect")
+            expected_workers = self._engine.execute(0, "HGET", keys.policy(self._root), "expect")
             overrides = _overrides_of_agents(self._engine)
             return StoredSettings(
                 _topology_in_redis(self._engine),
-                count_or_zero(size or b"0"),
+                count_or_zero(expected_workers or b"0"),
                 {name: text for name, text in overrides.items() if text != NO_OVERRIDES},
                 unbound_us=binding.unbound_us,
             )
-        if not binding.copying:
+        if not binding.copying:  # Redis has no copy at all, so it was emptied
             # Caches compare versions: a topology set in an emptied Redis needs a later one.
             other = _topology_in_redis(self._engine)
             if other.version >= stored.topology.version and other.text != stored.topology.text:
@@ -157,13 +185,16 @@ class FleetStore:
         return stored
 
     def _copy(self, current: CommittedSettings) -> bool:
-        """Copies settings to Redis; False if it has newer ones."""
+        """Copies settings to Redis, the overrides in pages. Returns False if it has newer ones."""
         if not self._engine.run(copy_settings(*current)):
             return False
         wanted = current.settings.overrides
         copied = dict.fromkeys(wanted, NO_OVERRIDES) | self._copied_overrides()
-        present = (*copied.items(), *(_overrides_of_agents(self._engine)).items())
+        in_agents = _overrides_of_agents(self._engine)
+        # Redis has each override twice: in one hash, and in its agent's record. Both must be right.
+        present = (*copied.items(), *in_agents.items())
         differing = {name for name, text in present if text != wanted.get(name, NO_OVERRIDES)}
+        # The last page marks the copy as complete, so there is always one.
         pages = list(chunks(sorted(differing), OVERRIDES_PAGE)) or [[]]
         for page in pages:
             call = copy_overrides(current.version, current.settings, page, last=page is pages[-1])
@@ -180,6 +211,7 @@ class FleetStore:
         return keys.root(self._engine.namespace, 0)
 
     def _commit(self, settings: StoredSettings, version: int) -> bool:
+        """Writes the register if it still has `version`, and returns whether it had."""
         value = settings.encode()
         if len(value) > VALUE_BYTES_MAX:
             raise Refused(
@@ -203,17 +235,18 @@ def _topology_in_redis(engine: Engine) -> StoredTopology:
     """Reads the topology as text, so that an unreadable one can still be replaced."""
     raw: Call[Any] = replace(get_topology(), read=lambda reply: reply)
     version, at_ms, *texts = engine.run(raw)
-    who, why, text = (one.decode(errors="replace") for one in texts)
+    who, why, text = (field.decode(errors="replace") for field in texts)
     return StoredTopology(version, count_or_zero(at_ms), text, who, why, "as in the store")
 
 
 def _overrides_of_agents(engine: Engine) -> dict[str, str]:
     agents = engine.run(get_agents(live=False))
     records = agents.records.items()
-    return {name: one.overrides.decode(errors="replace") for name, one in records if one}
+    return {name: record.overrides.decode(errors="replace") for name, record in records if record}
 
 
 def _with_epoch(settings: StoredSettings, epoch: int | None) -> StoredSettings:
+    """Puts a leader's epoch into the settings. Raises StaleEpoch if they have a newer one."""
     if epoch is None:
         return settings
     if epoch < settings.epoch:

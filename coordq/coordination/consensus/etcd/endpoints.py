@@ -86,7 +86,8 @@ class EtcdEndpoints:
         self._url_checked = False
         self._skip_until: dict[str, float] = {}
         self._refresh_at = 0.0
-        self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
+        self._login_lock = asyncio.Lock()
+        self._url_lock = asyncio.Lock()
         self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
         """Without a limit, a burst of calls would time out and be repeated."""
 
@@ -152,16 +153,21 @@ class EtcdEndpoints:
             position = self.addresses.index(failed) + 1 if failed in self.addresses else 0
             in_turn = self.addresses[position:] + self.addresses[:position]
             now = clock.monotonic()
-            self._skip_until = {one: end for one, end in self._skip_until.items() if end > now}
-            self.current = next((one for one in in_turn if one not in self._skip_until), in_turn[0])
+            self._skip_until = {
+                address: end for address, end in self._skip_until.items() if end > now
+            }
+            answering = (address for address in in_turn if address not in self._skip_until)
+            self.current = next(answering, in_turn[0])
             self._refresh_at = 0.0
 
     def _raise_if_final(self, failures: dict[str, EtcdRequestFailed]) -> None:
-        """One bad certificate is the outage of one member; if all are bad, waiting is useless."""
-        foreign = sum(str(failures.get(one)) == OTHER_CLUSTER for one in self.url.addresses)
+        """Raises if waiting cannot help: another cluster answers, or TLS fails everywhere."""
+        foreign = sum(str(failures.get(address)) == OTHER_CLUSTER for address in self.url.addresses)
         if 2 * foreign > len(self.url.addresses) and failures.keys() >= set(self.addresses):
             raise store_replaced(f"another etcd cluster answers at {self.url}")
-        if all(one in failures and failures[one].is_tls_error for one in self.addresses):
+        if all(
+            address in failures and failures[address].is_tls_error for address in self.addresses
+        ):
             raise StoreAccessDenied(
                 f"TLS with {self.url} failed: {failures[self.addresses[0]]}. Check the scheme, "
                 "ssl_ca_certs, ssl_certfile and ssl_keyfile in the URL."
@@ -176,7 +182,12 @@ class EtcdEndpoints:
         needs_leader: bool = False,
         extra_s: float = 0.0,
     ) -> EtcdJSON:
-        """Sends a request to one member, and logs in if that is needed. extra_s: more time."""
+        """Sends a request to one member, and logs in if that is needed.
+
+        Args:
+            needs_leader: Makes a member without a leader refuse at once.
+            extra_s: Seconds that are added to the usual timeout.
+        """
         token = self.http.token
         try:
             return await self._send(address, path, body, needs_leader=needs_leader, extra_s=extra_s)
@@ -240,9 +251,9 @@ class EtcdEndpoints:
             async with asyncio.timeout(timeout_s):
                 await self._check_member(address)
 
-        given = self.url.addresses
-        results = await asyncio.gather(*map(check, given), return_exceptions=True)
-        for address, result in zip(given, results, strict=True):
+        addresses = self.url.addresses
+        results = await asyncio.gather(*map(check, addresses), return_exceptions=True)
+        for address, result in zip(addresses, results, strict=True):
             if str(result) == OTHER_CLUSTER:
                 raise UnsafeServer(
                     f"{self.url} names members of different etcd clusters, one of them at "
@@ -251,7 +262,8 @@ class EtcdEndpoints:
             if result and not isinstance(result, EtcdRequestFailed | TimeoutError):
                 raise result
         if None in results:
-            self._url_checked, self.current = True, given[results.index(None)]
+            self._url_checked = True
+            self.current = addresses[results.index(None)]  # the first that has answered
 
     async def _refresh(self, address: str) -> None:
         if clock.monotonic() >= self._refresh_at:
@@ -273,15 +285,15 @@ class EtcdEndpoints:
         if address in self.url.addresses:
             self.member_ids[address] = reply["header"].get("member_id", "")
         members: list[EtcdJSON] = reply.get("members", [])
-        voters = [self.addresses_of(one) for one in members if not one.get("isLearner")]
+        voters = [self.addresses_of(member) for member in members if not member.get("isLearner")]
         learned = [addresses[0] for addresses in voters if addresses]
         self.addresses = tuple(dict.fromkeys([*self.url.addresses, *learned]))
         return members
 
     def addresses_of(self, member: EtcdJSON) -> list[str]:
         """Returns the client addresses of a member, the best first; none if it never started."""
-        found = [address for address, known in self.member_ids.items() if known == member["ID"]]
+        addresses = [address for address, known in self.member_ids.items() if known == member["ID"]]
         for url in member.get("clientURLs", []):
             with suppress_errors("invalid-url"):  # such as a Unix socket
-                found.append(parse_address(url.partition("://")[2]))
-        return sorted(found, key=lambda address: address not in self.url.addresses)
+                addresses.append(parse_address(url.partition("://")[2]))
+        return sorted(addresses, key=lambda address: address not in self.url.addresses)

@@ -84,7 +84,7 @@ class EtcdHTTP:
     def _stat_tls_files(self) -> list[tuple[int, int, int]]:
         with suppress(OSError):
             stats = map(os.stat, self._url.tls_files.values())
-            return [(one.st_ino, one.st_size, one.st_ctime_ns) for one in stats]
+            return [(stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in stats]
         return []
 
     async def _reload_tls_files(self) -> None:
@@ -108,7 +108,7 @@ class EtcdHTTP:
     async def stream(
         self, address: str, path: str, body: EtcdJSON | None, *, needs_leader: bool
     ) -> AsyncIterator[httpx.Response]:
-        """Gives the unread response. needs_leader: a member without one refuses at once."""
+        """Yields the unread response. With `needs_leader`, a member without one refuses."""
         headers = {"Grpc-Metadata-Hasleader": "true"} if needs_leader else {}
         if self.token:
             headers["Authorization"] = self.token

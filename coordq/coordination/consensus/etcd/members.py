@@ -56,9 +56,10 @@ class _MemberChange:
 
 
 class EtcdMembers:
-    """Derives each step of a change from the present members, so that anybody can resume it.
+    """Derives what to do next from the present members, so that anybody can resume a change.
 
-    barrier: returns when the member at an address has applied all that was committed before.
+    Args:
+        barrier: Returns when the member at an address has applied all that was committed before.
     """
 
     def __init__(
@@ -73,21 +74,25 @@ class EtcdMembers:
         probe_s = min(timeout_s / 2, PROBE_S)
         views: list[tuple[bool, list[EtcdJSON]]] = []
         probe = partial(self._probe, views=views, timeout_s=probe_s)
-        found = {one.address: one for one in await asyncio.gather(*map(probe, endpoints.addresses))}
+        probed = {
+            voter.address: voter for voter in await asyncio.gather(*map(probe, endpoints.addresses))
+        }
         _, members = max(views, key=lambda view: view[0], default=(False, []))
         listed = [(self._addresses(member)[0], member) for member in members]
-        others = {address for address, _ in listed} - set(found)
-        found |= {one.address: one for one in await asyncio.gather(*map(probe, others))}
+        others = {address for address, _ in listed} - set(probed)
+        probed |= {voter.address: voter for voter in await asyncio.gather(*map(probe, others))}
         voters = []
-        for address, member in sorted(listed, key=lambda pair: list(found).index(pair[0])):
-            voter = replace(found[address], id=f"{int(member['ID']):x}")
+        for address, member in sorted(listed, key=lambda pair: list(probed).index(pair[0])):
+            voter = replace(probed[address], id=f"{int(member['ID']):x}")
             if member.get("isLearner"):
                 voter = replace(voter, state="catching-up", problem="")
             voters.append(voter)
-        voters = voters or list(found.values())
-        voting = [one.address for one in voters if one.state != "catching-up"]
+        voters = voters or list(probed.values())
+        voting = [voter.address for voter in voters if voter.state != "catching-up"]
         voters += [
-            v for v in found.values() if v.state == "wrong-identity" and v.address not in voting
+            voter
+            for voter in probed.values()
+            if voter.state == "wrong-identity" and voter.address not in voting
         ]
         return ConsensusStatus(
             "etcd",
@@ -100,7 +105,12 @@ class EtcdMembers:
     async def _probe(
         self, address: str, *, views: list[tuple[bool, list[EtcdJSON]]], timeout_s: float
     ) -> VoterStatus:
-        """Asks one member. Adds its lists of members to `views`: True if a majority stood by."""
+        """Returns the status of one member.
+
+        Args:
+            views: Gets each list of members that it returns, after whether a majority has confirmed
+                that list.
+        """
         endpoints = self._endpoints
         voter = VoterStatus(address, "", "unreachable")
         try:
@@ -151,9 +161,9 @@ class EtcdMembers:
         if change.new in change.old:
             raise InvalidOption(f"{change.new} cannot replace itself. Remove it, and then add it.")
         deadline = clock.monotonic() + timeout_s
-        step = partial(self._step, change)
+        advance = partial(self._advance, change)
         try:
-            while not await self._endpoints.run(step, timeout_s=deadline - clock.monotonic()):
+            while not await self._endpoints.run(advance, timeout_s=deadline - clock.monotonic()):
                 if change.waits_for:
                     await asyncio.sleep(POLL_S)
         except NoMajority as error:
@@ -167,27 +177,27 @@ class EtcdMembers:
                 raise OutcomeUnknown(f"{unfinished} {error}") from None
             raise
 
-    async def _step(self, change: _MemberChange, address: str) -> bool:
-        """Takes the next step; returns True if none is left."""
+    async def _advance(self, change: _MemberChange, address: str) -> bool:
+        """Makes the next request of a change. Returns True if the change is complete."""
         members = await self._fresh_members(address)
-        old = [one for one in members if set(self._addresses(one)) & set(change.old)]
+        old = [member for member in members if set(self._addresses(member)) & set(change.old)]
         new = [
-            one
-            for one in members
-            if change.peer_url in one["peerURLs"] or change.new in self._addresses(one)
+            member
+            for member in members
+            if change.peer_url in member["peerURLs"] or change.new in self._addresses(member)
         ]
-        if any(one in old for one in new):
+        if any(member in old for member in new):
             raise InvalidOption(f"{change.new} needs another peer URL than the member it replaces.")
         if not (change.new or change.sent):
             self._check_known(change.old, members)
         if change.new and not new:
             await self._add_learner(change, address, old)
-        elif new and not new[0].get("name"):
+        elif new and not new[0].get("name"):  # a member gets its name when it starts
             self._ask_to_start(change, new[0], members)
         elif new and new[0].get("isLearner"):
             await self._request(change, address, "promote", {"ID": new[0]["ID"]})
         elif old:
-            if all(one in old or one.get("isLearner") for one in members):
+            if all(member in old or member.get("isLearner") for member in members):
                 raise InvalidOption("That would remove all voters. Add others first.")
             await self._remove_one(change, address, old)
         else:
@@ -240,8 +250,11 @@ class EtcdMembers:
     def _ask_to_start(self, change: _MemberChange, new: EtcdJSON, members: list[EtcdJSON]) -> None:
         scheme = self._endpoints.http.scheme
         peer_url = new["peerURLs"][0]
-        names = {one["ID"]: one.get("name") or f"member-{int(one['ID']):x}" for one in members}
-        peers = [f"{names[one['ID']]}={url}" for one in members for url in one["peerURLs"]]
+        names = {
+            member["ID"]: member.get("name") or f"member-{int(member['ID']):x}"
+            for member in members
+        }
+        peers = [f"{names[member['ID']]}={url}" for member in members for url in member["peerURLs"]]
         options = {
             "name": names[new["ID"]],
             "initial-cluster-state": "existing",
@@ -275,8 +288,8 @@ async def _until_answered(ask: Callable[[str], Awaitable[T]], address: str) -> T
 
 def _parse_new_member(text: str, scheme: str) -> tuple[str, str]:
     """Returns client address and peer URL; by default that has the next port, as 2379 and 2380."""
-    given, separator, peer_url = text.partition("=")
-    address = parse_address(given)
+    client_address, separator, peer_url = text.partition("=")
+    address = parse_address(client_address)
     if not separator:
         peer_url = f"{scheme}://{_shift_port(address, 1)}"
     match = re.fullmatch(r"(https?://)(.+:\d+)", peer_url)

@@ -144,13 +144,21 @@ class EtcdStore:
     async def _write(
         self, key: str, write: RegisterWrite, sent: list[str], address: str
     ) -> Register:
-        """Returns the register after the write. Adds to `sent` who got it and did not reply."""
+        """Tries a write at one member, and returns the register afterwards.
+
+        Args:
+            sent: The members that got the write and have not replied. While it has any, the write
+                may still take effect.
+        """
+        # etcd compares its own revisions and not our versions. No key has the revision -1, so a
+        # guard with the wrong version fails the transaction.
         revisions = {}
         for name, version in write.guards.items():
             guard = await self._cached_or_read(name, version, address)
             revisions[name] = guard.revision if guard.register.version == version else -1
         stored = await self._cached_or_read(key, write.if_version, address)
-        while stored.revision != revisions.get(key):  # else a guard has failed
+        # A failed transaction returns the key. If that is unchanged, a guard has failed.
+        while stored.revision != revisions.get(key):
             old = stored.register
             if write.guards and not old.version:
                 old = Register(version=write.if_version)
@@ -185,8 +193,8 @@ class EtcdStore:
         put = {"request_put": {"key": name, "value": b64encode(new.encode()).decode()}}
         transaction = {
             "compare": [
-                {"key": _encode_key(one), "target": "MOD", "mod_revision": str(revision)}
-                for one, revision in revisions.items()
+                {"key": _encode_key(compared), "target": "MOD", "mod_revision": str(revision)}
+                for compared, revision in revisions.items()
             ],
             "success": [{"request_delete_range": {"key": name}} if write.forget else put],
             "failure": [{"request_range": {"key": name}}],
@@ -294,8 +302,10 @@ class EtcdStore:
         """Returns how full the fullest member is; None if no member tells."""
         http = self._endpoints.http
         addresses = self._endpoints.addresses
-        found = await asyncio.gather(*(read_usage(http, one, timeout_s) for one in addresses))
-        return max(filter(None, found), default=None)
+        usages = await asyncio.gather(
+            *(read_usage(http, address, timeout_s) for address in addresses)
+        )
+        return max(filter(None, usages), default=None)
 
     async def check_writable(self, *, timeout_s: float) -> None:
         """Raises what a write would. etcd judges a transaction also by a branch that never runs."""

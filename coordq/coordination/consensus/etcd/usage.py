@@ -39,11 +39,11 @@ async def read_usage(http: EtcdHTTP, address: str, timeout_s: float) -> EtcdUsag
         async with asyncio.timeout(timeout_s), request as response:
             await response.aread()
         pairs = re.findall(r"^etcd_(\w+) (\S+)$", response.text, re.MULTILINE)
-        found = {name: float(number) for name, number in pairs}
-        quota = found["server_quota_backend_bytes"]
-        share = found["mvcc_db_total_size_in_bytes"] / quota if quota > 0 else 0.0
-        is_old = found["debugging_mvcc_current_revision"] >= COMPACTION_DUE_REVISIONS
+        gauges = {name: float(number) for name, number in pairs}
+        quota = gauges["server_quota_backend_bytes"]
+        share = gauges["mvcc_db_total_size_in_bytes"] / quota if quota > 0 else 0.0
+        is_old = gauges["debugging_mvcc_current_revision"] >= COMPACTION_DUE_REVISIONS
         is_due = is_old or share >= COMPACTION_DUE_SHARE
-        lacks_compaction = is_due and found["debugging_mvcc_compact_revision"] <= 0
+        lacks_compaction = is_due and gauges["debugging_mvcc_compact_revision"] <= 0
         return EtcdUsage(share, lacks_compaction, lacks_compaction or share >= WARN_SHARE)
     return None

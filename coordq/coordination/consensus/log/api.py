@@ -93,8 +93,8 @@ class AsyncConsensusLog:
 
     async def _read(self, after: int | None, deadline: float | None) -> AsyncIterator[LogEntry]:
         cursor = await self._run(partial(LogCursor.open, after=after))
-        step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
-        while (entries := await self._run(step)) is not None:
+        read_next = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
+        while (entries := await self._run(read_next)) is not None:
             for entry in entries:
                 yield entry
 

@@ -83,8 +83,12 @@ class LogSlot(NamedTuple):
     def decode(cls, register: Register, empty_version: int, *, key: str) -> LogSlot:
         """Reads a register, without parsing its entries. Raises UnrecognizedData."""
         writes = register.version - empty_version
-        if writes != 1:
-            return cls("empty" if writes == 0 else "blocked" if writes < 0 else "trimmed")
+        if writes < 0:
+            return cls("blocked")
+        if writes == 0:
+            return cls("empty")
+        if writes > 1:
+            return cls("trimmed")
         stored = register.value or b""
         if not stored.startswith(_MAGIC) or len(stored) < _HEADER.size:
             raise unrecognized(key)
@@ -100,7 +104,11 @@ class LogSlot(NamedTuple):
         values = decode_value(self.values, key=key, shape=list)
         if len(values) != self.last_index - self.first_index + 1:
             raise unrecognized(key)
-        return [LogEntry(at, one) for at, one in enumerate(values, self.first_index) if at > after]
+        return [
+            LogEntry(index, value)
+            for index, value in enumerate(values, self.first_index)
+            if index > after
+        ]
 
 
 def locate_slot(slot: int, ring_slots: int) -> tuple[int, int]:
@@ -117,16 +125,18 @@ def encode_batch(arrays: Sequence[bytes], *, after: int, count: int) -> bytes:
 def search_slots(start: int, *, low: int = -1) -> Generator[int, bool, int]:
     """Returns the first slot that fails a test, which all up to `low` pass: exponential search.
 
-    It yields slots, and is sent whether they pass. It takes about 2 * log2(d) steps, where d is the
+    It yields slots, and is sent whether they pass. It takes about 2 * log2(d) reads, where d is the
     distance of the result from `start`.
     """
     high = start
-    step = 1
+    stride = 1
     while (yield high):
-        low, high, step = high, high + step, 2 * step
+        low = high
+        high += stride
+        stride *= 2
     while high - low > 1:
-        middle = max(high - step, (low + high) // 2)
-        step = 2 * step
+        middle = max(high - stride, (low + high) // 2)
+        stride = 2 * stride
         if (yield middle):
             low = middle
         else:

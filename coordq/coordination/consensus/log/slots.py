@@ -38,7 +38,7 @@ PAUSE_COMMITS: Final = 2
 PAUSE_MAX_S: Final = 0.5
 """After a conflict, a writer's next CONTENDED_COMMITS are each followed by a pause, in which
 others can make about PAUSE_COMMITS."""
-TRIM_STEP: Final = 1024
+TRIM_PROGRESS_SLOTS: Final = 1024
 """A trim stores its progress after so many slots."""
 
 
@@ -109,14 +109,15 @@ class LogSlots:
         return bounds
 
     async def _search(self, index: float, start: int, low: int) -> int:
+        """Returns the first slot after `low` that is empty or has an entry beyond `index`."""
         search = search_slots(start, low=low)
         slot = next(search)
         while True:
             content = await self.read(slot)
             try:
                 slot = search.send(content.ends_by(index))
-            except StopIteration as found:
-                return int(found.value)
+            except StopIteration as stop:
+                return int(stop.value)
 
     async def find_end(self) -> LogEnd:
         """Returns the end that the log had at a moment during the call."""
@@ -178,13 +179,18 @@ class LogSlots:
 
     def _guards(self, slot: int) -> dict[str, int]:
         """Keeps a batch out of a dropped slot, and from leaving a gap after a restore."""
-        (bounds, version), (before, empty_version) = self._bounds, self._locate(slot - 1)
-        guards = {"bounds": version if slot >= bounds.trimmed_slots else -1}
-        guards |= {before: empty_version + 1} if slot else {}
+        bounds, version = self._bounds
+        guards = {"bounds": version if slot >= bounds.trimmed_slots else -1}  # -1 always fails
+        if slot > 0:
+            previous_key, empty_version = self._locate(slot - 1)
+            guards[previous_key] = empty_version + 1  # that slot must be filled
         return {self._scope.prefix + key: version for key, version in guards.items()}
 
     def _plan_pause(self, commit_s: float, *, has_lost: bool) -> None:
-        """The winner of a slot knows the next one first, and would keep winning without a pause."""
+        """Leaves other writers a turn after a conflict.
+
+        The winner of a slot knows the next one first, and would keep winning without a pause.
+        """
         self._pauses_left = CONTENDED_COMMITS if has_lost else max(self._pauses_left - 1, 0)
         if self._pauses_left:
             pause_s = min(PAUSE_COMMITS * commit_s, PAUSE_MAX_S) * random.uniform(0.5, 1.5)
@@ -216,7 +222,7 @@ class LogSlots:
             await gather_all(
                 self._scope.write(key, None, empty + 1, forget=True) for key, empty in places
             )
-            if freed == kept or freed % TRIM_STEP < PAGE:
+            if freed == kept or freed % TRIM_PROGRESS_SLOTS < PAGE:
                 await self.raise_bounds(LogBounds(freed_slots=freed))
 
 
@@ -245,7 +251,8 @@ class LogCursor:
                 raise _trimmed(slots, index, trimmed)
             if index <= end.last_index:
                 slot = await slots.find_slot_after(index, end)
-                return cls(index, slot, max(end.slot, slot + (index < end.last_index)))
+                least_end_slot = slot + 1 if index < end.last_index else slot
+                return cls(index, slot, max(end.slot, least_end_slot))
             end = await slots.find_end()  # it has grown and was trimmed meanwhile
 
     async def read(self, slots: LogSlots) -> list[LogEntry] | None:
@@ -283,7 +290,9 @@ class LogCursor:
                 raise _trimmed(slots, after, trimmed)
             entries += content.entries(after=after, key=slots.key)
             after = max(after, content.last_index)
-        self._after, self._slot, self._last = after, self._slot + len(page), page[-1]
+        self._after = after
+        self._slot += len(page)
+        self._last = page[-1]
         return entries
 
 

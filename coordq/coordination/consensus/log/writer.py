@@ -61,8 +61,8 @@ class LogWriter:
             try:
                 await self._write(batch)
             except Exception as error:  # noqa: BLE001 - it is raised in the callers
-                for one in batch:
-                    one.finish(error)
+                for append in batch:
+                    append.finish(error)
                 if isinstance(error, NoMajority | OutcomeUnknown):
                     self._fail_overdue()
                 continue
@@ -82,30 +82,29 @@ class LogWriter:
         batch: list[PendingAppend] = []
         size = 0
         while self._pending:
-            one = self._pending[0]
-            size += len(one.array)
-            if batch and (
-                size > JSON_BYTES_MAX or (one.if_last_index, batch[0].if_last_index) != (None, None)
-            ):
+            append = self._pending[0]
+            size += len(append.array)
+            has_condition = any(call.if_last_index is not None for call in (*batch[:1], append))
+            if batch and (size > JSON_BYTES_MAX or has_condition):
                 break
             if not self._pending.popleft().result.done():
-                batch.append(one)
+                batch.append(append)
         return batch
 
     async def _write(self, batch: list[PendingAppend]) -> None:
-        arrays = [one.array for one in batch]
-        count = sum(one.length for one in batch)
+        arrays = [append.array for append in batch]
+        count = sum(append.length for append in batch)
         try:
             index = await self.slots.append(arrays, count, batch[0].if_last_index)
         except OutcomeUnknown:
             index = self.slots.sent_after
-            for one in batch:
-                one.finish(self._unconfirmed(index + 1))
-                index += one.length
+            for append in batch:
+                append.finish(self._unconfirmed(index + 1))
+                index += append.length
             raise
-        for one in batch:
-            index += one.length
-            one.finish(index)
+        for append in batch:
+            index += append.length
+            append.finish(index)
 
     def _unconfirmed(self, first_index: int) -> OutcomeUnknown:
         return OutcomeUnknown(

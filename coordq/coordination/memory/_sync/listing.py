@@ -28,36 +28,37 @@ def read_page(
     Redis is read before the store, so that an entry that moves meanwhile is in at least one.
     """
     row_filter = replace(where, tags=(), with_hidden=True)  # a row's tags and successor may be old
-    found: list[MemoryEntry] = []
+    matches: list[MemoryEntry] = []
     wanted = max(limit + 1, calls.PAGE)  # one more tells whether another page follows
-    while len(found) <= limit:
+    while len(matches) <= limit:
         in_redis = _read_from_redis(engine, where, after, wanted)
         rows = cold.page(after, wanted, row_filter)
-        by_id = {one.entry.id: one.entry for one in read_stored(rows)} | in_redis
+        by_id = {stored.entry.id: stored.entry for stored in read_stored(rows)} | in_redis
         ids = sorted({*in_redis, *(row.id for row in rows)})[:wanted]
-        for batch in chunks([by_id[one] for one in ids if one in by_id], calls.PAGE):
+        for batch in chunks([by_id[entry_id] for entry_id in ids if entry_id in by_id], calls.PAGE):
             valid = engine.run(calls.use(batch, len(batch), count=False, superseded=True))
-            found += (entry for entry in valid if where.accepts(entry))
+            matches += (entry for entry in valid if where.accepts(entry))
         if len(ids) < wanted:
             break
         after = ids[-1]
-    return MemoryPage(found[:limit], found[limit - 1].id if len(found) > limit else None)
+    next_cursor = matches[limit - 1].id if len(matches) > limit else None
+    return MemoryPage(matches[:limit], next_cursor)
 
 
 def _read_from_redis(
     engine: Engine, where: RowFilter, after: str, wanted: int
 ) -> dict[str, MemoryEntry]:
-    found: dict[str, MemoryEntry] = {}
+    entries: dict[str, MemoryEntry] = {}
     cursor = after.encode()
     while True:
         cursor, states = engine.run(list_states(cursor))
         ids = [entry.id for entry, _ in states if where.accepts(entry)]
-        while ids and len(found) < wanted:
+        while ids and len(entries) < wanted:
             amount, page = engine.run(calls.read_page(ids))
             del ids[:amount]
-            found.update((one.entry.id, one.entry) for one in page)
-        if not cursor or len(found) >= wanted:
-            return found
+            entries.update((stored.entry.id, stored.entry) for stored in page)
+        if not cursor or len(entries) >= wanted:
+            return entries
 
 
 def read_counts(engine: Engine, wanted: str | None) -> dict[str, dict[str, int]]:

@@ -58,8 +58,12 @@ _log = logging.getLogger("coordq")
 class MemoryEmbedder:
     """Makes packed vectors. Its methods block.
 
-    choice: what `choose` takes, or "none". Default: COORDQ_MEMORY_EMBEDDER, else "semantic" where
-    that extra is installed. Raises InvalidOption and InvalidSetting for anything else.
+    Args:
+        choice: What `choose` takes, or "none". Defaults to COORDQ_MEMORY_EMBEDDER, or else to
+            "semantic" if that extra is installed.
+
+    Raises:
+        InvalidOption, InvalidSetting: If `choice` is anything else.
     """
 
     def __init__(self, choice: Embedding = None) -> None:
@@ -96,7 +100,8 @@ class MemoryEmbedder:
                 name = loaded.model
                 self.threshold = THRESHOLD
             probes = self._run(PROBES)
-            self._dimensions, self.name = probes.shape[1], f"{name}#{_fingerprint(probes)}"
+            self._dimensions = probes.shape[1]
+            self.name = f"{name}#{_fingerprint(probes)}"
             self.report_backlog(is_behind=False)
 
     def try_load(self) -> bool:
@@ -122,14 +127,15 @@ class MemoryEmbedder:
             name = max(row.embedder for row in own)
             different = {row.vector: row for row in own if row.embedder == name}
             own = sorted(different.values(), key=lambda row: len(row.text))[:BATCH]
-            made = self._embed_batch(own)
+            vectors = self._embed_batch(own)
             hits = (
                 hit
                 for row in own
-                if any(made[row.id])
-                for hit in rank_by_cosine([row], made[row.id])
+                if any(vectors[row.id])
+                for hit in rank_by_cosine([row], vectors[row.id])
             )
-            self.name = name + "+" * any(cosine < SAME_MODEL for _, cosine in hits)
+            is_other_model = any(cosine < SAME_MODEL for _, cosine in hits)
+            self.name = f"{name}+" if is_other_model else name
         self.is_checked = True
 
     def embed_question(self, text: str) -> bytes:
@@ -146,8 +152,9 @@ class MemoryEmbedder:
 
     def report_backlog(self, *, is_behind: bool) -> None:
         """Says in `ranking` whether entries lack a vector, and logs when that begins."""
-        note = "; some entries are found by their words only, until embed() is called" * is_behind
-        self.ranking = f"words and meaning ({self.name}){note}"
+        self.ranking = f"words and meaning ({self.name})"
+        if is_behind:
+            self.ranking += "; some entries are found by their words only, until embed() is called"
         if is_behind and not self._is_behind:
             _log.warning("memory is searched by %s", self.ranking)
         self._is_behind = is_behind
@@ -167,17 +174,20 @@ class MemoryEmbedder:
         return vectors
 
     def _embed_batch(self, rows: Sequence[MemoryRow], *, again: bool = False) -> dict[str, bytes]:
-        """A row that fails twice while the probes work gets zeros, and is not sent again."""
+        """Returns the vectors of rows by id. If the batch fails, each row is tried alone.
+
+        A row that fails alone too gets a vector of zeros, so that it is not tried again.
+        """
         passages = {row.id: _passages(row.text) for row in rows}
         try:
-            made = iter(self._run(list(chain(*passages.values()))))
+            vectors = iter(self._run(list(chain(*passages.values()))))
         except CoordqError as error:
-            zeros = pack_vector(0 * self._run(PROBES))
+            zeros = pack_vector(0 * self._run(PROBES))  # raises if no text works
             if again:
                 _log.warning("memory entry %s is found by its words only: %s", rows[0].id, error)
                 return {rows[0].id: zeros}
             return {row.id: self._embed_batch([row], again=True)[row.id] for row in rows}
-        return {key: pack_vector(list(islice(made, len(own)))) for key, own in passages.items()}
+        return {key: pack_vector(list(islice(vectors, len(own)))) for key, own in passages.items()}
 
     def _run(self, texts: Sequence[str], *, query: bool = False) -> Matrix:
         import numpy as np
@@ -195,9 +205,7 @@ class MemoryEmbedder:
                 embedder=embedder.name,
             ) from error
         if embedder.model == MODEL:  # it finds all texts in another script alike
-            matrix[
-                [2 * len(_NOT_LATIN.findall(one)) > sum(map(str.isalpha, one)) for one in texts]
-            ] = 0
+            matrix[[_is_mostly_not_latin(text) for text in texts]] = 0
         return matrix
 
     def _report(self, error: CoordqError) -> None:
@@ -205,11 +213,19 @@ class MemoryEmbedder:
         _log.warning("memory is searched by %s", self.ranking)
 
 
+def _is_mostly_not_latin(text: str) -> bool:
+    letters = sum(map(str.isalpha, text))
+    return len(_NOT_LATIN.findall(text)) > letters / 2
+
+
 def _passages(text: str) -> list[str]:
     """Splits a text. Of too many passages it takes the first, the last, and evenly between."""
-    found = [one for one in _PASSAGE.findall(text.encode()) if one.strip()] or [b" "]
-    count = min(len(found), PASSAGES_MAX)
-    return [found[at * (len(found) - 1) // max(1, count - 1)].decode() for at in range(count)]
+    passages = [passage for passage in _PASSAGE.findall(text.encode()) if passage.strip()] or [b" "]
+    count = min(len(passages), PASSAGES_MAX)
+    return [
+        passages[index * (len(passages) - 1) // max(1, count - 1)].decode()
+        for index in range(count)
+    ]
 
 
 def _fingerprint(probes: Matrix) -> str:

@@ -35,21 +35,24 @@ _WORD: Final = re.compile(r"[^\W_]+")
 def with_compounds(text: str) -> str:
     """Adds neighbouring words as one, so that "config map" also finds "ConfigMap"."""
     pairs = pairwise(_WORD.findall(text[:TEXT_MAX].casefold()))
-    joined = (one + two for one, two in pairs if one not in STOP_WORDS)
+    joined = (first + second for first, second in pairs if first not in STOP_WORDS)
     return " ".join((text, *(word for word in joined if word.isalpha())))
 
 
 def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> list[MemoryRow]:
     """Returns the newest version of each row, best first; for a blank text the newest first.
 
-    by_words: the full-text matches of each store.
-    by_meaning: the cosines of all candidates that have a vector. For the others the score by words
-        stands in, so that a new entry is not behind all that are embedded.
-
     Of rows that fit equally well the more important one is first, then the newer one.
+
+    Args:
+        by_words: The full-text matches of each store.
+        by_meaning: The cosines of all candidates that have a vector. For the others the score by
+            words stands in, so that a new entry is not behind all that are embedded.
     """
-    found = sorted((row for row, _ in chain(*by_words, by_meaning)), key=lambda row: row.version)
-    rows = {row.id: row for row in found}
+    candidates = sorted(
+        (row for row, _ in chain(*by_words, by_meaning)), key=lambda row: row.version
+    )
+    rows = {row.id: row for row in candidates}
     newest_first = sorted(rows.values(), key=lambda row: -row.version)
     if not text.strip():
         return newest_first
@@ -86,8 +89,8 @@ def _trigram_scores(
     scores = dict.fromkeys(rows, 0.0)
     total = 0.0
     for term in terms:
-        for at in range(len(term)):
-            trigram = f" {term} "[at : at + 3]
+        for index in range(len(term)):
+            trigram = f" {term} "[index : index + 3]
             holders = [row_id for row_id, text in texts.items() if trigram in text]
             weight = log(1 + RARITY_BASE / max(1, len(holders))) / len(term)
             total += weight
@@ -95,10 +98,11 @@ def _trigram_scores(
                 scores[row_id] += weight
     full = min(total, FULL_MATCH_TERMS * log(1 + RARITY_BASE)) or 1.0
     mean = sum(map(len, texts.values())) / max(1, len(texts))
-    return {
-        row_id: score / (1 + LENGTH_WEIGHT * (min(len(texts[row_id]) / mean, 3) - 1))
-        for row_id, score in scores.items()
-    }, min(1.0, max(scores.values(), default=0) / full)
+    best_share = min(1.0, max(scores.values(), default=0) / full)
+    for row_id, text in texts.items():
+        relative_length = min(len(text) / mean, 3)
+        scores[row_id] /= 1 + LENGTH_WEIGHT * (relative_length - 1)
+    return scores, best_share
 
 
 def _compared_text(row: MemoryRow, terms: Sequence[str]) -> str:

@@ -25,9 +25,12 @@ class ChosenStore:
 
 
 def choose_store(address: RedisURL) -> ChosenStore:
-    """That of COORDQ_MEMORY_STORE; else SQLite with the embedded server, and none with another.
+    """Returns the store that COORDQ_MEMORY_STORE names.
 
-    Raises InvalidSetting.
+    The default is SQLite with the embedded server, and no store with any other server.
+
+    Raises:
+        InvalidSetting: If the setting names no store, or its driver is missing.
     """
     default = f"sqlite://{Path(address.path).absolute()}" if address.kind == "embedded" else "redis"
     url = settings.get("MEMORY_STORE") or default

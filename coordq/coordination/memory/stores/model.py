@@ -15,6 +15,7 @@ COLUMNS: Final = (
     "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
 )
 """The fields of a row before its vector, in their order, as both stores name them in SQL."""
+ROW_FIELDS: Final = (*COLUMNS.split(", "), "embedder", "vector")
 PASSAGES_MAX: Final = 32
 """The most vectors of one row."""
 ANY_TENANT: Final = "tenant:*"
@@ -136,6 +137,7 @@ def rank_by_cosine(rows: Iterable[MemoryRow], query: bytes) -> list[tuple[Memory
     size = asked.shape[-1]
     usable = [row for row in rows if any(row.vector) and len(row.vector) % (4 * size) == 0]
     matrix = unpack_vector(b"".join(row.vector for row in usable)).reshape(-1, size)
+    # A row has one line of the matrix for each passage, and its best passage counts.
     starts = np.cumsum([0, *(len(row.vector) // (4 * size) for row in usable)])[:-1]
     best = np.maximum.reduceat(dot_products(matrix, asked).max(axis=0), starts)
     valid = [hit for hit in zip(usable, best.tolist(), strict=True) if math.isfinite(hit[1])]
@@ -160,7 +162,7 @@ def split_vector(packed: bytes) -> list[bytes]:
     numbers = read_numbers(packed)
     count = round(math.hypot(*numbers) ** 2) if is_scaled(numbers) else 1
     size = len(packed) // count if count and len(numbers) % count == 0 else len(packed)
-    return [packed[at : at + size] for at in range(0, len(packed), size or 1)]
+    return [packed[start : start + size] for start in range(0, len(packed), size or 1)]
 
 
 def read_numbers(packed: bytes) -> tuple[float, ...]:

@@ -25,6 +25,7 @@ from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
     PASSAGES_MAX,
+    ROW_FIELDS,
     TOMBSTONE_US,
     MemoryRow,
     RowFilter,
@@ -126,8 +127,8 @@ class _PostgresConnection(psycopg.Connection[Any]):
 
     def repeat(self, text: str, values: Iterable[Any]) -> None:
         """Runs a statement for each of the values."""
-        for one in values:
-            self.execute(text.format(s=self.schema), one)
+        for value in values:
+            self.execute(text.format(s=self.schema), value)
 
     def wait(self, gen: Any, *args: Any, **options: Any) -> Any:
         try:
@@ -136,21 +137,25 @@ class _PostgresConnection(psycopg.Connection[Any]):
             self.close()  # a rollback would wait again
             raise
 
-    def _with_deadline(self, steps: Any) -> Any:
+    def _with_deadline(self, operation: Any) -> Any:
         deadline = clock.monotonic() + self.timeout_s
         ready = None
         while ready or clock.monotonic() < deadline:
             try:
-                ready = yield steps.send(ready)
+                ready = yield operation.send(ready)
             except StopIteration as end:
                 return end.value
         raise TimeoutError(f"no answer within {self.timeout_s:g} s")
 
 
 class PostgresStore:
-    """See MemoryStoreProtocol. The first call connects, and creates the schema if it is missing.
+    """Implements MemoryStoreProtocol. The first call connects, and creates a missing schema.
 
-    timeout_s: the limit of each statement. Raises InvalidSetting for a URL that libpq cannot read.
+    Args:
+        timeout_s: The limit of each statement.
+
+    Raises:
+        InvalidSetting: If libpq cannot read the URL.
     """
 
     def __init__(self, url: str, namespace: str, *, timeout_s: float = TIMEOUT_S) -> None:
@@ -165,7 +170,8 @@ class PostgresStore:
         self._timeout_s = timeout_s
         self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._failure: tuple[float, str] = (-math.inf, "")
+        self._failed_at = -math.inf
+        self._failure = ""
         self._connection: _PostgresConnection | None = None
 
     def identity(self) -> str:
@@ -200,9 +206,12 @@ class PostgresStore:
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not
-        return self._run(
-            lambda db: db.query(_USE_INDEXES) or _rows(db, other, embedder, embedder, limit)
-        )
+
+        def read(db: _PostgresConnection) -> list[MemoryRow]:
+            db.query(_USE_INDEXES)
+            return _rows(db, other, embedder, embedder, limit)
+
+        return self._run(read)
 
     def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
         self._run(lambda db: _set_vectors(db, embedder, vectors), writes=True)
@@ -219,7 +228,9 @@ class PostgresStore:
 
     def _check_fork(self) -> None:
         if self._pid != os.getpid():  # closing the connection would end the parent's session
-            self._pid, self._lock, self._connection = os.getpid(), threading.Lock(), None
+            self._lock = threading.Lock()
+            self._connection = None
+            self._pid = os.getpid()
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -234,19 +245,20 @@ class PostgresStore:
         self._check_fork()
         began = clock.monotonic()
         with self._lock:
-            while self._failure[0] < began:
+            while self._failed_at < began:
                 old = self._connection
                 try:
                     return self._transaction(work, writes=writes)
                 except (psycopg.Error, OSError) as error:
                     if old is None or not old.broken:
-                        self._failure = (clock.monotonic(), str(error).partition("\n")[0])
+                        self._failed_at = clock.monotonic()
+                        self._failure = str(error).partition("\n")[0]
                     self._disconnect()
                 except BaseException:
                     self._disconnect()
                     raise
         raise ColdStoreUnreachable(
-            f"The Postgres store {self.shown} cannot be used: {self._failure[1]}. Check the "
+            f"The Postgres store {self.shown} cannot be used: {self._failure}. Check the "
             "server, the login, and that it has pgvector 0.8 or newer.",
             store=self.shown,
         )
@@ -271,7 +283,9 @@ class PostgresStore:
 
     def _connect(self) -> _PostgresConnection:
         db = _PostgresConnection.connect(autocommit=True, prepare_threshold=None, **self._options)
-        self._connection, db.timeout_s, db.schema = db, self._timeout_s, self.schema
+        self._connection = db
+        db.timeout_s = self._timeout_s
+        db.schema = self.schema
         db.adapters.register_dumper(_PackedVector, _VectorDumper)
         exists = "SELECT 1 FROM pg_tables WHERE schemaname = '{s}' AND tablename = 'store'"
         if not db.query(exists):
@@ -331,7 +345,7 @@ def _set_vectors(db: _PostgresConnection, embedder: str, vectors: Mapping[str, b
         for (row_id,) in db.query(update, embedder, ids)
         for passage, vector in enumerate(split_vector(vectors[row_id]))
     ]
-    for size in {row[2] for row in rows if row[2] <= INDEXED_DIMENSIONS_MAX}:
+    for size in {size for _, _, size, _ in rows if size <= INDEXED_DIMENSIONS_MAX}:
         if not db.query(f"SELECT to_regclass('{{s}}.nearest_{size}')")[0][0]:
             db.query(
                 f"CREATE INDEX nearest_{size} ON {{s}}.vectors USING hnsw "
@@ -358,9 +372,9 @@ def _match(
     db.query(_USE_INDEXES)
     condition, values = _condition(where)
     scores = db.query(_MATCH.replace("<condition>", condition), " ".join(terms), *values, limit)
-    ids = [found[0] for found in scores]
+    ids = [row_id for row_id, _ in scores]
     rows = {row.id: row for row in _rows(db, "id = ANY(%s)", ids, select=_WITHOUT_VECTOR)}
-    return [(rows[row_id], found) for row_id, found in scores]
+    return [(rows[row_id], score) for row_id, score in scores]
 
 
 def _nearest(
@@ -373,13 +387,13 @@ def _nearest(
     indexed = f"halfvec({size})"
     passages = limit * PASSAGES_MAX
     for kind, amount in ((indexed, limit + limit // 2), (indexed, 8 * limit), ("vector", passages)):
-        found = db.query(
+        matches = db.query(
             "SELECT id FROM {s}.vectors JOIN {s}.entries USING (id) "
             f"WHERE dimensions = {size} AND embedder = %s AND {condition} "
             f"ORDER BY embedding::{kind} <#> %b::vector::{kind} LIMIT %s",
             *(embedder, *values, _PackedVector(vector), amount),
         )
-        ids = list(dict.fromkeys(row_id for (row_id,) in found))  # a row may have many passages
+        ids = list(dict.fromkeys(row_id for (row_id,) in matches))  # a row may have many passages
         if len(ids) >= limit:
             break
     return _rows(db, "id = ANY(%s)", ids[:limit])
@@ -389,16 +403,18 @@ def _rows(
     db: _PostgresConnection, condition: str, *values: object, select: str = _SELECT
 ) -> list[MemoryRow]:
     rows = []
-    for found in db.query(select + condition, *values, binary=True):  # as text, bytes double
-        fields = list(found)
-        fields[2], fields[10] = (fields[at].decode(errors="replace") for at in (2, 10))
-        fields[6] = tuple(fields[6])
-        fields[12] = _swap_byte_order(fields[12]) if fields[12] else b""
-        rows.append(MemoryRow(*fields))
+    for record in db.query(select + condition, *values, binary=True):  # as text, bytes double
+        fields = dict(zip(ROW_FIELDS, record, strict=True))
+        fields["text"] = fields["text"].decode(errors="replace")
+        fields["record"] = fields["record"].decode(errors="replace")
+        fields["tags"] = tuple(fields["tags"])
+        fields["vector"] = _swap_byte_order(fields["vector"] or b"")
+        rows.append(MemoryRow(**fields))
     return rows
 
 
 def _condition(where: RowFilter) -> tuple[str, list[Any]]:
+    """Returns the SQL condition of a filter, and its parameters."""
     parts: list[tuple[str, Any]] = [
         ("importance >= %s", where.min_importance or None),
         ("agreement >= %s", where.min_agreement),
@@ -408,6 +424,6 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("tags @> %s", list(where.tags) or None),
         ("NOT tags && %s", list(where.without_tags) or None),
     ]
-    used = [part for part in parts if part[1] is not None]
+    used = [(text, value) for text, value in parts if value is not None]
     shown = "1 = 1" if where.with_hidden else "NOT hidden"
     return " AND ".join([shown, *(text for text, _ in used)]), [value for _, value in used]

@@ -26,6 +26,7 @@ from coordq.base.vectors import dot_products
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
+    ROW_FIELDS,
     TOMBSTONE_US,
     MemoryRow,
     RowFilter,
@@ -43,7 +44,8 @@ NO_FULL_TEXT: Final = (
 )
 _SEPARATOR: Final = "\x1f"
 
-# Filters read only `entries`, so all that is long lies in other tables.
+# Filters read only `entries`, so all that is long lies in other tables. The row number `n`
+# joins them.
 _SCHEMA: Final = """
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS entries (
@@ -184,7 +186,8 @@ class SQLiteStore:
         with self._lock:
             if self._connection is not None:
                 self._connection.close()
-            self._connection, self._cache = None, VectorCache()
+            self._connection = None
+            self._cache = VectorCache()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -321,8 +324,8 @@ def _nearest_matching_keys(
     passing = f"SELECT vector_key FROM entries WHERE {condition} AND "
     for amount in (wanted + wanted // 4, 10 * wanted):
         best = estimates.best(amount)
-        found = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
-        allowed = {key for (key,) in found}
+        matches = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
+        allowed = {key for (key,) in matches}
         if len(allowed) >= wanted or len(best) < amount:
             return [key for key in best if key in allowed][:wanted]
     among = [key for (key,) in db.execute(f"{passing} +vector_key > 0", values)]
@@ -333,14 +336,16 @@ def _rows(
     db: sqlite3.Connection, condition: str, *values: object, select: str = _SELECT
 ) -> dict[int, MemoryRow]:
     rows = {}
-    for n, *fields in db.execute(select + condition, values):
-        fields[6] = tuple(str(fields[6]).split(_SEPARATOR)[1:-1])
-        fields[9] = bool(fields[9])
-        rows[n] = MemoryRow(*fields)
+    for n, *columns in db.execute(select + condition, values):
+        fields = dict(zip(ROW_FIELDS, columns, strict=False))  # the vector may be left out
+        fields["tags"] = tuple(str(fields["tags"]).split(_SEPARATOR)[1:-1])
+        fields["hidden"] = bool(fields["hidden"])
+        rows[n] = MemoryRow(**fields)
     return rows
 
 
 def _condition(where: RowFilter) -> tuple[str, list[Any]]:
+    """Returns the SQL condition of a filter, and its parameters."""
     parts: list[tuple[str, Any]] = [
         ("importance >= ?", where.min_importance or None),
         ("agreement >= ?", where.min_agreement),
@@ -350,7 +355,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
         *(("NOT instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.without_tags),
     ]
-    used = [part for part in parts if part[1] is not None]
+    used = [(text, value) for text, value in parts if value is not None]
     shown = "1 = 1" if where.with_hidden else "NOT hidden"
     return " AND ".join([shown, *(text for text, _ in used)]), [value for _, value in used]
 
@@ -385,18 +390,20 @@ class VectorCache:
 
     def __init__(self, embedder: str = "", size: int = 0) -> None:
         self.kind = (embedder, size)
+        self._vector_bytes = size
         self.last_key = 0
         self.rows = 0
         """How many rows were added, with those that the store has deleted since."""
         self._blocks: list[tuple[Any, ...]] = []
+        """Three arrays each, with a line for each vector: its key, int8 numbers and scale."""
 
     def extend(self, vectors: list[tuple[int, bytes]]) -> None:
         """Adds the packed vectors of up to BLOCK rows with their keys, which ascend."""
         import numpy as np
 
         keys, packed = zip(*vectors, strict=True)
-        matrix = unpack_vector(b"".join(packed)).reshape(-1, self.kind[1] // 4)
-        owners = np.repeat(keys, [len(one) // self.kind[1] for one in packed])
+        matrix = unpack_vector(b"".join(packed)).reshape(-1, self._vector_bytes // 4)
+        owners = np.repeat(keys, [len(vector) // self._vector_bytes for vector in packed])
         matrix = np.where(np.isfinite(matrix), matrix, 0)
         scales = np.maximum(np.abs(matrix).max(axis=1), 1e-9) / 127
         numbers = np.rint(matrix / scales[:, None]).astype(np.int8)
@@ -404,7 +411,8 @@ class VectorCache:
         if self._blocks and len(self._blocks[-1][0]) + len(owners) <= BLOCK:
             block = tuple(map(np.concatenate, zip(self._blocks.pop(), block, strict=True)))
         self._blocks.append(block)
-        self.last_key, self.rows = keys[-1], self.rows + len(keys)
+        self.last_key = keys[-1]
+        self.rows += len(keys)
 
     def estimate(self, vector: bytes) -> CosineEstimates:
         """Compares a packed vector with all. A row with several vectors gets its best cosine."""

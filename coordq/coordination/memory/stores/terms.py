@@ -63,9 +63,9 @@ def split_terms(text: str) -> list[str]:
     if text.isascii():  # quicker than the rest, and a search splits each candidate
         return _TERM.findall(text.encode().translate(_ASCII_TERMS).decode())
     text = fold(text)
-    kinds = {one: unicodedata.category(one) for one in set(text)}
-    gaps = {ord(one): " " for one, kind in kinds.items() if kind[0] not in "LMN"}
-    gaps |= {ord(one): f" {one} " for one, kind in kinds.items() if kind == "So"}
+    kinds = {char: unicodedata.category(char) for char in set(text)}
+    gaps = {ord(char): " " for char, kind in kinds.items() if kind[0] not in "LMN"}
+    gaps |= {ord(char): f" {char} " for char, kind in kinds.items() if kind == "So"}
     return _TERM.findall(_UNSPACED.sub(_pairs, _ARTICLE.sub("", text.translate(gaps))))
 
 
@@ -77,7 +77,7 @@ def fold(text: str) -> str:
     return text.casefold().translate(_VARIANTS)
 
 
-def _pairs(found: re.Match[str]) -> str:
-    run = found.group()
-    pairs = (run[at : at + 2] for at in range(len(run) - 1))
+def _pairs(match: re.Match[str]) -> str:
+    run = match.group()
+    pairs = (run[start : start + 2] for start in range(len(run) - 1))
     return f" {' '.join((*pairs, *_SYLLABLE.findall(run))) or run} "

@@ -15,8 +15,8 @@ from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
+from coordq.coordination.memory.search.memory_search import MemorySearch
 from coordq.coordination.memory.search.rows import read_stored
-from coordq.coordination.memory.search.steps import MemorySearch
 from coordq.coordination.memory.stores.choose_store import ENV_VAR, ChosenStore, choose_store
 from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, RowFilter
 from coordq.coordination.memory.tiers import calls as tier_calls
@@ -46,7 +46,8 @@ class ColdTier:
 
     Each call to the store runs in a thread, so that no event loop waits for it.
 
-    epoch: that of the leader; "" for a client.
+    Args:
+        epoch: The leader's epoch, or "" in a client.
     """
 
     def __init__(self, engine: AsyncEngine, epoch: str = "") -> None:
@@ -95,16 +96,16 @@ class ColdTier:
         """Makes this process's store the fleet's, if that has none. Returns it and its identity."""
         chosen = await self.chosen()
         while True:
-            status = (
-                await self._engine.run(tier_calls.tier_status())
-                if force
-                else (await self.open())[1]
-            )
+            if force:  # `open` would refuse a store that is not the fleet's
+                status = await self._engine.run(tier_calls.tier_status())
+            else:
+                _, status = await self.open()
             store = chosen.store
             identity = IN_REDIS if store is None else await self.blocking(store.identity)
-            if identity == status.identity or await self._engine.run(
-                tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
-            ):
+            if identity == status.identity:
+                return store, identity
+            call = tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
+            if await self._engine.run(call):  # or else another process has just bound its store
                 return store, identity
 
     async def collect(self, search: MemorySearch, embedder: MemoryEmbedder) -> bool:
@@ -128,9 +129,9 @@ class ColdTier:
 
     async def get(self, entry_id: str) -> MemoryEntry:
         """Returns an entry of any tier. Raises NotFound (memory-entry-not-found)."""
-        _, found = await self._engine.run(calls.read_page([entry_id]))
-        if found:
-            return found[0].entry
+        _, page = await self._engine.run(calls.read_page([entry_id]))
+        if page:
+            return page[0].entry
         store, _ = await self.open()
         rows = {} if store is None else await self.blocking(store.get, [entry_id])
         entries = [stored.entry for stored in read_stored(list(rows.values()))]
@@ -142,7 +143,7 @@ class ColdTier:
     async def states(self, ids: Sequence[bytes]) -> list[MemoryEntry]:
         """Returns the entries of any tier that Redis knows, without their texts."""
         states = await self.command("HMGET", memory_keys.memory_known, *ids) if ids else []
-        known = [pair for pair in zip(ids, states, strict=True) if pair[1]]
+        known = [(entry_id, state) for entry_id, state in zip(ids, states, strict=True) if state]
         return read_each("memory entry", tier_calls.without_text, known)
 
     async def page(self, after_id: str, limit: int, where: RowFilter) -> list[MemoryRow]:
@@ -160,7 +161,9 @@ class ColdTier:
             while tombstones := await self._tombstones(since_us, "+inf", done):
                 store, _ = await self.open()
                 if store is not None:
-                    await self.blocking(store.forget, {one.id: one.version for one in tombstones})
+                    await self.blocking(
+                        store.forget, {tombstone.id: tombstone.version for tombstone in tombstones}
+                    )
                 done += BATCH
             if done:
                 await self.purge()
@@ -174,7 +177,9 @@ class ColdTier:
         if not tombstones:
             return 0
         if store is not None:
-            await self.blocking(store.forget, {one.id: one.version for one in tombstones})
+            await self.blocking(
+                store.forget, {tombstone.id: tombstone.version for tombstone in tombstones}
+            )
         return int(
             await self._engine.run(
                 tier_calls.move(self.epoch, status.identity, "purge", tombstones)

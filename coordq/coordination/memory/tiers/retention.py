@@ -44,14 +44,14 @@ def strength(entry: MemoryEntry, now_ms: int) -> float:
 
 
 def surplus(
-    sized: Iterable[tuple[MemoryEntry, int]], now_ms: int, most: int, most_bytes: int
+    sized: Iterable[tuple[MemoryEntry, int]], now_ms: int, max_entries: int, max_bytes: int
 ) -> list[MemoryEntry]:
     """The entries that do not fit when the strongest come first. Each is given with its bytes."""
-    ordered = sorted(sized, key=lambda one: (-strength(one[0], now_ms), -one[0].version))
-    for at, (_, size) in enumerate(ordered):
-        most_bytes -= size
-        if at == most or most_bytes < 0:
-            return [entry for entry, _ in ordered[at:]]
+    ordered = sorted(sized, key=lambda pair: (-strength(pair[0], now_ms), -pair[0].version))
+    for index, (_, size) in enumerate(ordered):
+        max_bytes -= size
+        if index == max_entries or max_bytes < 0:
+            return [entry for entry, _ in ordered[index:]]
     return []
 
 

@@ -21,18 +21,24 @@ TEXT_MAX: Final = 2000
 def preferences(
     records: Sequence[TrackRecord], directory: Directory, now_ms: int
 ) -> dict[str, str]:
-    """Returns the field of each worker or outside agent that is better or worse than another."""
+    """Returns what to store for each worker that is better or worse than another at some task.
+
+    A worse worker gets " <task>=<better worker>,..." for each such task. One that is only better
+    gets "". An agent outside workers counts as a worker.
+    """
 
     def workers_of(agent: str) -> Sequence[str]:
         view = directory.get(agent)
         return view.workers if view and view.workers else (agent,)
 
     fields: dict[str, str] = {}
-    tasks = dict.fromkeys(one.task for one in sorted(records, key=lambda one: -one.last_ms))
+    tasks = dict.fromkeys(
+        record.task for record in sorted(records, key=lambda record: -record.last_ms)
+    )
     for task in islice(tasks, TASKS_MAX):
         experience = {
-            agent: one
-            for agent, one in experience_by_agent(records, task).items()
+            agent: experience
+            for agent, experience in experience_by_agent(records, task).items()
             if not (view := directory.get(agent)) or not view.workers or task in view.tasks
         }
         for agent, better in better_agents(experience, now_ms=now_ms, limit=BETTER_MAX).items():

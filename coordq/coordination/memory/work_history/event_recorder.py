@@ -57,7 +57,11 @@ _log = logging.getLogger("coordq.supervisor")
 
 
 class EventRecorder:
-    """Records the events of one shard during one term. counts: gets `entries` and `gaps`."""
+    """Records the events of one shard during one term of the leader.
+
+    Args:
+        counts: It adds to `entries` and `gaps` in this counter.
+    """
 
     def __init__(
         self,
@@ -81,14 +85,15 @@ class EventRecorder:
 
     async def record_page(self) -> bool:
         """Records the next events. Returns whether more may be waiting."""
-        cursor, self._cursor = self._cursor, None
+        cursor = self._cursor
+        self._cursor = None  # if this call fails, the next one reads the stored cursor
         if cursor is None:
             cursor = await self._resume()
         start = cursor if _POSITION.fullmatch(cursor) else b"-"
         page = await self._command("XRANGE", start, "+", "COUNT", STREAM_PAGE)
         has_more = len(page) == STREAM_PAGE
         if page and page[0][0] == cursor:
-            del page[0]
+            del page[0]  # the range includes the entry that was recorded last
         elif page and cursor and await self._command("XLEN") >= STREAM_MAX:
             self._counts["gaps"] += 1
             _log.warning("shard %d dropped events before they were kept in memory", self._shard)
@@ -117,6 +122,7 @@ class EventRecorder:
         return cursor
 
     async def _record(self, cursor: bytes, page: list[Any]) -> bytes | None:
+        """Stores a page of events. Returns the new cursor, or None if the stored one differs."""
         # Read after the events, so that it has every rule that was set before one of them.
         settings = await self._engine.run(get_settings())
         await update_directory(self._engine, self._directory)
@@ -153,7 +159,7 @@ class EventRecorder:
         if not rule and not tracing:
             return []
         task = None
-        found = []
+        entries = []
         if event.kind not in FLEET_EVENTS:
             with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
                 stored = (await self._engine.run(get_task(event.subject))).task
@@ -161,12 +167,12 @@ class EventRecorder:
         tenant = task.spec.tenant if task else unknown_tenant
         try:
             if rule:
-                found.append(event_entry(rule, event, agent, task, tenant))
+                entries.append(event_entry(rule, event, agent, task, tenant))
             if tracing and (attempts := self._add_attempt(event, agent, task)):
-                found.append(trace_entry(tracing, event, attempts, task, tenant))
+                entries.append(trace_entry(tracing, event, attempts, task, tenant))
         except READ_ERRORS as error:
             log_unreadable("event", event.at, error)
-        return [entry for entry in found if entry]
+        return [entry for entry in entries if entry]
 
     def _add_attempt(self, event: Event, agent: str, task: Task | None) -> list[dict[str, Any]]:
         """Notes how an attempt has ended. If the task has ended too, returns all its attempts."""

@@ -64,42 +64,42 @@ class MemoryRule(JSONFields):
         )
 
 
-def make_rule(name: str, **given: Any) -> MemoryRule:
+def make_rule(name: str, **options: Any) -> MemoryRule:
     """Makes a rule from all of its fields. Raises the InvalidInput errors."""
     check_name("rule", name)
-    events = given.pop("events")
-    tags = given.pop("tags")
-    scope = given["scope"]
+    events = options.pop("events")
+    tags = options.pop("tags")
+    scope = options["scope"]
     if (
         not isinstance(events, list | tuple | set | frozenset)
         or not events
-        or not all(isinstance(one, str) and one in EVENT_WORDING for one in events)
+        or not all(isinstance(event, str) and event in EVENT_WORDING for event in events)
     ):
         raise InvalidOption(
             f"events={events!r}: give a list of some of {', '.join(EVENT_WORDING)}.",
             option="events",
         )
     for option in ("task", "queue"):
-        if not isinstance(given[option], str) or not _PATTERN.fullmatch(given[option]):
+        if not isinstance(options[option], str) or not _PATTERN.fullmatch(options[option]):
             raise InvalidOption(
-                f"{option}={given[option]!r}: give a name, in which * stands for any text.",
+                f"{option}={options[option]!r}: give a name, in which * stands for any text.",
                 option=option,
             )
-    if not isinstance(given["payloads"], bool):
+    if not isinstance(options["payloads"], bool):
         raise InvalidOption(
-            f"payloads={given['payloads']!r} is not True or False.", option="payloads"
+            f"payloads={options['payloads']!r} is not True or False.", option="payloads"
         )
     # Entries are checked here, as the leader has nobody to report an error to.
     sample = new_entry(
         name,
-        importance=given["importance"],
+        importance=options["importance"],
         tags=tags,
         scope="global" if scope == OWN_SCOPE else scope,
-        namespace=given["namespace"],
+        namespace=options["namespace"],
     )
     for event in events:
         new_entry(name, tags=[*sample.tags, TASK_EVENT_TAG, event])
-    return MemoryRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **given)
+    return MemoryRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **options)
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,10 +51,9 @@ def event_data(task_id: str, name: str, kind: str, agent: str, **more: Any) -> d
 
 
 def ended_entry(
-    task_id: str, name: str, kind: str, agent: str, text: str, **more: Any
+    task_id: str, name: str, kind: str, agent: str, text: str, *, tenant: str, **more: Any
 ) -> MemoryEntry:
-    """Returns an unstored entry with its task's id. more: `tenant`, and fields for its `data`."""
-    tenant = more.pop("tenant")
+    """Returns an unstored entry with its task's id. `more` goes into its `data`."""
     return MemoryEntry(
         task_id,
         text,
@@ -81,7 +80,8 @@ def event_entry(
 ) -> MemoryEntry | None:
     """Returns the entry of an event; None if it is for its agent only, and that is unknown.
 
-    task: its record, see `as_of`.
+    Args:
+        task: The record of its task, see `as_of`.
     """
     more: dict[str, Any] = {"at_ms": event.ms, "detail": storable(event.detail)}
     if event.kind in FLEET_EVENTS:
@@ -149,8 +149,10 @@ def shared_terms(terms: frozenset[str], entry: MemoryEntry) -> int:
 def merge_past_work(text: str, entries: list[MemoryEntry]) -> list[MemoryEntry]:
     """Returns the last entry of each event: those with more words of `text`, then the latest."""
     terms = frozenset(query_terms(text))
-    by_event = {
-        f"{one.data.get('task_id', one.id)} {one.data.get('version')} {one.data.get('event')}": one
-        for one in entries
-    }
-    return sorted(by_event.values(), key=lambda one: (-shared_terms(terms, one), -one.created_us))
+    by_event = {}
+    for entry in entries:
+        task_id = entry.data.get("task_id", entry.id)
+        by_event[f"{task_id} {entry.data.get('version')} {entry.data.get('event')}"] = entry
+    return sorted(
+        by_event.values(), key=lambda entry: (-shared_terms(terms, entry), -entry.created_us)
+    )

@@ -35,7 +35,8 @@ async def summarize(
 ) -> list[str]:
     """Returns the summaries for work_history/record. Events come with their agent, oldest first.
 
-    unknown_tenant: the tenant for a task without a record; "" if the shard has no tenants.
+    Args:
+        unknown_tenant: The tenant for a task without a record; "" if the shard has no tenants.
     """
     ended = [
         (event, agent)
@@ -43,23 +44,29 @@ async def summarize(
         if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
     ]
     if not unknown_tenant:  # without tenants, only the last event of each kind needs its record
-        ended = list({(by, one.name, one.kind): (one, by) for one, by in ended}.values())
+        ended = list({(by, event.name, event.kind): (event, by) for event, by in ended}.values())
     root = keys.root(engine.namespace, shard)
     tasks: dict[str, Task] = {}
-    for page in chunks([one.subject for one, _ in ended if unknown_tenant or one.kind == "failed"]):
-        records = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in page))
+    for page in chunks(
+        [event.subject for event, _ in ended if unknown_tenant or event.kind == "failed"]
+    ):
+        records = await engine.execute(
+            shard, "MGET", *(keys.task(root, task_id) for task_id in page)
+        )
         for task_id, record in zip(page, records, strict=True):
             with suppress(UnrecognizedData):
                 if record:
                     tasks[task_id] = read_task(task_id, record)
     lines = {}
-    for one, agent in ended:
-        task = tasks.get(one.subject)
+    for event, agent in ended:
+        task = tasks.get(event.subject)
         tenant = task.spec.tenant if task else unknown_tenant
-        field = f"{agent or '-'} {one.name} {one.kind}" + (f"@{tenant}" if tenant else "")
-        unchanged = task if task and task.version == one.version else None
-        text = describe(one.name, one.kind, unchanged, payloads=False)
-        lines[field] = f"{field} {one.ms} {json.dumps([one.subject, one.queue, text, one.version])}"
+        field = f"{agent or '-'} {event.name} {event.kind}" + (f"@{tenant}" if tenant else "")
+        unchanged = task if task and task.version == event.version else None
+        text = describe(event.name, event.kind, unchanged, payloads=False)
+        lines[field] = (
+            f"{field} {event.ms} {json.dumps([event.subject, event.queue, text, event.version])}"
+        )
     return list(lines.values())
 
 
@@ -84,9 +91,9 @@ async def without_forgotten(engine: AsyncEngine, ended: list[MemoryEntry]) -> li
     key = agent_keys.forgotten_outcomes(keys.root(engine.namespace, 0))
     kept: list[MemoryEntry] = []
     for page in chunks(ended):
-        outcomes = (f"{one.id} {one.data['version']}" for one in page)
+        outcomes = (f"{entry.id} {entry.data['version']}" for entry in page)
         times = await engine.execute(0, "ZMSCORE", key, *outcomes)
-        kept += (one for one, forgotten in zip(page, times, strict=True) if forgotten is None)
+        kept += (entry for entry, forgotten in zip(page, times, strict=True) if forgotten is None)
     return kept
 
 

@@ -95,9 +95,9 @@ class PlansAPI(APIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        at = first_cursor(name, self._shards)
-        options = self._engine.run(calls.create(at, "", PlanOptions()))
-        stored = storage.load(self._engine, at)
+        cursor = first_cursor(name, self._shards)
+        options = self._engine.run(calls.create(cursor, "", PlanOptions()))
+        stored = storage.load(self._engine, cursor)
         return PlanView(run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
 
     def list(self) -> list[PlanInfo]:
@@ -112,10 +112,12 @@ class PlansAPI(APIBase):
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        at = first_cursor(name, self._shards)
-        key = plan_keys.plan(keys.root(self._namespace, at.shard), name)
-        plan_id = self._engine.execute(at.shard, "HGET", key, "id")
-        self._engine.run(calls.delete(replace(at, id=(plan_id or b"").decode(errors="replace"))))
+        cursor = first_cursor(name, self._shards)
+        key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
+        plan_id = self._engine.execute(cursor.shard, "HGET", key, "id")
+        self._engine.run(
+            calls.delete(replace(cursor, id=(plan_id or b"").decode(errors="replace")))
+        )
         return plan_id is not None
 
     def close(self) -> None:

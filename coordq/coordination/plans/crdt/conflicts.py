@@ -1,4 +1,9 @@
-"""Finds lost writes and stale reads. The result depends on the edits, not on their arrival."""
+"""Finds lost writes and stale reads. The result depends on the edits, not on their arrival.
+
+Two writes are *concurrent* if neither writer had seen the other write. If both change the same
+field, or one removes the item, then one is *kept* and the other is *lost*. A read is *stale* if an
+item has declared that it is based on a value, and that value has changed since.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ class LostWrites:
     def __init__(self, generation: PlanGeneration, window_ms: int | None) -> None:
         self._generation = generation
         self._window_ms = window_ms
-        self._read = 0
+        self._log_index = 0
         self._unchecked: dict[str, list[AppliedWrite]] = defaultdict(list)
         self._own_items: set[str] = set()
         self._by_field: dict[tuple[str, str, bool], _ByPeer] = defaultdict(dict)
@@ -39,13 +44,13 @@ class LostWrites:
         self._new_in_snapshot = generation.base.conflicts
 
     def all(self) -> list[PlanConflict]:
-        """Those of the snapshot, then those since, oldest first."""
+        """Returns the conflicts in the snapshot, and then the newer ones, oldest first."""
         self._check()
         pairs = sorted(self._pairs.values(), key=lambda pair: (pair[0].position, _key(pair[0])))
         return [*self._generation.base.conflicts, *(_conflict(*pair) for pair in pairs)]
 
     def latest(self) -> list[PlanConflict]:
-        """Those that survive a trim."""
+        """Returns the newest conflicts, as many as the next snapshot keeps."""
         kept = []
         size = 0
         for conflict in reversed(self.all()):
@@ -58,7 +63,13 @@ class LostWrites:
     def take(
         self, is_unsent: Callable[[str], bool], *, own_items: bool = False
     ) -> list[PlanConflict]:
-        """Those not taken yet. One with an unsent edit waits: a trim may still reverse it."""
+        """Returns the conflicts that no earlier call has returned.
+
+        Args:
+            is_unsent: Tells whether Redis lacks an edit. A conflict with such an edit is left for
+                later, since a trim may still reverse which write is lost.
+            own_items: Also leaves those for later in which this replica has made neither write.
+        """
         self._check(own_items=own_items)
         taken = list(self._new_in_snapshot)
         keys = self._new
@@ -79,47 +90,52 @@ class LostWrites:
         return taken
 
     def _check(self, *, own_items: bool = False) -> None:
+        """Looks for conflicts of the new writes, or only of those to items edited here."""
         log = self._generation.log
         own = self._generation.document.own_peers
-        for new in log[self._read :]:
+        for new in log[self._log_index :]:
             self._unchecked[new.write.item].append(new)
             if new.position.peer in own:
                 self._own_items.add(new.write.item)
-        self._read = len(log)
-        items = sorted(self._unchecked.keys() & self._own_items if own_items else self._unchecked)
+        self._log_index = len(log)
+        items = sorted(item for item in self._unchecked if not own_items or item in self._own_items)
         for new in (write for item in items for write in self._unchecked.pop(item)):
             if new.write.action == "conflict":
-                self._note(new, new)
+                self._note(new, new)  # `rebase.py` has put both sides into this write
             elif not new.write.field.startswith("reads."):
                 self._check_write(new)
 
     def _check_write(self, new: AppliedWrite) -> None:
+        """Compares a write with the concurrent ones that it competes with, and indexes it."""
         item, field, action, _, _ = new.write
-        own = [self._by_item[item]]
-        rivals = [self._removals[item]]
-        if new.write.removes_item:
-            own, rivals = rivals, own
-        elif action in {"set", "unset", "splice"}:
-            own.append(self._by_field[item, field, action == "splice"])
-            rivals.append(self._by_field[item, field, False])
-            if field == "description" and action == "set":
-                rivals.append(self._by_field[item, field, True])
+        if new.write.removes_item:  # it competes with every other write to the item
+            indexes = [self._removals[item]]
+            rivals = [self._by_item[item]]
+        else:
+            indexes = [self._by_item[item]]
+            rivals = [self._removals[item]]
+            if action in {"set", "unset", "splice"}:  # labels and counters merge without a loss
+                indexes.append(self._by_field[item, field, action == "splice"])
+                rivals.append(self._by_field[item, field, False])
+                if field == "description" and action == "set":
+                    rivals.append(self._by_field[item, field, True])
         for old in self._concurrent(new, rivals):
-            lost, kept = (old, new) if old.position < new.position else (new, old)
-            beats_any = lost.write.removes_item and kept.write.field != "exists"
-            if beats_any or kept.write.action == "splice":
-                lost, kept = kept, lost
+            lost, kept = _lost_and_kept(old, new)
             if kept.write.field == "exists" or self._overwrites(kept, lost):
                 self._note(lost, kept)
-        for by_peer in own:
+        for by_peer in indexes:
             by_peer.setdefault(new.position.peer, []).append(new)
 
     def _overwrites(self, kept: AppliedWrite, lost: AppliedWrite) -> bool:
         """Whether a write to a field takes away the effect of a concurrent one."""
         has_seen = self._generation.document.has_seen
-        removals = (one for own in self._removals[kept.write.item].values() for one in own)
-        missed = [one.position for one in removals if not has_seen(kept.position, one.position)]
-        if any(has_seen(lost.position, one) for one in missed):
+        removals = (removal for own in self._removals[kept.write.item].values() for removal in own)
+        missed = [
+            removal.position
+            for removal in removals
+            if not has_seen(kept.position, removal.position)
+        ]
+        if any(has_seen(lost.position, position) for position in missed):
             return False  # `kept` was made in an earlier incarnation, and has lost to its removal
         if lost.write.action != "splice":
             return True
@@ -132,12 +148,14 @@ class LostWrites:
             for peer in by_peer.keys() - {new.position.peer}:
                 for old in reversed(by_peer[peer]):
                     if has_seen(new.position, old.position):
-                        break
+                        break  # then it has also seen this peer's earlier writes
                     if self._window_ms is None or abs(old.at_ms - new.at_ms) <= self._window_ms:
                         yield old
 
     def _note(self, lost: AppliedWrite, kept: AppliedWrite) -> None:
-        same = lost.write[:4] == kept.write[:4] and to_json(lost.write[3]) == to_json(kept.write[3])
+        """Records a conflict, unless nothing was really lost."""
+        same = lost.write.content == kept.write.content
+        same = same and to_json(lost.write.value) == to_json(kept.write.value)  # 1 is not True
         kept_by = lost.write.value["kept_by"] if lost is kept else kept.by
         if (same and lost is not kept) or both_from_tasks(lost.by, kept_by):
             return
@@ -151,8 +169,18 @@ class LostWrites:
         self._pairs[key] = lost, kept
 
 
+def _lost_and_kept(old: AppliedWrite, new: AppliedWrite) -> tuple[AppliedWrite, AppliedWrite]:
+    """Orders two concurrent writes. The later position wins, with two exceptions."""
+    earlier, later = (old, new) if old.position < new.position else (new, old)
+    edits_removed_item = earlier.write.removes_item and later.write.field != "exists"
+    splices_replaced_text = later.write.action == "splice"
+    if edits_removed_item or splices_replaced_text:
+        return later, earlier
+    return earlier, later
+
+
 def _key(lost: AppliedWrite) -> _WriteKey:
-    """One edit may write several labels, but any other field only once."""
+    """Identifies a write. One edit may write several labels, but any other field only once."""
     item, field, action, value, _ = lost.write
     if field == "labels":
         field = f"labels.{value['lost'] if action == 'conflict' else value}"
@@ -171,7 +199,7 @@ def _conflict(lost: AppliedWrite, kept: AppliedWrite) -> PlanConflict:
 
 
 def read_hash(generation: PlanGeneration, target: str) -> str:
-    """A hash of what a read sees now. target: `item`, or `item/field`."""
+    """Returns a hash of the current value of `target`, which is `item` or `item/field`."""
     name, _, field = target.partition("/")
     state = generation.item(name)
     return hash_of(state.value(field)) if field and state.exists else f"{state.content_hash():x}"
@@ -188,9 +216,10 @@ def stale_reads(generation: PlanGeneration) -> list[PlanConflict]:
                 unchanged[target.partition("/")[0]].append(read)
             else:
                 stale.append(read)
-    found = []
+    conflicts = []
     while stale:
         read = stale.popleft()
+        # Whatever is based on a stale item is stale too.
         stale.extend(unchanged.pop(read.write.item, ()))
         other, _, field = read.write.field.removeprefix("reads.").partition("/")
         source = generation.item(other)
@@ -205,5 +234,5 @@ def stale_reads(generation: PlanGeneration) -> list[PlanConflict]:
             at_ms=read.at_ms,
             other=other,
         )
-        found.append(conflict)
-    return found
+        conflicts.append(conflict)
+    return conflicts

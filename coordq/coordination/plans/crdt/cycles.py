@@ -33,8 +33,8 @@ def dependency_cycles(generation: PlanGeneration, items: Iterable[str]) -> list[
                 waiters[other].append(item)
                 stack.append((other, False))
     groups = (_take_group(item, waiters, seen) for item in reversed(finished) if item in seen)
-    found = (_conflict(generation, sorted(group)) for group in groups if len(group) > 1)
-    return sorted(found, key=lambda one: one.item)
+    conflicts = (_conflict(generation, sorted(group)) for group in groups if len(group) > 1)
+    return sorted(conflicts, key=lambda conflict: conflict.item)
 
 
 def _take_group(first: str, waiters: Mapping[str, list[str]], left: set[str]) -> list[str]:
@@ -42,16 +42,17 @@ def _take_group(first: str, waiters: Mapping[str, list[str]], left: set[str]) ->
     group = [first]
     left.remove(first)
     for item in group:  # the loop also visits the items that it adds
-        group += (found := left.intersection(waiters[item]))
-        left -= found
+        reached = left.intersection(waiters[item])
+        group += reached
+        left -= reached
     return group
 
 
 def _conflict(generation: PlanGeneration, group: list[str]) -> PlanConflict:
     writes = [generation.item(item).registers["after"] for item in group]
-    last = max(writes, key=lambda one: (one.at_ms, one.edit))
+    last = max(writes, key=lambda write: (write.at_ms, write.edit))
     return PlanConflict(
-        id=hash_of("cycle", group, [one.edit for one in writes]),
+        id=hash_of("cycle", group, [write.edit for write in writes]),
         kind="dependency-cycle",
         item=last.write.item,
         field="after",

@@ -1,55 +1,94 @@
-"""Lets the replicas of one process decode a delta only once: they all receive the same ones."""
+"""Lets the replicas of one process decode a delta only once.
+
+A *delta* is the bytes in which loro sends operations. Each writer, or *peer*, numbers its
+operations with a counter. After `LoroDocument` has imported deltas, it asks `lookup` for the edits
+in them, decodes only the missing ones, and passes those to `store`.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.loro_document import EditPosition
 
 SPANS_MAX: Final = 1024
 DELTA_BYTES_MAX: Final = 2048
 
-Span = tuple[bytes, int, int, int]
-"""A delta, and the operations that it has added: their peer, their first counter, their end."""
-Edit = tuple[Any, Any]
+
+class Span(NamedTuple):
+    """The operations of one peer that importing a delta has added to a document."""
+
+    delta: bytes
+    peer: int
+    start: int
+    """The counter of the first operation."""
+    end: int
+    """The counter after the last operation."""
+
+
+Edit = tuple["EditPosition", Any]
 """The position of an edit, and its JSON."""
+
+
+class CacheResult(NamedTuple):
+    """What the cache knows about some spans."""
+
+    edits: list[Edit]
+    ends: dict[int, int]
+    """For each peer, the counter from which the caller has to decode by itself."""
+    misses: list[Span]
+
 
 _edits: Final[dict[Span, list[Edit]]] = {}
 
 
-def lookup(spans: Iterable[Span]) -> tuple[list[Edit], dict[int, int], list[Span]]:
-    """Returns the cached edits, the counter at which they end for each peer, and the misses.
+def lookup(spans: Iterable[Span]) -> CacheResult:
+    """Returns the cached edits of some spans.
 
-    spans: without gaps, and in the order of their counters for each peer. After a peer's first
-    miss, its later spans count as misses too.
+    Args:
+        spans: For each peer, they must be in the order of their counters and have no gaps.
     """
-    cached: list[Edit] = []
-    ends = {}
-    misses = []
+    result = CacheResult(edits=[], ends={}, misses=[])
     missed_peers = set()
     for span in spans:
-        _, peer, _, end = span
-        if peer not in missed_peers and (edits := _edits.get(span)) is not None:
-            cached += edits
-            ends[peer] = end
+        edits = _edits.get(span)
+        # The caller decodes everything after a peer's first miss, so a later hit would be doubled.
+        if edits is None or span.peer in missed_peers:
+            missed_peers.add(span.peer)
+            result.misses.append(span)
         else:
-            missed_peers.add(peer)
-            misses.append(span)
-    return cached, ends, misses
+            result.edits.extend(edits)
+            result.ends[span.peer] = span.end
+    return result
 
 
-def store(spans: Sequence[Span], edits: Iterable[Edit]) -> None:
-    """Caches the sorted edits of the spans that `lookup` has missed."""
-    if len(_edits) + len(spans) > SPANS_MAX:
-        _edits.clear()
-    by_peer: dict[int, deque[Edit]] = defaultdict(deque)
-    for edit in edits:
-        by_peer[edit[0].peer].append(edit)
-    for span in spans:
-        delta, peer, _, end = span
-        remaining = by_peer[peer]
-        own = []
-        while remaining and remaining[0][0].counter < end:
-            own.append(remaining.popleft())
-        if len(delta) <= DELTA_BYTES_MAX:
-            _edits[span] = own
+def store(misses: Sequence[Span], edits: Iterable[Edit]) -> None:
+    """Divides decoded edits among the spans that they came from, and caches them.
+
+    Args:
+        misses: The spans that `lookup` did not have.
+        edits: All edits in those spans, sorted by position.
+    """
+    if len(_edits) + len(misses) > SPANS_MAX:
+        _edits.clear()  # replicas get a delta at about the same time, so old entries have no use
+    edits_by_peer: dict[int, deque[Edit]] = defaultdict(deque)
+    for position, text in edits:
+        edits_by_peer[position.peer].append((position, text))
+    for span in misses:
+        edits_of_span = _take_before(edits_by_peer[span.peer], span.end)
+        if len(span.delta) <= DELTA_BYTES_MAX:
+            _edits[span] = edits_of_span
+
+
+def _take_before(edits: deque[Edit], counter: int) -> list[Edit]:
+    """Removes the edits before a counter from one peer's sorted edits, and returns them."""
+    taken = []
+    while edits:
+        position, _ = edits[0]
+        if position.counter >= counter:
+            break
+        taken.append(edits.popleft())
+    return taken

@@ -30,28 +30,37 @@ def extended_order(
     order: bytes, document: LoroDocument, positions: Mapping[str, EditPosition]
 ) -> bytes:
     """Returns `order` with one more generation."""
-    edits = {position[1:]: _split(edit) for edit, position in positions.items()}
-    follows = document.parents()
-    starts: dict[int, int] = {}
+    edits = {
+        (position.peer, position.counter): _split(edit) for edit, position in positions.items()
+    }
+    parents_by_operation = document.parents()
+    next_counters: dict[int, int] = {}
     graph: dict[str, list[Any]] = {}
     for (peer, counter), (writer, number) in edits.items():
-        parents = [edits[o] for o in follows.get((peer, starts.get(peer, 0)), ()) if o in edits]
-        starts[peer] = counter + 1
+        # An edit's position is its last operation, but loro stores parents at the first one.
+        first_operation = (peer, next_counters.get(peer, 0))
+        next_counters[peer] = counter + 1
+        operations = parents_by_operation.get(first_operation, ())
+        parents = [edits[operation] for operation in operations if operation in edits]
         if parents or writer not in graph:
             graph.setdefault(writer, []).append([number, sorted(parents)])
     if not graph:
         return order
     newest = to_json(graph).encode() + b" "
-    return newest + order[: order.rfind(b" ", 0, max(0, ORDER_BYTES - len(newest))) + 1]
+    room = max(0, ORDER_BYTES - len(newest))
+    end_of_whole_generations = order.rfind(b" ", 0, room) + 1
+    return newest + order[:end_of_whole_generations]
 
 
-def compare_trimmed(order: bytes, one: str, other: str) -> CausalRelation:
+def compare_trimmed(order: bytes, edit: str, other: str) -> CausalRelation:
     """Compares two edits that a snapshot contains; `unknown` if `order` has dropped both."""
-    first = _split(one)
+    first = _split(edit)
     second = _split(other)
     try:
         for graph in map(read_json, order.split()):
-            has_first, has_second = _has(graph, first), _has(graph, second)
+            # Generations come newest first, so an edit that this one lacks is older.
+            has_first = _has(graph, first)
+            has_second = _has(graph, second)
             if has_second and (not has_first or _follows(graph, second, first)):
                 return CausalRelation.BEFORE
             if has_first and (not has_second or _follows(graph, first, second)):
@@ -59,20 +68,27 @@ def compare_trimmed(order: bytes, one: str, other: str) -> CausalRelation:
             if has_first:
                 return CausalRelation.CONCURRENT
     except (ValueError, TypeError, LookupError) as error:
-        log_unreadable("order of edit", one, error)
+        log_unreadable("order of edit", edit, error)
     return CausalRelation.UNKNOWN
 
 
 def _has(graph: dict[str, list[Any]], edit: _Edit) -> bool:
-    return edit[0] in graph and graph[edit[0]][0][0] <= edit[1]
+    """Whether an edit that no newer generation has was made in this one."""
+    writer, number = edit
+    if writer not in graph:
+        return False
+    first_number: int = graph[writer][0][0]
+    return first_number <= number
 
 
 def _follows(graph: dict[str, list[Any]], later: _Edit, earlier: _Edit) -> bool:
-    visited: dict[str, int] = {}
+    """Whether a chain of parents leads from `later` back to `earlier`."""
+    earlier_writer, earlier_number = earlier
+    visited: dict[str, int] = {}  # how many rows of each writer were followed
     stack = [later]
     while stack:
         writer, number = stack.pop()
-        if writer == earlier[0] and number >= earlier[1]:
+        if writer == earlier_writer and number >= earlier_number:
             return True
         rows = graph[writer]
         index = visited.get(writer, 0)

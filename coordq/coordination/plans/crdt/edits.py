@@ -30,7 +30,7 @@ to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sor
 
 
 def hash_of(*values: Any, size: int = 8) -> str:
-    """A hash of JSON values that every replica computes alike. size: in bytes."""
+    """Returns a hash of JSON values, `size` bytes in hex, that every replica computes alike."""
     return blake2b(to_json(values).encode(), digest_size=size).hexdigest()
 
 
@@ -40,9 +40,9 @@ def shortened(value: Any) -> Any:
     return value if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 
 
-def both_from_tasks(one: str, other: str) -> bool:
+def both_from_tasks(writer: str, other: str) -> bool:
     """Whether two writers only copy the state of a task, so that a lost write loses nothing."""
-    return one.startswith("task:") and other.startswith("task:")
+    return writer.startswith("task:") and other.startswith("task:")
 
 
 class FieldWrite(NamedTuple):
@@ -55,6 +55,11 @@ class FieldWrite(NamedTuple):
     observed: Sequence[str] = ()
     """For a label: the edits that had added it, as far as the writer knew. For a description: the
     edit that had set it, and for a splice also the `text_name` of that write."""
+
+    @property
+    def content(self) -> tuple[str, str, str, Any]:
+        """The write without `observed`."""
+        return self.item, self.field, self.action, self.value
 
     @property
     def adds_item(self) -> bool:
@@ -91,14 +96,15 @@ class PlanEdit(NamedTuple):
 
     def text(self) -> str:
         """The edit as JSON."""
-        return to_json([*self[:4], *(one if one.observed else one[:4] for one in self.writes)])
+        rows = [write if write.observed else write.content for write in self.writes]
+        return to_json([self.writer, self.number, self.by, self.at_ms, *rows])
 
 
 def read_edit(text: Any) -> PlanEdit:
     """Parses `PlanEdit.text`. Raises ValueError or TypeError if coordq did not write it."""
     writer, number, by, at_ms, *writes = from_json(text)
     check_origin(writer, number, by, at_ms)
-    return PlanEdit(writer, number, by, at_ms, [check_write(FieldWrite(*one)) for one in writes])
+    return PlanEdit(writer, number, by, at_ms, [check_write(FieldWrite(*row)) for row in writes])
 
 
 def check_origin(writer: str, number: int, by: str, at_ms: int) -> None:
@@ -119,8 +125,8 @@ def _is_name(value: object) -> bool:
     return isinstance(value, str) and NAME.match(value) is not None
 
 
-def _is_text(value: object, least: int, most: int) -> bool:
-    return isinstance(value, str) and least <= len(value) <= most
+def _is_text(value: object, shortest: int, longest: int) -> bool:
+    return isinstance(value, str) and shortest <= len(value) <= longest
 
 
 FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
@@ -151,7 +157,8 @@ def check_write(write: FieldWrite) -> FieldWrite:
     kind, slash, name = str.rpartition(item, "/")
     check_name(kind or "item", name)
     wanted = "a known kind of value" if slash and kind not in SHARED_KINDS else _broken_rule(write)
-    depth = DEPTH_MAX + (write.action == "conflict")
+    # A conflict wraps the values of both sides in a dict.
+    depth = DEPTH_MAX + 1 if action == "conflict" else DEPTH_MAX
     if wanted is None and not (is_json(write.value, depth) and is_json(write.field)):
         wanted = (
             "JSON: valid text, finite numbers of 64 bits, True, False, None, lists, and dicts with "
@@ -177,6 +184,7 @@ def invalid(item: str, field: str, value: object, wanted: str) -> InvalidInput:
 
 
 def _broken_rule(write: FieldWrite) -> str | None:
+    """Returns None for a valid write, or else what the error should ask for."""
     _, field, action, value, observed = write
     group = str.partition(field, ".")[:2]
     if action == "set" and field in FIELD_RULES:
@@ -185,7 +193,7 @@ def _broken_rule(write: FieldWrite) -> str | None:
     wanted = "a known field and action"
     if action in {"add", "discard"}:
         valid = field == "labels" and _is_text(value, 1, KEY_MAX)
-        valid = valid and all(type(one) is str and one.isascii() for one in observed)
+        valid = valid and all(type(edit) is str and edit.isascii() for edit in observed)
         wanted = f"text of 1 to {KEY_MAX} characters"
     elif action == "increment":
         valid = group == ("counters", ".") and is_number(value, -AMOUNT_MAX, AMOUNT_MAX)
@@ -193,7 +201,7 @@ def _broken_rule(write: FieldWrite) -> str | None:
     elif field == "description" and action in {"set", "splice"}:
         valid = has_shape(value, str if action == "set" else [[(int, str, None)]])
         valid = valid and has_shape(observed, [str]) and is_json(observed)
-        valid = valid and len(observed) == 1 + (action == "splice")
+        valid = valid and len(observed) == (2 if action == "splice" else 1)
         wanted = "text"
     elif action == "conflict":
         valid = has_shape(value, {"kept": object, "lost": object, "kept_by": str})
@@ -208,7 +216,7 @@ def is_json(value: Any, depth: int = DEPTH_MAX) -> bool:
     if isinstance(value, str):
         return value.isascii() or value.encode(errors="replace").decode() == value
     if isinstance(value, list):
-        return depth > 0 and all(is_json(one, depth - 1) for one in value)
+        return depth > 0 and all(is_json(element, depth - 1) for element in value)
     if isinstance(value, dict):
         keys_valid = all(isinstance(key, str) and is_json(key) for key in value)
         return keys_valid and is_json(list(value.values()), depth)

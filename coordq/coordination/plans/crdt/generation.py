@@ -1,4 +1,9 @@
-"""A plan between two trims: a snapshot, and the edits that were made on it."""
+"""A plan between two trims: a snapshot, and the edits that were made on it.
+
+A *trim* replaces the history of a plan with a snapshot, and so begins the next *generation*. The
+snapshot has one line for each item. An item's line is parsed, and its new writes are applied, only
+when somebody reads that item.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +85,7 @@ class PlanGeneration:
         return self._item_to_change(name) if name in self._unapplied else self._parsed(name)
 
     def _parsed(self, name: str) -> ItemState:
+        """Returns an item's state without applying its pending writes."""
         if name not in self._items and name in self.base.lines:
             try:
                 self._items[name] = ItemState.read(name, self.base.lines[name])
@@ -89,6 +95,7 @@ class PlanGeneration:
         return self._items.get(name) or ItemState(name)
 
     def _item_to_change(self, name: str) -> ItemState:
+        """Applies an item's pending writes, after saving its old values for `digest`."""
         if name not in self._changed:
             self._items[name] = self._parsed(name)
             self._changed[name] = self._items[name].copy_values()
@@ -96,7 +103,7 @@ class PlanGeneration:
         writes = self._unapplied.pop(name, ())
         for applied in writes:
             state.apply(applied, self.document.has_seen)
-        if any(one.write.field in {"description", "exists"} for one in writes):
+        if any(pending.write.field in {"description", "exists"} for pending in writes):
             self._update_text(state)
         return state
 
@@ -126,10 +133,10 @@ class PlanGeneration:
         unchanged_count = len(self.base.lines) - len(self._changed) + len(self._created)
         if unchanged_count < len(self._changed) // 4:  # quicker than to hash the changed ones twice
             unchanged = self.base.lines.keys() - self._changed.keys()
-            rest = sum(self._parsed(one).content_hash() for one in unchanged)
+            rest = sum(self._parsed(name).content_hash() for name in unchanged)
         else:
             rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
-        return (rest + sum(self._items[one].content_hash() for one in self._changed)) % (1 << 128)
+        return (rest + sum(self._items[name].content_hash() for name in self._changed)) % (1 << 128)
 
     def first_texts(self, edit: PlanEdit) -> Iterator[tuple[Clock, bytes]]:
         """The deltas to merge before an edit splices a text for the first time, with their clocks.
@@ -137,14 +144,17 @@ class PlanGeneration:
         They have to travel with the edit. The texts of the snapshot need none.
         """
         for write in edit.writes:
-            is_first = write.action == "splice" and (name := write.text_name) not in self._spliced
-            if is_first and write.observed[0] and (text := self.item(write.item).text):
+            if write.action != "splice" or write.text_name in self._spliced:
+                continue
+            name = write.text_name
+            set_by_edit = write.observed[0]  # "" for a text of the snapshot
+            if set_by_edit and (text := self.item(write.item).text):
                 peer = first_text_peer(name, text)
                 body = self.document.first_text(name, text, peer)
                 yield {peer: len(text)}, self.checksum(body) + body
 
     def commit(self, edit: PlanEdit, text: str) -> None:
-        """Makes a valid edit of this replica. text: its JSON."""
+        """Applies a valid edit of this replica, and appends its JSON `text` to the document."""
         for write in edit.writes:
             if write.action == "splice":
                 self.document.splice(write.text_name, write.value)
@@ -194,21 +204,22 @@ class PlanGeneration:
         if latest >= self.writers.get(writer, latest):
             self.writers[writer] = latest
         for index, applied in enumerate(writes):
-            item, field = applied.write[:2]
+            item = applied.write.item
             self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
             if item not in self.base.lines:
                 created = position, index
                 self._created[item] = min(created, self._created.get(item, created))
-            if field.startswith("reads."):
+            if applied.write.field.startswith("reads."):
                 self.readers.add(item)
 
-    def compare(self, one: str, other: str) -> CausalRelation:
-        """What one edit is to another, by their ids."""
-        (writer, number), (other_writer, other_number) = one.split("#"), other.split("#")
-        first = self.positions.get(one)
+    def compare(self, edit: str, other: str) -> CausalRelation:
+        """Returns whether `edit` came before or after `other`, or neither. Both are ids."""
+        writer, number = edit.split("#")
+        other_writer, other_number = other.split("#")
+        first = self.positions.get(edit)
         second = self.positions.get(other)
-        if one == other:
+        if edit == other:
             return CausalRelation.SAME
         if writer == other_writer:
             before = int(number) < int(other_number)
@@ -217,12 +228,12 @@ class PlanGeneration:
             if not self.document.has_seen(later, earlier):
                 return CausalRelation.CONCURRENT
             before = first < second
-        elif not (self.has_edit(one) and self.has_edit(other)):
+        elif not (self.has_edit(edit) and self.has_edit(other)):
             return CausalRelation.UNKNOWN
         elif first or second:
-            before = first is None
+            before = first is None  # the edit without a position is in the snapshot
         else:
-            return compare_trimmed(self.base.order, one, other)
+            return compare_trimmed(self.base.order, edit, other)
         return CausalRelation.BEFORE if before else CausalRelation.AFTER
 
     def snapshot(self, conflicts: list[PlanConflict], now_ms: int) -> PlanSnapshot:
@@ -234,14 +245,18 @@ class PlanGeneration:
             elif self._items[name].content_hash():
                 lines[name] = self._items[name].line()
         texts = {name: self._items[name].text for name in self._changed}
-        writers = sorted(self.writers.items(), key=lambda one: (-one[1][1], one[0]))
-        kept = max(WRITERS_KEPT, sum(at == self.base.generation for _, (_, at) in writers))
+        last_active = {writer: generation for writer, (_, generation) in self.writers.items()}
+        writers = sorted(last_active, key=lambda writer: (-last_active[writer], writer))
+        active_now = list(last_active.values()).count(self.base.generation)
+        kept = max(WRITERS_KEPT, active_now)
         return PlanSnapshot(
             generation=self.base.generation + 1,
-            at_ms=min(now_ms, max([self.base.at_ms, *(one.at_ms for one in self.log)])),
+            at_ms=min(now_ms, max([self.base.at_ms, *(applied.at_ms for applied in self.log)])),
             digest=self.digest(),
-            writers=dict(writers[:kept]),
-            forgotten=max([self.base.forgotten, *(at for _, (_, at) in writers[kept:])]),
+            writers={writer: self.writers[writer] for writer in writers[:kept]},
+            forgotten=max(
+                [self.base.forgotten, *(last_active[writer] for writer in writers[kept:])]
+            ),
             readers=sorted(self.readers & lines.keys()),
             conflicts=conflicts,
             lines=lines,

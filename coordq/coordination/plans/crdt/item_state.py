@@ -84,6 +84,7 @@ class ItemState:
         """The edits that have added this incarnation of the item."""
         self.history: list[AppliedWrite] = []
         self._removed = IN_SNAPSHOT
+        """The position of its last removal. Writes before that have no effect."""
         self._hash: int | None = None
 
     @property
@@ -93,13 +94,15 @@ class ItemState:
 
     def current(self, field: str) -> AppliedWrite | None:
         """The write that gave a field its value; None if it has none."""
-        found = self.registers.get(field)
-        return found if found and found.write.action == "set" else None
+        last = self.registers.get(field)
+        return last if last and last.write.action == "set" else None
 
     def keys(self, prefix: str) -> list[str]:
         """The fields with a value that start with `prefix`, without it, sorted."""
-        found = (one for one in self.registers if one.startswith(prefix) and self.current(one))
-        return sorted(field.removeprefix(prefix) for field in found)
+        fields = (
+            field for field in self.registers if field.startswith(prefix) and self.current(field)
+        )
+        return sorted(field.removeprefix(prefix) for field in fields)
 
     def value(self, field: str, default: Any = None) -> Any:
         """A copy of the value of a field of any kind."""
@@ -110,33 +113,33 @@ class ItemState:
         if field.startswith("counters."):
             total = self.counters.get(field, 0)
             return int(total) if total.denominator == 1 else float(total)
-        found = self.current(field)
-        return deepcopy(found.write.value if found else default)
+        current = self.current(field)
+        return deepcopy(current.write.value if current else default)
 
     def last_writer(self, field: str = "") -> str:
         """The name of who changed a field last, or any field; "" if that is not known."""
-        for one in reversed(self.history):
-            if one.write.action != "conflict" and field in {"", one.write.field}:
-                return str(one.by)
+        for applied in reversed(self.history):
+            if applied.write.action != "conflict" and field in {"", applied.write.field}:
+                return str(applied.by)
         return ""
 
     def has(self, write: FieldWrite) -> bool:
         """Whether a write would set a field to what it holds already."""
         if write.field == "description":
             return write.action == "set" and write.value == self.text
-        found = self.current(write.field)
-        if write.action == "set" and found:
-            held = found.write.value
+        current = self.current(write.field)
+        if write.action == "set" and current:
+            held = current.write.value
             return held == write.value and to_json(held) == to_json(write.value)
-        return write.action == "unset" and not found
+        return write.action == "unset" and not current
 
     def content_hash(self) -> int:
         """A hash of 128 bits of all values, without declared reads; 0 if there are none."""
         if self._hash is None:
             fields = {
-                field: one.write.value
-                for field, one in self.registers.items()
-                if one.write.action == "set" and not field.startswith("reads.")
+                field: applied.write.value
+                for field, applied in self.registers.items()
+                if applied.write.action == "set" and not field.startswith("reads.")
             }
             counters = {field: str(total) for field, total in self.counters.items()}
             content = [fields, sorted(self.labels), counters, self.text]
@@ -147,15 +150,20 @@ class ItemState:
     def copy_values(self) -> ItemState:
         """A state with the same values, and without history."""
         copy = ItemState(self.name)
-        copy.registers, copy.labels = self.registers.copy(), self.labels.copy()
-        copy.counters, copy.text, copy._hash = self.counters.copy(), self.text, self._hash
+        copy.registers = self.registers.copy()
+        copy.labels = self.labels.copy()
+        copy.counters = self.counters.copy()
+        copy.text = self.text
+        copy._hash = self._hash
         return copy
 
     def without_run(self) -> ItemState:
         """A state with the same values, except for those that were copied from a task or flow."""
         copy = self.copy_values()
         writes = self.registers.items()
-        copy.registers = {field: one for field, one in writes if not one.by.startswith("task:")}
+        copy.registers = {
+            field: applied for field, applied in writes if not applied.by.startswith("task:")
+        }
         copy._hash = None  # noqa: SLF001 - our own class
         return copy
 
@@ -188,16 +196,17 @@ class ItemState:
             self.added_by = {}
             empty = FieldWrite(self.name, "description", "set", "", ["removed", applied.edit])
             self.text_write = applied._replace(write=empty)
+            # Later writes may have arrived before this removal, so they are applied again.
             writes = self.history[bisect(self.history, self._removed, key=_POSITION) :]
-        for one in writes:
-            if one.write.adds_item:
-                self.added_by[one.edit] = one.position
+        for candidate in writes:
+            if candidate.write.adds_item:
+                self.added_by[candidate.edit] = candidate.position
             # A writer who had not seen the addition has edited an earlier incarnation.
             if any(
-                one.position == added or has_seen(one.position, added)
+                candidate.position == added or has_seen(candidate.position, added)
                 for added in self.added_by.values()
             ):
-                self._merge(one)
+                self._merge(candidate)
 
     def _merge(self, applied: AppliedWrite) -> None:
         _, field, action, value, observed = applied.write
@@ -218,12 +227,13 @@ class ItemState:
     def line(self) -> bytes:
         """The state as one line of a snapshot."""
         first_kept = len(self.history) - HISTORY_KEPT
-        history = [
-            [*one.write[1:4], one.edit, one.by, one.at_ms, int(current)]
-            for index, one in enumerate(self.history)
-            if (current := self.current(one.write.field) is one)
-            or (index >= first_kept and len(to_json(one.write.value)) <= _OLD_VALUE_MAX)
-        ]
+        history = []
+        for index, applied in enumerate(self.history):
+            _, field, action, value, _ = applied.write
+            is_current = self.current(field) is applied
+            if is_current or (index >= first_kept and len(to_json(value)) <= _OLD_VALUE_MAX):
+                origin = (applied.edit, applied.by, applied.at_ms)
+                history.append([field, action, value, *origin, int(is_current)])
         labels = {label: sorted(adds) for label, adds in self.labels.items()}
         counters = {field: total.as_integer_ratio() for field, total in self.counters.items()}
         last_add = self.current("exists")

@@ -1,5 +1,9 @@
 """The only file that imports loro: a log of edits in causal order, and texts that merge.
 
+Each edit is one loro operation, which writes the edit's JSON to a map. coordq never reads that map,
+but only loro's log of operations. A *peer* is one writer, which numbers its operations with a
+*counter*. A *delta* is a range of operations as bytes, and a *blob* is a delta with loro's header.
+
 loro raises bare `BaseException`, also for a panic, and after a panic the document cannot be used.
 So errors become UnrecognizedData here, and a document that a delta has broken is built again.
 """
@@ -84,22 +88,24 @@ def _check_first_text(peer: int, changes: list[dict[str, Any]]) -> None:
     container = changes[0]["ops"][0]["container"]
     for change in changes:
         deps = [change["id"].replace(f"{len(text)}@", f"{len(text) - 1}@")] if text else []
-        found = [change["deps"], change["lamport"]]
+        actual = [change["deps"], change["lamport"]]
         wanted = [deps, len(text)]
-        for one in change["ops"]:
-            found += one["container"], one["counter"], one["content"]["pos"]
+        for operation in change["ops"]:
+            actual += operation["container"], operation["counter"], operation["content"]["pos"]
             wanted += container, len(text), len(text)
-            text += one["content"]["text"]
-        if found != wanted:
+            text += operation["content"]["text"]
+        if actual != wanted:
             raise ValueError("a delta misplaces the first characters of a text")
     if peer != first_text_peer(container.removeprefix(_TEXT_ID).removesuffix(":Text"), text):
         raise ValueError("a delta changes the first characters of a text")
 
 
 class LoroDocument:
-    """A loro document that starts from the result of `export_texts`. It is not thread-safe.
+    """A loro document. It is not thread-safe, and every method may raise UnrecognizedData.
 
-    peer: 1 to 2**63, and used by no other document. Every method may raise UnrecognizedData.
+    Args:
+        peer: A number from 1 to 2**63 that no other document uses.
+        texts: The texts with which it starts, from `export_texts`.
     """
 
     def __init__(self, peer: int, texts: bytes = b"") -> None:
@@ -109,13 +115,16 @@ class LoroDocument:
         """Also the earlier ones, see `change_peer`."""
         self._texts = texts
         self._applied: list[bytes] = []
+        """The good blobs so far, from which `_rebuild` makes the document again."""
         self._unsaved: tuple[int, int] | None = None
         """The counters of own edits that `_applied` lacks; only a merge needs them there."""
         self._waiting: dict[tuple[bytes, ...], Clock] = {}
+        """The batches that lack a predecessor, each with the clock that will include it."""
         self._last_vector: tuple[EditPosition, Any] | None = None
         """`has_seen` is asked about one edit many times in a row."""
         self._rebuild()
-        self._start, self._start_vector = self.clock(), self._doc.oplog_vv
+        self._start = self.clock()
+        self._start_vector = self._doc.oplog_vv
 
     @_converted_errors()
     def _rebuild(self) -> None:
@@ -139,7 +148,7 @@ class LoroDocument:
             status = self._doc.import_(blob)
             if len(blobs) <= delta_cache.SPANS_MAX:
                 for peer, (start, end) in status.success.inner().items():
-                    spans.append((blob, peer, start, end))
+                    spans.append(Span(blob, peer, start, end))
             if (pending := status.pending) is not None:
                 for peer, (_, end) in pending.inner().items():
                     ends[peer] = max(end, ends.get(peer, 0))
@@ -207,21 +216,34 @@ class LoroDocument:
     def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
         """By peer and counter, the operations of other peers that an operation follows directly."""
         log = from_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
-        found = {}
+
+        def read_id(text: str) -> tuple[int, int]:
+            counter, peer_index = text.split("@")
+            return int(log["peers"][int(peer_index)]), int(counter)
+
+        parents = {}
         for change in log["changes"]:
-            ids = (one.split("@") for one in (change["id"], *change["deps"]))
-            own, *others = ((int(log["peers"][int(index)]), int(counter)) for counter, index in ids)
-            found[own] = [one for one in others if one[0] != own[0]]
-        return found
+            own_peer, own_counter = read_id(change["id"])
+            dependencies = map(read_id, change["deps"])
+            parents[own_peer, own_counter] = [
+                (peer, counter) for peer, counter in dependencies if peer != own_peer
+            ]
+        return parents
 
     @_converted_errors()
     def commit(self, edit: str, start: int) -> EditPosition:
-        """Appends an edit to the log. start: the first counter after this peer's last edit."""
+        """Appends an edit to the log, and returns its position.
+
+        Args:
+            edit: Its JSON.
+            start: The first counter after this peer's last edit.
+        """
         self._attached_doc().get_map(_LOG).insert(_LOG, edit)
         self._doc.commit()
         counter = self._doc.oplog_vv.get_last(self.peer)
         change = self._doc.get_change(self._loro.ID(self.peer, counter))
-        self._unsaved = self._unsaved[0] if self._unsaved else start, counter + 1
+        first_unsaved = self._unsaved[0] if self._unsaved else start
+        self._unsaved = (first_unsaved, counter + 1)
         return EditPosition(change.lamport + counter - change.id.counter, self.peer, counter)
 
     @_converted_errors()
@@ -256,7 +278,8 @@ class LoroDocument:
 
     def _save_own_edits(self) -> None:
         if self._unsaved:
-            (start, end), self._unsaved = self._unsaved, None
+            start, end = self._unsaved
+            self._unsaved = None
             self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
 
     def merge(self, deltas: Sequence[bytes]) -> tuple[list[ImportResult], int]:
@@ -264,10 +287,18 @@ class LoroDocument:
         self._save_own_edits()
         blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
         refused = len(deltas) - len(blobs)
+        if not blobs:
+            return [], refused
         try:
-            return [self._import(blobs)] if blobs else [], refused
+            return [self._import(blobs)], refused
         except UnrecognizedData:
-            suspects = [*blobs, *(blob for batch in self._waiting for blob in batch)]
+            imported, damaged = self._import_singly(blobs)
+            return imported, refused + damaged
+
+    def _import_singly(self, blobs: Sequence[bytes]) -> tuple[list[ImportResult], int]:
+        """Finds the damaged blobs of a batch that has failed, and imports the others."""
+        suspects = [*blobs, *(blob for batch in self._waiting for blob in batch)]
+        refused = 0
         self._waiting.clear()
         self._rebuild()
         imported: list[ImportResult] = []
@@ -286,6 +317,7 @@ class LoroDocument:
         return imported, refused
 
     def _is_ready(self, blob: bytes) -> bool:
+        """Whether the document has all that a blob depends on, or the blob cannot be read."""
         try:
             with _converted_errors():
                 meta = self._loro.LoroDoc.decode_import_blob_meta(blob, check_checksum=True)
@@ -317,7 +349,11 @@ class LoroDocument:
         return imported
 
     def _added_since(self, before: Any, spans: Sequence[Span]) -> ImportResult:
-        """The edits and texts since `before`. spans: what each delta added; () skips the cache."""
+        """Returns the edits and texts that were added since the version vector `before`.
+
+        Args:
+            spans: What each delta has added. Without any, the cache is not used.
+        """
         cached, ends, misses = delta_cache.lookup(spans)
         if spans and not misses:
             return ImportResult(sorted(cached), set())
@@ -333,6 +369,7 @@ class LoroDocument:
         return ImportResult(sorted(edits + cached) if cached else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
+        """Returns the edits and changed texts in loro's JSON log. Raises ValueError for others."""
         edits = []
         texts = set()
         first_texts = dict[int, list[Any]]()

@@ -1,4 +1,9 @@
-"""What a replica does when it comes back across a trim: it repeats edits, and reports changes."""
+"""What a replica does when another one has replaced the plan's history with a snapshot.
+
+A delta fits only the snapshot on which it was made. So the replica repeats those of its own edits
+that the new snapshot lacks. A write whose field somebody has changed meanwhile is not repeated, and
+becomes a conflict. The replica also works out which changes it has missed, for its watchers.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ class OwnEdit:
     """An edit of this replica, with what is needed to send it and to repeat it."""
 
     edit: PlanEdit
-    found: list[str | None]
+    preconditions: list[str | None]
     """For each write, the `precondition` at the time."""
     added_by: dict[str, tuple[str, ...]]
     """The incarnation of each item that it has edited."""
@@ -51,18 +56,25 @@ def is_forgotten(generation: PlanGeneration, own: OwnEdit) -> bool:
 
 
 def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) -> PlanEdit:
-    """The edit for a new generation: each write as it was, or a conflict in its place.
+    """Returns the edit for a new generation: each write as it was, or a conflict in its place.
 
-    not_removed: gains the items whose removal became a conflict. They cannot be added again.
+    Args:
+        not_removed: The items whose removal became a conflict, so that a later edit cannot add them
+            again. This function adds to it.
     """
     writes = []
-    uncertain = is_forgotten(generation, own)
+    may_have_arrived = is_forgotten(generation, own)
     added = {write.item for write in own.edit.writes if write.adds_item} - not_removed
-    for write, found in zip(own.edit.writes, own.found, strict=True):
+    for write, expected in zip(own.edit.writes, own.preconditions, strict=True):
         state = generation.item(write.item)
-        is_same = (write.item in added and not uncertain) or "/" in write.item
-        is_same = is_same or any(one in state.added_by for one in own.added_by[write.item])
-        unchanged = is_same and not uncertain and precondition(state, write) == found
+        is_shared_value = "/" in write.item  # it cannot be removed
+        same_incarnation = is_shared_value or (write.item in added and not may_have_arrived)
+        same_incarnation = same_incarnation or any(
+            edit in state.added_by for edit in own.added_by[write.item]
+        )
+        unchanged = (
+            same_incarnation and not may_have_arrived and precondition(state, write) == expected
+        )
         if write.field == "description" and state.has(write):
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
@@ -74,7 +86,7 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
         elif not write.field.startswith("reads."):
             if write.removes_item:
                 not_removed.add(write.item)
-            whole_item = write.removes_item or not (state.exists and is_same)
+            whole_item = write.removes_item or not (state.exists and same_incarnation)
             sides = {
                 "kept": shortened(state.value(write.field)) if state.exists else None,
                 "lost": shortened(write.value),
@@ -97,20 +109,27 @@ def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedW
     for name in (*changed, *(name for name in old.names() if name not in base.lines)):
         before = old.item(name)
         after = new.item(name)
-        known = {one.edit for one in before.history}
-        unseen = [one for one in after.history if not (one.edit in known or old.has_edit(one.edit))]
-        yield from (one for one in unseen if one.position == IN_SNAPSHOT)
-        reported = {to_json(one.write[:4]) for one in unseen}
+        known = {applied.edit for applied in before.history}
+        unseen = [
+            applied
+            for applied in after.history
+            if not (applied.edit in known or old.has_edit(applied.edit))
+        ]
+        yield from (applied for applied in unseen if applied.position == IN_SNAPSHOT)
+        reported = {to_json(applied.write.content) for applied in unseen}
         for write in _differences(before, after):
-            if to_json(write[:4]) not in reported:
+            if to_json(write.content) not in reported:
                 yield AppliedWrite(IN_SNAPSHOT, write, "", "", base.at_ms)
 
 
 def _differences(before: ItemState, after: ItemState) -> Iterator[FieldWrite]:
     name = before.name
     if not after.exists:
-        yield from [FieldWrite(name, "exists", "unset")] if before.exists else []
+        if before.exists:
+            yield FieldWrite(name, "exists", "unset")
         return
-    yield from (FieldWrite(name, one, "unset") for one in before.keys("") if not after.current(one))
+    yield from (
+        FieldWrite(name, field, "unset") for field in before.keys("") if not after.current(field)
+    )
     for label in sorted(before.labels.keys() ^ after.labels.keys()):
         yield FieldWrite(name, "labels", "add" if label in after.labels else "discard", label)

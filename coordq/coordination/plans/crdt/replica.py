@@ -1,4 +1,9 @@
-"""One copy of a plan. It does no I/O: deltas, snapshots, time and its id come in as values."""
+"""One copy of a plan. It does no I/O: deltas, snapshots, time and its id come in as values.
+
+`replication/replica_sync.py` drives it. It sends what `outgoing` returns and then calls
+`acknowledge`, passes the deltas of others to `merge`, and calls `rebase` when Redis has a new
+snapshot or has lost deltas.
+"""
 
 from __future__ import annotations
 
@@ -62,13 +67,16 @@ def _copied(conflict: PlanConflict) -> PlanConflict:
 
 
 class Replica:
-    """A copy of a plan; `plan` reads and edits it. All methods are thread-safe.
+    """A copy of a plan, which `plan` reads and edits. All methods are thread-safe.
 
-    me: the name under which edits appear. peer: a random number of 63 bits that no other replica
-    has, not even after a restart or a fork. window_ms: concurrent writes further apart are not
-    reported; None reports all; it must be the same on all replicas.
+    Args:
+        me: The name under which its edits appear.
+        peer: A random number of 63 bits that no other replica has, even after a restart or a fork.
+        window_ms: Concurrent writes that are further apart are not reported. None reports all. It
+            must be the same on all replicas.
 
-    Raises UnrecognizedData for a damaged snapshot.
+    Raises:
+        UnrecognizedData: If the snapshot is damaged.
     """
 
     def __init__(
@@ -95,11 +103,13 @@ class Replica:
         self._unsent: deque[OwnEdit] = deque()
         self._acknowledged: deque[OwnEdit] = deque(maxlen=RECENT_MAX)
         self._resend: OutgoingDelta | None = None
+        """The edits, of any writer, that Redis has lost. They are sent before anything else."""
         self._previous: dict[bytes, bytes] = {}
         """The edits of the last generation by its snapshot's id: a failover may undo the trim."""
         self._changes: deque[AppliedWrite] = deque(maxlen=RECENT_MAX)
         self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
         self._reported: dict[str, None] = {}
+        """The ids of the conflicts that were reported, the most recently seen one last."""
         self._titles: SimilarTitles | None = None
         self._titles_due: set[str] = set()
         self._use(self._new_generation(read_snapshot(snapshot)))
@@ -113,8 +123,11 @@ class Replica:
     def _use(self, generation: PlanGeneration) -> None:
         self.generation = generation
         self._lost = LostWrites(generation, self._window_ms)
-        self._titles_checked = self._taken = 0
-        self._stale: tuple[int, list[PlanConflict]] = -1, []
+        # The length of the generation's log when each of these was last brought up to date.
+        self._titles_checked = 0
+        self._conflicts_checked = 0
+        self._stale_checked = -1
+        self._stale: list[PlanConflict] = []
         self._stale_items: set[str] = set()
 
     @property
@@ -131,7 +144,9 @@ class Replica:
     def is_acknowledged(self, number: int) -> bool:
         """Whether Redis has this replica's edits up to a number, and none must be sent again."""
         with self.lock:
-            return not (self._resend or (self._unsent and self._unsent[0].edit.number <= number))
+            if self._resend:
+                return False
+            return not self._unsent or self._unsent[0].edit.number > number
 
     def is_removal_unsent(self, item: str) -> bool:
         """Whether Redis may lack the edit that has removed an item here."""
@@ -163,7 +178,8 @@ class Replica:
         Writes of two names that start with `task:` are never reported as a conflict.
         """
         with self.lock:
-            own, self.me = self.me, check_name("agent", name[:100])
+            own = self.me
+            self.me = check_name("agent", name[:100])
             try:
                 yield
             finally:
@@ -199,8 +215,10 @@ class Replica:
 
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation
-        found = [precondition(generation.item(write.item), write) for write in edit.writes]
-        added_by = {one.item: tuple(generation.item(one.item).added_by) for one in edit.writes}
+        preconditions = [precondition(generation.item(write.item), write) for write in edit.writes]
+        added_by = {
+            write.item: tuple(generation.item(write.item).added_by) for write in edit.writes
+        }
         texts: Clock = {}
         for clock, delta in generation.first_texts(edit):
             self.merge([delta])
@@ -219,7 +237,9 @@ class Replica:
         counters = (start, generation.next_counter)
         serial = next(self._serials)
         size = len(text.encode())
-        self._unsent.append(OwnEdit(edit, found, added_by, texts, serial, peer, counters, size))
+        self._unsent.append(
+            OwnEdit(edit, preconditions, added_by, texts, serial, peer, counters, size)
+        )
 
     def outgoing(self) -> OutgoingDelta | None:
         """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
@@ -235,7 +255,7 @@ class Replica:
                     break
                 batch.append(own)
             self._mark_sent(batch)
-            until = {one: end for own in batch for one, end in own.first_texts.items()}
+            until = {text_peer: end for own in batch for text_peer, end in own.first_texts.items()}
             until[peer] = batch[-1].counters[1]
             data = self.generation.delta({peer: batch[0].counters[0]}, until)
             return OutgoingDelta(data, batch[-1].serial, len(batch))
@@ -284,12 +304,14 @@ class Replica:
         """
         with self.lock:
             new = self._new_generation(read_snapshot(snapshot))
-            refused = new.merge(deltas := list(deltas))
+            deltas = list(deltas)
+            refused = new.merge(deltas)
             stored = new.document.clock()
             if new.base.id == self.generation.base.id:
                 self.merge(deltas)
                 known = self.generation.document.clock()
                 if not self._resend:
+                    # Unsent edits are not lost, so they are left out of the comparison below.
                     known |= {own.peer: own.counters[0] for own in reversed(self._unsent)}
                     known |= {peer: 0 for own in self._unsent for peer in own.first_texts}
             else:
@@ -304,6 +326,7 @@ class Replica:
             return refused
 
     def _move_to(self, new: PlanGeneration) -> None:
+        """Switches to another snapshot, and repeats the own edits that it lacks."""
         old = self.generation
         self._collect_conflicts()
         self._previous = {old.base.id: old.delta({})}
@@ -313,7 +336,7 @@ class Replica:
             self._titles = None
         if self._titles is not None:
             changed = {name for name, _ in old.base.lines.items() ^ new.base.lines.items()}
-            self._titles_due |= changed | {one.write.item for one in old.log}
+            self._titles_due |= changed | {applied.write.item for applied in old.log}
         self._acknowledged.clear()
         self._unsent.clear()
         size = sum(own.size for own in edits)
@@ -327,12 +350,16 @@ class Replica:
                 self._acknowledged.append(own)
             size -= own.size
         missed = list(missed_writes(old, new))
-        if any(one.write.field == "title" for one in missed):
-            self._report(self._hints(TITLES_PAGE))
+        if any(applied.write.field == "title" for applied in missed):
+            self._report(self._similar_titles(TITLES_PAGE))
         self._changes.extend(missed)
-        self._changes.extend(one for one in new.log[:merged] if not old.has_edit(one.edit))
-        self._changes.extend(one for one in new.log[merged:] if one.write.action == "conflict")
-        kept = [one.id for one in new.base.conflicts if one.id in self._reported]
+        self._changes.extend(
+            applied for applied in new.log[:merged] if not old.has_edit(applied.edit)
+        )
+        self._changes.extend(
+            applied for applied in new.log[merged:] if applied.write.action == "conflict"
+        )
+        kept = [conflict.id for conflict in new.base.conflicts if conflict.id in self._reported]
         self._reported = dict.fromkeys([*list(self._reported)[-RECENT_MAX:], *kept])
 
     def take_changes(self) -> list[PlanChange]:
@@ -341,9 +368,10 @@ class Replica:
             return [self._changes.popleft().change() for _ in range(len(self._changes))]
 
     def take_conflicts(self, *, own_items: bool = False) -> list[PlanConflict]:
-        """The conflicts that this replica has not returned before.
+        """Returns the conflicts that this replica has not returned before.
 
-        own_items: saves time by leaving lost writes in which it had no part for later.
+        Args:
+            own_items: Saves time by leaving lost writes in which it had no part for later.
         """
         with self.lock:
             self._collect_conflicts(own_items=own_items)
@@ -353,11 +381,17 @@ class Replica:
         self._report(self._lost.take(self._is_unsent, own_items=own_items))
         self._report(self.stale_reads())
         log = self.generation.log
-        reordered = {one.write.item for one in log[self._taken :] if one.write.field == "after"}
+        reordered = {
+            applied.write.item
+            for applied in log[self._conflicts_checked :]
+            if applied.write.field == "after"
+        }
         self._report(dependency_cycles(self.generation, reordered))
-        if self._titles_due or any(one.write.field == "title" for one in log[self._taken :]):
-            self._report(self._hints(TITLES_PAGE))
-        self._taken = len(log)
+        if self._titles_due or any(
+            applied.write.field == "title" for applied in log[self._conflicts_checked :]
+        ):
+            self._report(self._similar_titles(TITLES_PAGE))
+        self._conflicts_checked = len(log)
 
     def _is_unsent(self, edit: str) -> bool:
         writer, _, number = edit.partition("#")
@@ -375,31 +409,37 @@ class Replica:
         with self.lock:
             lines = self.generation.base.lines
             log = self.generation.log
+            # Searching the bytes avoids parsing every item.
             waiting = {name for name, line in lines.items() if b'["after",' in line}
-            waiting |= {one.write.item for one in log if one.write.field == "after"}
+            waiting |= {applied.write.item for applied in log if applied.write.field == "after"}
             cycles = dependency_cycles(self.generation, waiting)
-            found = (*self._lost.all(), *self.stale_reads(), *cycles, *self._hints())
-            return [_copied(one) for one in found]
+            conflicts = (*self._lost.all(), *self.stale_reads(), *cycles, *self._similar_titles())
+            return [_copied(conflict) for conflict in conflicts]
 
     def stale_reads(self) -> list[PlanConflict]:
         """The declared reads that are stale now."""
         with self.lock:
-            if self._stale[0] != len(self.generation.log):
-                self._stale = len(self.generation.log), stale_reads(self.generation)
-                self._stale_items = {conflict.item for conflict in self._stale[1]}
-            return self._stale[1]
+            if self._stale_checked != len(self.generation.log):
+                self._stale = stale_reads(self.generation)
+                self._stale_checked = len(self.generation.log)
+                self._stale_items = {conflict.item for conflict in self._stale}
+            return self._stale
 
     def is_stale(self, item: str) -> bool:
         """Whether an item has a stale read."""
         with self.lock:
             return bool(self.stale_reads()) and item in self._stale_items
 
-    def _hints(self, limit: int | None = None) -> list[PlanConflict]:
-        writes = (one.write for one in self.generation.log[self._titles_checked :])
-        names = {write.item for write in writes if write.field in {"title", "exists"}}
+    def _similar_titles(self, limit: int | None = None) -> list[PlanConflict]:
+        """Indexes up to `limit` changed titles. Returns conflicts only once all are indexed."""
+        log = self.generation.log
         if self._titles is None:
-            self._titles, names = SimilarTitles(), {one.write.item for one in self.generation.log}
+            self._titles = SimilarTitles()
+            names = {applied.write.item for applied in log}
             names.update(self.generation.base.lines)
+        else:
+            writes = (applied.write for applied in log[self._titles_checked :])
+            names = {write.item for write in writes if write.field in {"title", "exists"}}
         self._titles_checked = len(self.generation.log)
         due = self._titles_due
         due |= names

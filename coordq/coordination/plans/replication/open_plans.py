@@ -37,10 +37,10 @@ class OpenPlans:
     ) -> Replicator:
         """Loads a plan, and starts its background work."""
         engine = self._engine
-        at = first_cursor(name, engine.shards)
+        cursor = first_cursor(name, engine.shards)
         new_replica(me)  # with a bad name or without the extra, nothing is created
-        options = await engine.run(calls.create(at, new_id() if create else "", wanted))
-        stored = await storage.load(engine, at)
+        options = await engine.run(calls.create(cursor, new_id() if create else "", wanted))
+        stored = await storage.load(engine, cursor)
         if wanted.window_ms not in (0, options.window_ms):
             raise InvalidOption(
                 f"Plan {name!r} was created with another conflict_window. Leave it out.",
@@ -70,8 +70,10 @@ class OpenPlans:
         finally:
             await self._engine.close()
 
-    async def _close_or_log(self, one: Replicator) -> None:
+    async def _close_or_log(self, replicator: Replicator) -> None:
         try:
-            await self.close_plan(one)
+            await self.close_plan(replicator)
         except CoordqError as error:
-            _log.warning("plan %s: %d edits are lost: %s", one.name, one.replica.unsent, error)
+            _log.warning(
+                "plan %s: %d edits are lost: %s", replicator.name, replicator.replica.unsent, error
+            )

@@ -1,9 +1,9 @@
-"""The steps by which one replica and Redis exchange edits. They run one at a time.
+"""The operations by which one replica and Redis exchange edits. They run one at a time.
 
 A stream that has reached its limit is sealed: it takes no delta until a writer has replaced it by a
 snapshot. So it is bounded without a supervisor, and no trim has to race against writers.
 
-Each step may be cancelled at any `await`: the cursor moves only together with the replica.
+Each operation may be cancelled at any `await`: the cursor moves only together with the replica.
 """
 
 from __future__ import annotations
@@ -98,17 +98,26 @@ class ReplicaSync:
     async def report(self, *, of_others: bool = False) -> None:
         """Stores the conflicts in which this replica took part.
 
-        of_others: also the rest. All replicas find those, and their writers may have died.
+        Args:
+            of_others: Also stores the rest, in case their writers have died.
         """
-        for one in self.replica.take_conflicts(own_items=not of_others):
-            is_own = self.me in (one.kept_by, one.lost_by)
-            (self._own_conflicts if is_own else self._other_conflicts)[one.id] = one
-        for found in (self._own_conflicts, *([self._other_conflicts] if of_others else [])):
-            while page := list(islice(found.values(), REPORT_PAGE)):
-                await self._engine.run(
-                    calls.add_conflicts(self.cursor, list(map(write_conflict, page)))
-                )
-                self._reported.update(found.pop(one.id).id for one in page)
+        for conflict in self.replica.take_conflicts(own_items=not of_others):
+            if self.me in (conflict.kept_by, conflict.lost_by):
+                self._own_conflicts[conflict.id] = conflict
+            else:
+                self._other_conflicts[conflict.id] = conflict
+        await self._store_conflicts(self._own_conflicts)
+        if of_others:
+            await self._store_conflicts(self._other_conflicts)
+
+    async def _store_conflicts(self, pending: dict[str, PlanConflict]) -> None:
+        """Empties `pending`. A conflict leaves it only when Redis has it."""
+        while page := list(islice(pending.values(), REPORT_PAGE)):
+            rows = [write_conflict(conflict) for conflict in page]
+            await self._engine.run(calls.add_conflicts(self.cursor, rows))
+            for conflict in page:
+                del pending[conflict.id]
+                self._reported.add(conflict.id)
 
     async def report_all(self) -> None:
         """Also reports what was found in earlier generations and still stands.
@@ -116,11 +125,13 @@ class ReplicaSync:
         So Redis keeps the id of a conflict for as long as a replica can find it again.
         """
         with self.replica.lock:
-            found = self.replica.conflicts()
+            conflicts = self.replica.conflicts()
             if self.has_unsent:  # a trim may still reverse which of two writes is lost
-                hints = (one for one in found if one.kind not in _LOST_WRITES)
-                found = [*self.replica.generation.base.conflicts, *hints]
-        self._other_conflicts |= {one.id: one for one in found if one.id not in self._reported}
+                hints = (conflict for conflict in conflicts if conflict.kind not in _LOST_WRITES)
+                conflicts = [*self.replica.generation.base.conflicts, *hints]
+        self._other_conflicts |= {
+            conflict.id: conflict for conflict in conflicts if conflict.id not in self._reported
+        }
         await self.report(of_others=True)
 
     async def compare_digest(self) -> bool:
@@ -146,6 +157,7 @@ class ReplicaSync:
         )
 
     async def _follow(self, page: DeltaPage) -> None:
+        """Acts on a reply of plans/exchange: merges its deltas, or reloads the plan."""
         if page.verdict == "deleted":
             self.is_deleted = True
             self.replica.read_only = "it was deleted"
@@ -161,18 +173,20 @@ class ReplicaSync:
             self.cursor = page.cursor
 
     async def _reload(self, page: DeltaPage) -> None:
-        found = page.cursor
-        if page.verdict == "lost" or found.generation <= self.cursor.generation:
-            _log.warning("Redis has lost edits of plan %s; they are sent again", found.name)
-        if self.cursor.snapshot_id and not found.snapshot_id and found.last == START:
-            await storage.store_snapshot(self._engine, found, new_id(), self.replica.snapshot())
-        stored = await storage.load(self._engine, found)
+        in_redis = page.cursor
+        if page.verdict == "lost" or in_redis.generation <= self.cursor.generation:
+            _log.warning("Redis has lost edits of plan %s; they are sent again", in_redis.name)
+        # If Redis has lost the whole plan, this replica restores it from its own state.
+        if self.cursor.snapshot_id and not in_redis.snapshot_id and in_redis.last == START:
+            await storage.store_snapshot(self._engine, in_redis, new_id(), self.replica.snapshot())
+        stored = await storage.load(self._engine, in_redis)
         if stored.cursor.snapshot_id != self.cursor.snapshot_id:
             self.replica.take_conflicts()  # the replica that trimmed has reported them
             self._own_conflicts = {}
             self._other_conflicts = {}
         self.replica.rebase(stored.snapshot, stored.deltas)
-        self.cursor, self._reported = stored.cursor, set()
+        self.cursor = stored.cursor
+        self._reported = set()
         self._stream_bytes = sum(map(len, stored.deltas))
 
     def _record_convergence(self, known: int) -> None:

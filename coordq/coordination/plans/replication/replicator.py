@@ -55,22 +55,27 @@ class ChangeBuffer:
 class Replicator:
     """Keeps one replica and Redis up to date with each other."""
 
-    def __init__(self, engine: AsyncEngine, steps: ReplicaSync) -> None:
+    def __init__(self, engine: AsyncEngine, exchange: ReplicaSync) -> None:
         self.engine = engine
-        self.steps = steps
-        self.replica = steps.replica
-        self.name = steps.cursor.name
+        self.exchange = exchange
+        self.replica = exchange.replica
+        self.name = exchange.cursor.name
         self.is_online = self.is_closed = False
-        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
         self._tasks = BackgroundTasks()
-        self._step_lock = asyncio.Lock()
-        self._edited, self._changed = asyncio.Event(), asyncio.Event()
+        self._exchange_lock = asyncio.Lock()
+        self._edited = asyncio.Event()
+        """Wakes the task that sends."""
+        self._changed = asyncio.Event()
+        """Wakes the watchers."""
         self._is_wake_pending = False
         self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
         self._compared = ""
+        """The position in the stream at which the digest was last compared."""
         self._compare_after = 0.0
         self._followed: ChangeBuffer | None = None
-        runs = ItemRuns(engine, self.name, steps.cursor.shard)
+        runs = ItemRuns(engine, self.name, exchange.cursor.shard)
         self.follower = RunFollower(self, runs)
         self.replica.on_edit = self._on_edit
         _replicators.add(self)
@@ -88,8 +93,8 @@ class Replicator:
             raise _inherited_error(self.name)
         if self.is_closed:
             raise ClientClosed(f"Plan {self.name!r} is closed. Open it again.")
-        if self.steps.is_deleted:
-            raise self.steps.deleted_error()
+        if self.exchange.is_deleted:
+            raise self.exchange.deleted_error()
 
     def new_buffer(self) -> ChangeBuffer:
         """Returns a buffer that gets all changes from now on, as long as it is referred to."""
@@ -102,7 +107,8 @@ class Replicator:
     def recent_changes(self) -> list[PlanChange] | None:
         """Returns the changes since the follower's last call; None if they are not known."""
         with self.replica.lock:
-            old, self._followed = self._followed, self.new_buffer()
+            old = self._followed
+            self._followed = self.new_buffer()
             return list(old.changes) if old and len(old.changes) < WATCHED_MAX else None
 
     def _fill_buffers(self) -> None:
@@ -140,22 +146,22 @@ class Replicator:
 
     async def catch_up(self) -> None:
         """Receives the edits that Redis has, and sends nothing."""
-        await self._step(self.steps.receive)
+        await self._run_locked(self.exchange.receive)
 
     async def sync(self) -> None:
         """Returns when Redis has all edits made so far, and the replica all that Redis had."""
         last = self.replica.last_number
-        await self._step(self.steps.receive)
+        await self._run_locked(self.exchange.receive)
         while not self.replica.is_acknowledged(last):
             await self._send()
         with suppress(RedisFull):
-            await self._step(self.steps.report)
+            await self._run_locked(self.exchange.report)
 
     async def report_all(self) -> None:
         """Syncs, and stores every conflict that this replica has found."""
         try:
             await self.sync()
-            await self._step(self.steps.report_all)
+            await self._run_locked(self.exchange.report_all)
         except (ReadOnly, RedisFull, RedisAccessDenied):  # a reader does not depend on writes
             if self.replica.unsent and not self.replica.only_follows_tasks:
                 raise
@@ -163,12 +169,12 @@ class Replicator:
     async def trim(self) -> None:
         """Returns when this or another replica has trimmed the plan."""
         await self.sync()
-        base = self.steps.cursor.snapshot_id
-        while self.steps.cursor.snapshot_id == base:
-            await self._step(self.steps.trim)
-            if self.steps.cursor.snapshot_id == base:
+        base = self.exchange.cursor.snapshot_id
+        while self.exchange.cursor.snapshot_id == base:
+            await self._run_locked(self.exchange.trim)
+            if self.exchange.cursor.snapshot_id == base:
                 await asyncio.sleep(SEALED_PAUSE_S)
-                await self._step(self.steps.receive)
+                await self._run_locked(self.exchange.receive)
 
     async def wait_for_changes(self, buffer: ChangeBuffer, timeout_s: float | None) -> None:
         """Waits until the buffer has a change, the time is over, or the plan is closed."""
@@ -188,7 +194,7 @@ class Replicator:
         try:
             await self._wait_for_own_trim()
             await self._tasks.close()
-            if self.steps.has_unsent and not (self.is_closed or self.steps.is_deleted):
+            if self.exchange.has_unsent and not (self.is_closed or self.exchange.is_deleted):
                 self.is_online = True
                 await self.sync()
         except CoordqError:
@@ -203,9 +209,9 @@ class Replicator:
 
     async def _wait_for_own_trim(self) -> None:
         """A cancelled trim would keep all writers waiting until its lease ends."""
-        if self.steps.cursor.is_sealed:
+        if self.exchange.cursor.is_sealed:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_TRIM_S), self._step_lock:
+                async with asyncio.timeout(CLOSE_TRIM_S), self._exchange_lock:
                     await self._tasks.close()
 
     # -- in the background ---------------------------------------------------------------------
@@ -215,24 +221,25 @@ class Replicator:
         self._edited.set()
         self._changed.set()
 
-    async def _step(self, step: Callable[[], Awaitable[R]]) -> R:
-        async with self._step_lock:
+    async def _run_locked(self, operation: Callable[[], Awaitable[R]]) -> R:
+        """Runs an operation of `exchange` when no other one runs, and wakes those who wait."""
+        async with self._exchange_lock:
             try:
                 self.check_online()
-                return await step()
+                return await operation()
             finally:
                 self._changed.set()
-                if self.steps.has_unsent or self.replica.is_indexing:
+                if self.exchange.has_unsent or self.replica.is_indexing:
                     self._edited.set()
 
     async def _send(self) -> None:
-        await self._step(self.steps.send)
-        if self.steps.cursor.is_sealed:
+        await self._run_locked(self.exchange.send)
+        if self.exchange.cursor.is_sealed:
             await asyncio.sleep(SEALED_PAUSE_S)
 
     async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
         logged = ""
-        while not self.steps.is_deleted:
+        while not self.exchange.is_deleted:
             try:
                 await work()
                 logged = ""
@@ -245,25 +252,25 @@ class Replicator:
     async def _send_when_edited(self) -> None:
         await self._edited.wait()
         self._edited.clear()
-        if self.steps.has_unsent or self.replica.is_indexing:
+        if self.exchange.has_unsent or self.replica.is_indexing:
             began = clock.monotonic()
-            if self.steps.has_unsent:
+            if self.exchange.has_unsent:
                 await self._send()
-            await self._step(self.steps.report)
+            await self._run_locked(self.exchange.report)
             await _pause_after(began)
 
     async def _receive_when_written(self) -> None:
-        at = self.steps.cursor
-        key = plan_keys.plan_deltas(keys.root(self.engine.namespace, at.shard), at.name)
-        words = ("XREAD", "COUNT", 1, "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, at.position)
+        cursor = self.exchange.cursor
+        key = plan_keys.plan_deltas(keys.root(self.engine.namespace, cursor.shard), cursor.name)
+        words = ("XREAD", "COUNT", 1, "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, cursor.position)
         # This only wakes us. The script reads, since it also notices trims and lost entries.
-        is_quiet = not await self.engine.execute(at.shard, *words, timeout_s=BLOCK_S)
+        is_quiet = not await self.engine.execute(cursor.shard, *words, timeout_s=BLOCK_S)
         began = clock.monotonic()
-        async with self._step_lock:
-            if self.steps.cursor.position != at.position:
+        async with self._exchange_lock:
+            if self.exchange.cursor.position != cursor.position:
                 return  # a send has read it
-        await self._step(self.steps.receive)
-        await self._step(lambda: self.steps.report(of_others=is_quiet))
+        await self._run_locked(self.exchange.receive)
+        await self._run_locked(lambda: self.exchange.report(of_others=is_quiet))
         if is_quiet:
             await self._compare_digest()
         else:
@@ -271,15 +278,15 @@ class Replicator:
 
     async def _compare_digest(self) -> None:
         began = clock.monotonic()
-        position = self.steps.cursor.position
+        position = self.exchange.cursor.position
         is_due = position != self._compared and began >= self._compare_after
-        if is_due and await self._step(self.steps.compare_digest):
+        if is_due and await self._run_locked(self.exchange.compare_digest):
             self._compared = position
             self._compare_after = began + min((clock.monotonic() - began) / DIGEST_SHARE, 30)
 
 
 async def _pause_after(began: float) -> None:
-    """Pauses as long as a step took, so that batches grow with the load."""
+    """Pauses as long as an operation took, so that batches grow with the load."""
     await asyncio.sleep(min(clock.monotonic() - began, BATCH_PAUSE_MAX_S))
 
 
@@ -304,8 +311,8 @@ def _inherited_error(name: str) -> ClientClosed:
 
 
 def _refuse_inherited_plans() -> None:
-    for one in _replicators:
-        one.replica.lock = cast("Any", _InheritedLock(one.name))
+    for replicator in _replicators:
+        replicator.replica.lock = cast("Any", _InheritedLock(replicator.name))
 
 
 os.register_at_fork(after_in_child=_refuse_inherited_plans)

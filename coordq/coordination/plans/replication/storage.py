@@ -17,63 +17,65 @@ from coordq.errors import NotFound, UnrecognizedData
 CHUNK_BYTES: Final = 256 * 1024
 
 
-async def load(engine: AsyncEngine, at: PlanCursor) -> StoredPlan:
+async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
     """Reads the current generation in pages. Raises NotFound (plan-not-found), UnrecognizedData."""
-    at = PlanCursor(at.name, at.shard, at.id)
+    cursor = PlanCursor(cursor.name, cursor.shard, cursor.id)
     snapshot: bytes | None = None
     deltas: list[bytes] = []
     while True:
-        page = await engine.run(calls.exchange(at))
-        at = page.cursor
+        page = await engine.run(calls.exchange(cursor))
+        cursor = page.cursor
         if page.verdict in ("deleted", "missing"):
             raise NotFound(
-                f"There is no plan {at.name!r}. `client.plans.open` creates it.",
+                f"There is no plan {cursor.name!r}. `client.plans.open` creates it.",
                 code="plan-not-found",
-                name=at.name,
+                name=cursor.name,
             )
         if page.verdict != "read":
-            snapshot = await _read_snapshot(engine, at)
+            snapshot = await _read_snapshot(engine, cursor)
             deltas = []
         deltas += page.deltas
-        if snapshot is None or len(snapshot) == at.snapshot_bytes:
-            if at.is_at_end:
-                return StoredPlan(at, snapshot, deltas)
+        if snapshot is None or len(snapshot) == cursor.snapshot_bytes:
+            if cursor.is_at_end:
+                return StoredPlan(cursor, snapshot, deltas)
         elif page.verdict == "read":  # no trim has replaced it meanwhile
             raise UnrecognizedData(
-                f"The snapshot of plan {at.name!r} is incomplete. Call `trim()` on a replica "
+                f"The snapshot of plan {cursor.name!r} is incomplete. Call `trim()` on a replica "
                 "that is still open, or delete the plan."
             )
 
 
-async def _read_snapshot(engine: AsyncEngine, at: PlanCursor) -> bytes | None:
-    if not at.snapshot_id:
+async def _read_snapshot(engine: AsyncEngine, cursor: PlanCursor) -> bytes | None:
+    if not cursor.snapshot_id:
         return None
-    key = plan_keys.plan_snapshot(keys.root(engine.namespace, at.shard), at.snapshot_id)
+    key = plan_keys.plan_snapshot(keys.root(engine.namespace, cursor.shard), cursor.snapshot_id)
     chunks: list[bytes] = []
-    while chunk := await engine.execute(at.shard, "HGET", key, len(chunks)):
+    while chunk := await engine.execute(cursor.shard, "HGET", key, len(chunks)):
         chunks.append(chunk)
     return b"".join(chunks)
 
 
 async def store_snapshot(
-    engine: AsyncEngine, at: PlanCursor, snapshot_id: str, snapshot: bytes
+    engine: AsyncEngine, cursor: PlanCursor, snapshot_id: str, snapshot: bytes
 ) -> bool:
     """Uploads a snapshot in chunks. Returns whether it has started the next generation."""
     starts = range(0, len(snapshot), CHUNK_BYTES)
     for number, start in enumerate(starts):
         chunk = snapshot[start : start + CHUNK_BYTES]
-        if not await engine.run(calls.stage_chunk(at, snapshot_id, number, chunk)):
+        if not await engine.run(calls.stage_chunk(cursor, snapshot_id, number, chunk)):
             break
-    return bool(await engine.run(calls.finish_trim(at, snapshot_id, len(starts), len(snapshot))))
+    return bool(
+        await engine.run(calls.finish_trim(cursor, snapshot_id, len(starts), len(snapshot)))
+    )
 
 
 async def list_plans(engine: AsyncEngine) -> list[PlanInfo]:
     """Returns all plans, by name."""
-    found: list[PlanInfo] = []
+    plans: list[PlanInfo] = []
     for shard in range(engine.shards):
         page = await engine.run(calls.list_page(shard, ""))
-        found += page
+        plans += page
         while len(page) == calls.LIST_PAGE:
             page = await engine.run(calls.list_page(shard, page[-1].name))
-            found += page
-    return sorted(found, key=lambda plan: plan.name)
+            plans += page
+    return sorted(plans, key=lambda plan: plan.name)

@@ -64,7 +64,7 @@ class RunFollower:
             if not self._started:
                 return
             changes = self._replicator.recent_changes()
-            edited = {one.item for one in changes or () if one.field in FOLLOWED_FIELDS}
+            edited = {change.item for change in changes or () if change.field in FOLLOWED_FIELDS}
             self._due |= self._started if changes is None else self._started & edited
 
     async def _follow_page(self, items: list[str]) -> dict[str, ItemRun]:
@@ -72,20 +72,24 @@ class RunFollower:
         plan = self._replica.plan
         runs = await self.runs.get(items)
         with self._replica.lock:
-            differs = any(one not in plan or self._difference(one, runs.get(one)) for one in items)
+            differs = any(
+                item not in plan or self._difference(item, runs.get(item)) for item in items
+            )
         if differs or not all(map(self._has_item, runs.values())):
             await self._replicator.catch_up()  # another replica may have made the edit
-            for one in runs.values():
+            for run in runs.values():
                 # An item is sent before its start, so one that is missing now was removed.
-                if not (self._has_item(one) or self._replica.is_removal_unsent(one.item)):
+                if not (self._has_item(run) or self._replica.is_removal_unsent(run.item)):
                     with suppress(RedisFull):
-                        await self.runs.forget(one)
+                        await self.runs.forget(run)
             runs = await self.runs.get(items)
             for item in items:
                 self._write(item, runs.get(item))
         own = {item: run for item, run in runs.items() if self._has_item(run)}
-        self._due -= {one for one in items if one not in runs or (one in own and own[one].is_final)}
-        self._started -= {one for one in items if one not in runs and one not in plan}
+        self._due -= {
+            item for item in items if item not in runs or (item in own and own[item].is_final)
+        }
+        self._started -= {item for item in items if item not in runs and item not in plan}
         return own
 
     def _has_item(self, run: ItemRun) -> bool:
@@ -95,25 +99,25 @@ class RunFollower:
 
     def _difference(self, item: str, run: ItemRun | None) -> dict[str, Any]:
         """The fields of an item that have to change."""
-        found = self._replica.plan.get(item)
-        if found is None or not (self._has_item(run) if run else found.run):
+        current = self._replica.plan.get(item)
+        if current is None or not (self._has_item(run) if run else current.run):
             return {}
         if run is None:  # it was detached, or a failover has lost it
-            has_ended = found.status in ENDED_STATUSES
+            has_ended = current.status in ENDED_STATUSES
             return {"run": None} if has_ended else {"run": None, "status": "todo", "progress": 0}
         is_free = run.is_claim and run.status == "queued"
         ended_by = self._replica.generation.item(item).last_writer("status") if is_free else ""
-        if ended_by and found.status in ENDED_STATUSES and not ended_by.startswith("task:"):
+        if ended_by and current.status in ENDED_STATUSES and not ended_by.startswith("task:"):
             return {}  # nobody holds the claim, so an agent may end the item
         wanted = run.item_fields().items()
-        return {name: value for name, value in wanted if getattr(found, name) != value}
+        return {name: value for name, value in wanted if getattr(current, name) != value}
 
     def _write(self, item: str, run: ItemRun | None) -> None:
         with self._replica.lock:
             if values := self._difference(item, run):
-                found = self._replica.plan[item]
+                current = self._replica.plan[item]
                 try:
-                    with self._replica.acting_as(f"task:{run.id if run else found.run}"):
-                        found.update(**values)
+                    with self._replica.acting_as(f"task:{run.id if run else current.run}"):
+                        current.update(**values)
                 except InvalidInput as error:
                     log_unreadable("run of item", item, error)

@@ -16,7 +16,7 @@ from coordq.work.tasks.options import DURATION_MAX_S
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:
-    """Returns what the fields of an item, and mean durations by task name, let expect."""
+    """Returns the forecast for an item, from its fields and the mean duration of each task."""
     fraction = item["progress"] / 100
     estimate_ms = item["estimate"] and 1000 * item["estimate"]
     whole_ms = durations_ms.get(str(item["task"] or ""), estimate_ms)
@@ -56,7 +56,7 @@ def with_task(
 
 
 def with_flow(expected: ItemForecast, forecast: Forecast) -> ItemForecast:
-    """The critical path counts when the time of each step is known, else the item's estimate."""
+    """Corrects a forecast by the flow's critical path, if the time of each task is known."""
     if forecast.finish_ms is None or forecast.estimated:
         return replace(expected, waits_for=forecast.waits_for)
     return replace(

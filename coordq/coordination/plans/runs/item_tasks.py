@@ -15,16 +15,16 @@ from coordq.work.tasks.options import NAMES
 _OF_WHOLE_FLOW: Final = ("force", "durability")
 
 
-def flow_of(item: Mapping[str, Any], flow: object, given: Mapping[str, Any]) -> Flow:
+def flow_of(item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any]) -> Flow:
     """Returns `flow`, or builds the item's own. Raises InvalidInput."""
-    merged = {**options_of(item), **given}
+    merged = {**options_of(item), **overrides}
     options = {name: value for name, value in merged.items() if name not in _OF_WHOLE_FLOW}
     flow = item["flow"] if flow is None else flow
     if isinstance(flow, str | dict):
         return parse_standalone(flow, f"flow of item {item['id']}", options)
     if not isinstance(flow, Flow):
         raise InvalidFlow(f"{flow!r:.60} is not a flow: give a Flow, or what a flow file holds.")
-    if ignored := [name for name in options if name != "priority" or name in given]:
+    if ignored := [name for name in options if name != "priority" or name in overrides]:
         raise InvalidOption(
             f"A Flow has its own options: give {', '.join(ignored)} to the Flow, not to item "
             f"{item['id']!r} or its start.",
@@ -40,6 +40,6 @@ def options_of(item: Mapping[str, Any]) -> dict[str, Any]:
     except InvalidFlow as error:
         raise InvalidOption(error.message, option="options") from None
     fields = {name: item[name] for name in ("role", "capabilities") if item[name]}
-    return (
-        options | fields | ({} if item["priority"] == "normal" else {"priority": item["priority"]})
-    )
+    if item["priority"] != "normal":
+        fields["priority"] = item["priority"]
+    return options | fields

@@ -12,25 +12,38 @@ from coordq.errors import Conflict, CoordqError, InvalidInput
 
 def waits_for(plan: PlanView, item: str) -> list[str]:
     """The ids in the `after` of an item that are not done."""
-    return [one for one in plan[item].after if one not in plan or plan[one].status != "done"]
+    return [
+        other for other in plan[item].after if other not in plan or plan[other].status != "done"
+    ]
 
 
 def find_obstacle(
     plan: PlanView, name: str, profile: tuple[str, Collection[str]] | None, *, again: bool = False
 ) -> CoordqError | None:
-    """The error that prevents a claim with this role and capabilities, or, for None, a start."""
-    item, (role, capabilities) = plan[name], profile or ("", ())
-    if profile and not (item.task is item.flow is None):
+    """Returns the error that prevents a claim or a start of an item, or None.
+
+    Args:
+        profile: The role and capabilities of the agent that claims. None asks about a start.
+        again: Whether an item that has ended may be done once more.
+    """
+    item = plan[name]
+    role, capabilities = profile or ("", ())
+    if profile and (item.task is not None or item.flow is not None):
         return not_claimable(name)
     if item.status in ENDED_STATUSES and not again:
         text = f"has the status {item.status}: pass again=True to do it once more"
         return Conflict(f"Item {name!r} {text}.", item=name, state=item.status)
     if waiting := waits_for(plan, name):
-        named = (f"{o} ({plan[o].status if o in plan else 'not in the plan'})" for o in waiting)
+        named = (
+            f"{other} ({plan[other].status if other in plan else 'not in the plan'})"
+            for other in waiting
+        )
         text = f"comes after {shorten(', '.join(named), 200)}: wait for that, or change its `after`"
         return Conflict(f"Item {name!r} {text}.", item=name, after=waiting)
     needs = [] if item.role in {None, role} else [f"the role {item.role}"]
-    needs += [f"the capability {one}" for one in item.capabilities if one not in capabilities]
+    needs += [
+        f"the capability {needed}" for needed in item.capabilities if needed not in capabilities
+    ]
     if profile and needs:
         text = f"needs {' and '.join(needs)}: leave it to an agent that has this"
         return Conflict(f"Item {name!r} {text}.", item=name)

@@ -90,8 +90,8 @@ class ConsensusLog:
 
     def _read(self, after: int | None, deadline: float | None) -> Iterator[LogEntry]:
         cursor = self._run(partial(LogCursor.open, after=after))
-        step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
-        while (entries := self._run(step)) is not None:
+        read_next = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
+        while (entries := self._run(read_next)) is not None:
             yield from entries
 
     def trim(self, *, through: int) -> None:

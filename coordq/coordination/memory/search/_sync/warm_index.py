@@ -39,7 +39,8 @@ class WarmIndex:
     def unembedded(self, embedder: str) -> list[MemoryRow]:
         """Up to a page of the rows without a vector of this embedder."""
         stores = self.stores_of(TIERS).values()
-        return [row for one in stores for row in one.unembedded(embedder, calls.PAGE)][: calls.PAGE]
+        rows = [row for store in stores for row in store.unembedded(embedder, calls.PAGE)]
+        return rows[: calls.PAGE]
 
     def catch_up(self) -> None:
         """Reads all changes that were made before this call. It may be interrupted at any step.
@@ -56,33 +57,34 @@ class WarmIndex:
             ids += [entry_id for entry_id, at_ms in self._expires_ms.items() if at_ms <= now_ms]
             self._next_expiry_ms = min(self._expires_ms.values(), default=math.inf)
         if ids:
-            self._cursor = b""
+            self._cursor = b""  # if the reading is interrupted, the next call compares versions
             self._read(list(dict.fromkeys(ids)))
         self._cursor = cursor
 
     def _outdated_ids(self) -> list[str]:
-        held = {key: at for tier in self._versions.values() for key, at in tier.items()}
-        found = [entry for entry, _ in entries_in_redis(self._engine)]
-        outdated = [one.id for one in found if held.pop(one.id, None) != one.version]
+        """Returns the ids of the entries that Redis has added, changed or removed."""
+        held = {key: version for tier in self._versions.values() for key, version in tier.items()}
+        entries = [entry for entry, _ in entries_in_redis(self._engine)]
+        outdated = [entry.id for entry in entries if held.pop(entry.id, None) != entry.version]
         return [*held, *outdated]
 
     def _read(self, ids: list[str]) -> None:
         while ids:
-            amount, found = self._engine.run(calls.read_page(ids))
-            self._replace(ids[:amount], found)
+            amount, page = self._engine.run(calls.read_page(ids))
+            self._replace(ids[:amount], page)
             del ids[:amount]
 
-    def _replace(self, ids: Sequence[str], found: Sequence[StoredEntry]) -> None:
+    def _replace(self, ids: Sequence[str], page: Sequence[StoredEntry]) -> None:
         for tier, versions in self._versions.items():
             if held := [entry_id for entry_id in ids if entry_id in versions]:
                 self.stores[tier].delete(held)  # after a failover a lower version is the right one
             for entry_id in held:
                 del versions[entry_id]
                 self._expires_ms.pop(entry_id, None)
-            if rows := [to_row(stored) for stored in found if stored.entry.tier == tier]:
+            if rows := [to_row(stored) for stored in page if stored.entry.tier == tier]:
                 self.stores[tier].put(rows)
                 versions.update((row.id, row.version) for row in rows)
-        for stored in found:
+        for stored in page:
             if stored.entry.expires_ms is not None:
                 self._expires_ms[stored.entry.id] = stored.entry.expires_ms
                 self._next_expiry_ms = min(self._next_expiry_ms, stored.entry.expires_ms)
@@ -114,4 +116,5 @@ class MemoryIndex(APIBase):
     def close(self) -> None:
         """Frees the index."""
         if held := self._held.pop(lock_scope(), None):
-            held[1].close()
+            _, index = held
+            index.close()

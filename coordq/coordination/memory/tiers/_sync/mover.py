@@ -45,7 +45,7 @@ _log = logging.getLogger("coordq")
 
 
 class TierMover:
-    """Its operations raise STORE_ERRORS, and for a leader StaleEpoch."""
+    """Moves entries. Its methods raise STORE_ERRORS, and in a leader also StaleEpoch."""
 
     def __init__(self, engine: Engine, cold: ColdTier, counts: Counter[str] | None = None) -> None:
         self._engine = engine
@@ -53,7 +53,7 @@ class TierMover:
         self._cold = cold
 
     def maintain(self) -> None:
-        """One round of the leader."""
+        """Promotes cold entries that were used, and demotes weak ones. The leader calls it."""
         sized = entries_in_redis(self._engine)
         with suppress(RedisFull):  # moving makes room
             sized = self._review(sized)
@@ -92,7 +92,7 @@ class TierMover:
             store, _ = cold.open()
             if store is None or not cold.blocking(store.get, [entry_id]):
                 return
-            lasting = [one for one in cold.states([entry_id.encode()]) if one.tier != "hot"]
+            lasting = [state for state in cold.states([entry_id.encode()]) if state.tier != "hot"]
             self._copy(store, self._with_texts(store, lasting))
         except CoordqError as error:
             _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
@@ -119,10 +119,14 @@ class TierMover:
         return bool(rows)
 
     def _demote(self, sized: Sized) -> None:
+        """Makes weak and surplus entries cold.
+
+        Without a store, cold entries stay in Redis, and the weakest are deleted beyond a limit.
+        """
         cold = self._cold
         limits = self._cold.limits
         now_ms, room = self._time_and_room(sized)
-        leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms, room)
+        leaving = self._not_warm(_in_tier(sized, "warm"), now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
         if not leaving and not still_here:
             return
@@ -132,7 +136,7 @@ class TierMover:
             return
         if self._move(identity, "archive", leaving):
             sized = entries_in_redis(self._engine)
-        kept = [one for one in sized if one[0].tier == "cold"]
+        kept = _in_tier(sized, "cold")
         weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
         if dropped := self._move(identity, "drop", weakest):
             _log.warning("%d memory entries are deleted from %s", dropped, cold.describe())
@@ -148,44 +152,53 @@ class TierMover:
         return status.now_ms, retention.warm_room(sized, status.used_bytes, status.limit_bytes)
 
     def _not_warm(self, sized: Sized, now_ms: int, room: int | None) -> list[MemoryEntry]:
+        """Returns the entries that are too weak for the warm tier, or that do not fit into it."""
         strong: Sized = []
-        weak: Sized = []
-        for one in sized:
-            (weak if strength(one[0], now_ms) < WARM_STRENGTH else strong).append(one)
+        weak = []
+        for entry, size in sized:
+            if strength(entry, now_ms) < WARM_STRENGTH:
+                weak.append(entry)
+            else:
+                strong.append((entry, size))
         limits = self._cold.limits
         over = surplus(strong, now_ms, limits.warm, limits.warm_bytes)
         if room is not None:
             in_redis = [(entry, size + retention.TEXT_BYTES) for entry, size in strong]
             over = max(over, surplus(in_redis, now_ms, limits.warm, room), key=len)
-        return [one[0] for one in weak] + over
+        return weak + over
 
     def _archive(
         self, store: MemoryStoreProtocol, identity: str, entries: list[MemoryEntry]
     ) -> None:
+        """Copies entries to the store, and removes their texts from Redis unless they changed."""
         judged = {entry.id: entry for entry in entries}
         ids = list(judged)
         while ids:
-            amount, found = self._engine.run(calls.read_page(ids))
+            amount, page = self._engine.run(calls.read_page(ids))
             del ids[:amount]
-            found = [one for one in found if one.entry.version == judged[one.entry.id].version]
-            copied, forgotten = self._copy(store, found)
-            self._move(identity, "archive", [judged[one] for one in copied])
-            self._move(identity, "drop", [judged[one] for one in forgotten])
+            page = [
+                stored for stored in page if stored.entry.version == judged[stored.entry.id].version
+            ]
+            copied, forgotten = self._copy(store, page)
+            self._move(identity, "archive", [judged[entry_id] for entry_id in copied])
+            self._move(identity, "drop", [judged[entry_id] for entry_id in forgotten])
 
     def _copy(
-        self, store: MemoryStoreProtocol, found: Sequence[StoredEntry]
+        self, store: MemoryStoreProtocol, page: Sequence[StoredEntry]
     ) -> tuple[list[str], list[str]]:
         """Writes entries to the store, and returns what `_put` does.
 
         A successor that expires is recorded only in Redis, so that its expiry needs no write here.
         """
-        successors = [one.entry.superseded_by.encode() for one in found if one.entry.superseded_by]
-        lasting = {one.id for one in self._cold.states(successors) if one.tier != "hot"}
+        successors = [
+            stored.entry.superseded_by.encode() for stored in page if stored.entry.superseded_by
+        ]
+        lasting = {state.id for state in self._cold.states(successors) if state.tier != "hot"}
         copies = [
-            one
-            if one.entry.superseded_by in lasting
-            else replace(one, entry=replace(one.entry, superseded_by=None))
-            for one in found
+            stored
+            if stored.entry.superseded_by in lasting
+            else replace(stored, entry=replace(stored.entry, superseded_by=None))
+            for stored in page
         ]
         return self._cold.blocking(_put, store, copies)
 
@@ -203,38 +216,43 @@ class TierMover:
         """
         cold = self._cold
         ids = cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
-        warm = [one for one in sized if one[0].tier == "warm"]
+        warm = _in_tier(sized, "warm")
         now_ms, room = self._time_and_room(sized)
         for batch in chunks(ids, BATCH):
             store, status = cold.open()
             entries = cold.states(batch)
-            found = self._with_texts(store, [e for e in entries if e.tier == "cold"])
-            warm += [(one.entry, _size(one)) for one in found]
-            staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
+            with_texts = self._with_texts(
+                store, [entry for entry in entries if entry.tier == "cold"]
+            )
+            warm += [(stored.entry, _size(stored)) for stored in with_texts]
+            staying_cold = {entry.id for entry in self._not_warm(warm, now_ms, room)}
             if store is not None:
-                self._copy(store, found)
-            for one in found:
-                if one.entry.id not in staying:
-                    self.counts["promote"] += self._engine.run(tier_calls.promote(cold.epoch, one))
+                self._copy(store, with_texts)
+            for stored in with_texts:
+                if stored.entry.id not in staying_cold:
+                    self.counts["promote"] += self._engine.run(
+                        tier_calls.promote(cold.epoch, stored)
+                    )
             self._move(status.identity, "review", entries)
         return entries_in_redis(self._engine) if ids else sized
 
     def _with_texts(
         self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
     ) -> list[StoredEntry]:
+        """Completes entries with their texts, from the store or else from Redis."""
         by_id = {entry.id: entry for entry in entries}
         rows = {} if store is None else self._cold.blocking(store.get, list(by_id))
-        found = []
+        with_texts = []
         ids = [entry_id for entry_id in by_id if entry_id not in rows]
-        for one in read_stored(list(rows.values())):
-            old = one.entry
+        for stored in read_stored(list(rows.values())):
+            old = stored.entry
             entry = replace(by_id[old.id], content=old.content, data=old.data, author=old.author)
-            found.append(replace(one, entry=entry))
+            with_texts.append(replace(stored, entry=entry))
         while ids:
             amount, page = self._engine.run(calls.read_page(ids))
             del ids[:amount]
-            found += page
-        return found
+            with_texts += page
+        return with_texts
 
 
 def entries_in_redis(engine: Engine) -> Sized:
@@ -247,13 +265,17 @@ def entries_in_redis(engine: Engine) -> Sized:
     return sized
 
 
+def _in_tier(sized: Sized, tier: str) -> Sized:
+    return [(entry, size) for entry, size in sized if entry.tier == tier]
+
+
 def _size(stored: StoredEntry) -> int:
     return len(calls.encode_body(stored.entry).encode()) + len(stored.vector)
 
 
-def _put(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
+def _put(store: MemoryStoreProtocol, page: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
     """Returns the ids that the store has now, and those that it refused as forgotten."""
-    rows = read_each("memory entry", _cold_row, ((one.entry.id, one) for one in found))
+    rows = read_each("memory entry", _cold_row, ((stored.entry.id, stored) for stored in page))
     store.put(rows)
     stored = store.get(row.id for row in rows)
     return list(stored), [row.id for row in rows if row.id not in stored]

@@ -56,7 +56,11 @@ _log = logging.getLogger("coordq.supervisor")
 
 
 class EventRecorder:
-    """Records the events of one shard during one term. counts: gets `entries` and `gaps`."""
+    """Records the events of one shard during one term of the leader.
+
+    Args:
+        counts: It adds to `entries` and `gaps` in this counter.
+    """
 
     def __init__(
         self,
@@ -80,14 +84,15 @@ class EventRecorder:
 
     def record_page(self) -> bool:
         """Records the next events. Returns whether more may be waiting."""
-        cursor, self._cursor = self._cursor, None
+        cursor = self._cursor
+        self._cursor = None  # if this call fails, the next one reads the stored cursor
         if cursor is None:
             cursor = self._resume()
         start = cursor if _POSITION.fullmatch(cursor) else b"-"
         page = self._command("XRANGE", start, "+", "COUNT", STREAM_PAGE)
         has_more = len(page) == STREAM_PAGE
         if page and page[0][0] == cursor:
-            del page[0]
+            del page[0]  # the range includes the entry that was recorded last
         elif page and cursor and self._command("XLEN") >= STREAM_MAX:
             self._counts["gaps"] += 1
             _log.warning("shard %d dropped events before they were kept in memory", self._shard)
@@ -116,6 +121,7 @@ class EventRecorder:
         return cursor
 
     def _record(self, cursor: bytes, page: list[Any]) -> bytes | None:
+        """Stores a page of events. Returns the new cursor, or None if the stored one differs."""
         # Read after the events, so that it has every rule that was set before one of them.
         settings = self._engine.run(get_settings())
         update_directory(self._engine, self._directory)
@@ -152,7 +158,7 @@ class EventRecorder:
         if not rule and not tracing:
             return []
         task = None
-        found = []
+        entries = []
         if event.kind not in FLEET_EVENTS:
             with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
                 stored = (self._engine.run(get_task(event.subject))).task
@@ -160,12 +166,12 @@ class EventRecorder:
         tenant = task.spec.tenant if task else unknown_tenant
         try:
             if rule:
-                found.append(event_entry(rule, event, agent, task, tenant))
+                entries.append(event_entry(rule, event, agent, task, tenant))
             if tracing and (attempts := self._add_attempt(event, agent, task)):
-                found.append(trace_entry(tracing, event, attempts, task, tenant))
+                entries.append(trace_entry(tracing, event, attempts, task, tenant))
         except READ_ERRORS as error:
             log_unreadable("event", event.at, error)
-        return [entry for entry in found if entry]
+        return [entry for entry in entries if entry]
 
     def _add_attempt(self, event: Event, agent: str, task: Task | None) -> list[dict[str, Any]]:
         """Notes how an attempt has ended. If the task has ended too, returns all its attempts."""

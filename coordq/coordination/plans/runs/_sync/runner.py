@@ -77,7 +77,8 @@ class ItemRuns:
         """Builds the request for the task of an item. Raises InvalidInput."""
         for option in ("id", "unique", "on_full"):
             value = getattr(options, option)
-            if value == "shed" if option == "on_full" else value is not None:
+            is_refused = (value == "shed") if option == "on_full" else (value is not None)
+            if is_refused:
                 raise InvalidOption(
                     f"The task of an item cannot have {option}={value!r}: leave it out.",
                     option=option,
@@ -91,7 +92,7 @@ class ItemRuns:
         return operations.enqueue(
             self._engine,
             request,
-            lambda one, on_full=None: self.start_task_call(start, one, on_full),
+            lambda task, on_full=None: self.start_task_call(start, task, on_full),
         )
 
     def start_task_call(
@@ -235,7 +236,7 @@ class ItemRuns:
 
     def _with_agents(self, runs: Mapping[str, ItemRun]) -> dict[str, ItemRun]:
         """Returns the runs that a process of a worker has claimed, with the name of the agent."""
-        found = {}
+        resolved = {}
         resolver = None
         for item, run in runs.items():
             if not run.worker or "/" not in run.worker:
@@ -243,13 +244,14 @@ class ItemRuns:
             key = run.id, run.worker, run.step_task or run.name
             if not (agent := self._agents.get(key)):
                 if resolver is None:
-                    resolver = AgentResolver(directory := Directory())
+                    directory = Directory()
+                    resolver = AgentResolver(directory)
                     directory.apply(self._engine.run(get_agents()), clock.monotonic())
                 if len(self._agents) >= AGENTS_CACHED:
                     self._agents.clear()
                 agent = self._agents[key] = resolver.agent_of(*key[1:])
-            found[item] = replace(run, worker=agent or None)
-        return found
+            resolved[item] = replace(run, worker=agent or None)
+        return resolved
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
         entry, outcome, record, reported, due, flow_state, total, left = row

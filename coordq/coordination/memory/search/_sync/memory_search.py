@@ -1,6 +1,9 @@
-"""The steps of a search: collect candidates from each store, rank them, let Redis confirm them."""
+# Generated from ../memory_search.py by scripts/generate_sync_client.py: do not edit.
+"""One search: it collects candidates from each store, ranks them, and lets Redis confirm them.
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+A store's rows may be out of date, since only Redis knows what was just forgotten or superseded. If
+too few candidates are confirmed, the caller collects again, and gets more from each store.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,8 @@ from coordq.coordination.memory.stores.model import (
 )
 from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.validation import check_text
-from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
 from coordq.errors import PayloadTooLarge, ReadOnly, RedisAccessDenied, RedisFull
 
 LIMIT_MAX: Final = 1000
@@ -37,7 +40,8 @@ CANDIDATES_MAX: Final = 10_000
 class MemorySearch:
     """One search, and the candidates that it has so far.
 
-    accepts: a condition on entries that the stores cannot check. It applies before the limit.
+    Args:
+        accepts: A condition on entries that the stores cannot check. It applies before the limit.
     """
 
     def __init__(
@@ -96,7 +100,7 @@ class MemorySearch:
         comparable = (row for row in rows.values() if row.embedder == self.embedder)
         self.by_meaning += rank_by_cosine(comparable, self.vector)
 
-    async def confirm(self, engine: AsyncEngine) -> bool:
+    def confirm(self, engine: Engine) -> bool:
         """Adds the best candidates that are not forgotten, superseded or expired to `found`.
 
         Returns whether the search is complete. If not, call `collect` again.
@@ -109,11 +113,11 @@ class MemorySearch:
             entries = [stored.entry for stored in read_stored(rows) if self._accepts(stored.entry)]
             missing = self.limit - len(self.found)
             try:
-                valid = await engine.run(
+                valid = engine.run(
                     calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
                 )
-            except (RedisFull, ReadOnly, RedisAccessDenied):
-                valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
+            except (RedisFull, ReadOnly, RedisAccessDenied):  # counting a use is a write
+                valid = engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)
             if not all(map(self.where.accepts, valid)):  # a row had old tags or an old importance
