@@ -59,14 +59,18 @@ class SpanMaker:
         self._tracer = trace.get_tracer("coordq", coordq.__version__, provider)
 
     def current_context(self) -> dict[str, str]:
-        """The headers that continue the current span; none outside a span."""
+        """Returns the headers that continue the current span; none outside a span."""
         headers: dict[str, str] = {}
         _W3C.inject(headers)
         return headers
 
     @contextmanager
     def sending(self, operation: str, destination: object) -> Iterator[tracing.NoteResult]:
-        """A producer span. destination: a queue, channel or flow; None for several."""
+        """Runs the block in a producer span, and yields a function that adds what was sent.
+
+        Args:
+            destination: A queue, channel or flow; None for several.
+        """
         name, attributes = _messaging("send", operation, destination)
         with self._tracer.start_as_current_span(
             name, kind=SpanKind.PRODUCER, attributes=attributes
@@ -86,7 +90,7 @@ class SpanMaker:
 
     @contextmanager
     def routing(self) -> Iterator[tracing.NoteResult]:
-        """The span of a routing decision."""
+        """Runs the block in a span, and yields a function that adds the routing decision."""
         with self._tracer.start_as_current_span("route") as span:
 
             def note(decision: RouteDecision) -> None:
@@ -130,7 +134,10 @@ class SpanMaker:
 
 
 def _messaging(kind: str, operation: str, destination: object) -> tuple[str, dict[str, Any]]:
-    """The name and the attributes of a span. Names leave out sessions, as there are many."""
+    """Returns the name and the attributes of a span.
+
+    Names leave out sessions, as there are many.
+    """
     attributes = {
         "messaging.system.name": "coordq",
         "messaging.operation.type": kind,
@@ -145,18 +152,19 @@ def _messaging(kind: str, operation: str, destination: object) -> tuple[str, dic
 
 
 def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
-    is_message = hasattr(claim, "message")
+
     attributes = {
         "messaging.message.id": claim.id,
         "messaging.client.id": logs.configured.get("who"),
-        "messaging.consumer.group.name": is_message and claim.entry.received.group,
-        "messaging.message.conversation_id": is_message and claim.message.correlation_id,
         "gen_ai.agent.name": agent,
         "coordq.task.name": claim.name,
         "coordq.attempt": claim.attempt,
         "coordq.flow.id": claim.spec.flow,
         "coordq.tenant": claim.spec.tenant,
     }
+    if hasattr(claim, "message"):  # a listener's claim, and not a task's
+        attributes["messaging.consumer.group.name"] = claim.entry.received.group
+        attributes["messaging.message.conversation_id"] = claim.message.correlation_id
     return {name: value for name, value in attributes.items() if value}
 
 

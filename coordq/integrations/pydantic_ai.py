@@ -97,7 +97,8 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
 
     def get_default_run_id(self) -> str | None:
         """Identifies a run by the agent's name and its occurrence, as coordq identifies steps."""
-        if (ctx := current_context()) is None:
+        ctx = current_context()
+        if ctx is None:
             return None
         name = _tool_call.get() + self.name
         try:
@@ -116,6 +117,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
+        """Runs the agent with its own count of completed steps."""
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
         try:
@@ -127,6 +129,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
             raise
 
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
+        """Runs a tool. If it is no step, agents inside it get its key as their prefix."""
         is_step = call["tool_def"].durable is not False
         prefix = "" if is_step else _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
         try:
@@ -160,6 +163,8 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     async def _emit_text(
         self, run: ai.RunContext[Any], events: AsyncIterable[ai.AgentStreamEvent]
     ) -> None:
+        """Streams the model's text to the task's output, and the events to the user's handler."""
+
         async def emitting() -> AsyncIterator[ai.AgentStreamEvent]:
             ctx = current_context()
             async for event in events:
@@ -170,6 +175,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         stream = emitting()
         if self._users_handler is not None:
             await self._users_handler(run, stream)
+        # Emit whatever the user's handler has not read.
         async for _ in stream:
             pass
 
@@ -187,6 +193,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         self._stores_events = stores_events
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
+        """Makes the calls of a model report their cost, and has `project` describe each call."""
+
         async def spending(params: Any) -> Any:
             result = await operation.handler(params)
             response = getattr(result, "response", result)
@@ -211,16 +219,18 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         cache_key: tuple[Any, ...],
         config: Any,
     ) -> object:
+        """Runs one operation as a step, or returns the result that an earlier attempt stored."""
         run, event = cache_key
-        if (ctx := current_context()) is None or (event and not self._stores_events):
+        ctx = current_context()
+        if ctx is None or (event and not self._stores_events):
             return await body()
-        what = name.removeprefix(f"{self._name}__")
+        label = name.removeprefix(f"{self._name}__")
         call_id = getattr(event or run, "tool_call_id", None)
         if isinstance(operation_id, durable.ModelRequestId):
-            what = "model"  # whichever answers, so that a later run gets the answer of a fallback
+            label = "model"  # whichever answers, so that a later run gets the answer of a fallback
         elif isinstance(operation_id, durable.ToolsetCallToolId):
-            what = run.tool_name
-        key = _key(self._name, run, f"{what}[{call_id}]" if call_id else what)
+            label = run.tool_name
+        key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         # Pydantic AI repeats an operation from other asyncio tasks, so coordq cannot count it.
         completed = _completed.get(Counter())
         call = _Operation(body)
@@ -244,7 +254,10 @@ class _Operation:
 
 
 def _approved(edited: object) -> ai.ToolApproved | ai.ToolDenied:
-    """A reviewer who sends a value has not agreed to the original call, so that one never runs."""
+    """Converts the value of an approval to Pydantic AI's answer for a tool call.
+
+    A reviewer who sends a value has not agreed to the original call, so that call never runs.
+    """
     if edited is None:
         return ai.ToolApproved()
     if isinstance(edited, dict) and isinstance(edited.get("args"), dict):
@@ -252,16 +265,19 @@ def _approved(edited: object) -> ai.ToolApproved | ai.ToolDenied:
     return ai.ToolDenied(f"The call did not run. The reviewer asks for this change: {edited!r}")
 
 
-def _key(agent: str, run: ai.RunContext[Any] | None, what: str) -> str:
+def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:
+    """Returns the key of a step, `<run>/<turn>/<label>`."""
     if run is None:
-        return _short(f"{agent}/{what}")
-    own, slash, name = (run.run_id or "").partition("/")
-    if not (slash and own.startswith("coordq:")):
+        return _short(f"{agent}/{label}")
+    # An id from `get_default_run_id` is `<idempotency key>/<name>`. Any other is the user's own.
+    prefix, slash, name = (run.run_id or "").partition("/")
+    if not (slash and prefix.startswith("coordq:")):
         name = f"{agent}[{run.run_id}]"
-    return _short(f"{name}/{run.run_step}/{what}")
+    return _short(f"{name}/{run.run_step}/{label}")
 
 
 def _short(key: str) -> str:
+    """Returns the key, or if it is too long its beginning and a hash."""
     return key if len(key) <= KEY_MAX else f"{key[: KEY_MAX - 25]}~{digest(key)}"
 
 

@@ -44,9 +44,10 @@ class SentryMiddleware(Middleware):
         self._report_retries = report_retries
 
     def before_worker_boot(self) -> None:
-        """Keep Sentry's logging integration from reporting each failure a second time."""
+        """Keeps Sentry's logging integration from reporting each failure a second time."""
         in_version_2 = sentry_logging.ignore_logger
-        getattr(sentry_logging, "ignore_logger_for_events", in_version_2)(FAILURE_LOGGER)
+        ignore_logger = getattr(sentry_logging, "ignore_logger_for_events", in_version_2)
+        ignore_logger(FAILURE_LOGGER)
 
     async def wrap_run(self, ctx: Context, call_next: CallNext) -> object:
         with sentry_sdk.isolation_scope() as scope:
@@ -58,14 +59,15 @@ class SentryMiddleware(Middleware):
                 raise
 
     def on_retry(self, ctx: Context, *, error: AttemptError, delay: float) -> None:
-        if self._report_retries and not isinstance(error.exc_info[1], Retry):
+        _, exception, _ = error.exc_info
+        if self._report_retries and not isinstance(exception, Retry):
             _capture(ctx, error, final=False)
 
     def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> None:
         _capture(ctx, error, final=True)
 
     async def before_worker_shutdown(self) -> None:
-        """Send the queued events, for at most Sentry's `shutdown_timeout`."""
+        """Sends the queued events, for at most Sentry's `shutdown_timeout`."""
         await asyncio.to_thread(sentry_sdk.flush)
 
 
@@ -84,22 +86,26 @@ def _start_scope(scope: sentry_sdk.Scope, ctx: Context) -> None:
 
 
 def _capture(ctx: Context, error: AttemptError, *, final: bool) -> None:
-    failed = _failed_run.get()
+    """Sends an event for a failed attempt, in the scope of its run if that has raised."""
+    failed_ctx, failed_scope = _failed_run.get() or (None, None)
     _failed_run.set(None)
-    if failed is not None and failed[0] is ctx:
-        scope = failed[1].fork()
+    if failed_scope is not None and failed_ctx is ctx:
+        scope = failed_scope.fork()
     else:
         scope = sentry_sdk.get_isolation_scope().fork()
         _start_scope(scope, ctx)
 
-    def describe(event: Event, _: Hint) -> Event:
+    def describe(event: Event, _hint: Hint) -> Event:
         event["transaction"] = ctx.name
         event["level"] = "error" if final else "warning"
-        if error.exc_info[2] is None:  # else Sentry groups the timeouts of all tasks as one issue
+        _, _, traceback = error.exc_info
+        if traceback is None:  # else Sentry groups the timeouts of all tasks as one issue
             event.setdefault("fingerprint", ["coordq", ctx.name, error["type"]])
-        for value in event.get("exception", {}).get("values", [])[-1:]:
-            mechanism = value.get("mechanism") or {}
-            value["mechanism"] = {**mechanism, "type": "coordq", "handled": not final}
+        chain = event.get("exception", {}).get("values", [])
+        if chain:
+            raised = chain[-1]  # its causes come before it
+            mechanism = raised.get("mechanism") or {}
+            raised["mechanism"] = {**mechanism, "type": "coordq", "handled": not final}
         return event
 
     scope.set_tag("coordq.reason", error["reason"].partition(":")[0])

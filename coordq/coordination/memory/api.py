@@ -71,7 +71,7 @@ from coordq.errors import (
     suppress_errors,
 )
 from coordq.fleet.agents import track_record_cache
-from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
+from coordq.fleet.agents.directory import EXTERNAL, AgentView, Directory, make_query
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.agents.track_record import AgentResolver, TrackRecord
 from coordq.fleet.routing.similarity.embedder import Embedding
@@ -532,7 +532,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         query = make_query(task=task, role=role, capabilities=capabilities)
         await update_directory(self._engine, self._directory)
         views = [view for view in self._directory.find(query) if view.load < 1]
-        if all(view.state != OUTSIDE for view in views):
+        if all(view.state != EXTERNAL for view in views):
             return views
         held = Counter(task.worker for task in await self._running(RUNNING_MAX))
         return [view for view in views if held[view.name] < (view.max_concurrency or 1)]

@@ -102,15 +102,17 @@ class AsyncAgentsAPI(AsyncAPIBase):
             Conflict: The current version is not the expected one.
             Refused: Workers host this agent.
         """
-        made = make_profile(name, ttl=ttl, **profile)
+        checked_profile = make_profile(name, ttl=ttl, **profile)
         check_load("load", load)
         _check_version(expected_version)
         with cache_invalidation.AGENTS.changing():
-            done = await self._engine.run(
-                calls.register_agent(name, made, load=load, expected_version=expected_version)
+            result = await self._engine.run(
+                calls.register_agent(
+                    name, checked_profile, load=load, expected_version=expected_version
+                )
             )
-        if done.status != "ok":
-            raise _refusal(name, done, expected_version)
+        if result.status != "ok":
+            raise _refusal(name, result, expected_version)
         return await self.get(name)
 
     async def heartbeat(self, name: str, *, load: float | None = None) -> float:
@@ -156,7 +158,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         check_agent_name(name)
         check_name("operator", by)
         _check_version(expected_version)
-        overrides_text(name, {}, changes)
+        overrides_text(name, {}, changes)  # checks the changes before anything is read
 
         async def edit(settings: StoredSettings) -> StoredSettings:
             version = (await self.get(name)).version
@@ -170,6 +172,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
             is_stored = self._store is not None and await self._store.change(edit)
         if is_stored:
             return await self.get(name)
+        # Without a consensus store: compare-and-set in Redis, repeated after a concurrent change.
         for _ in range(TRIES):
             await update_directory(self._engine, self.directory)
             record = self.directory.entry(name)
@@ -179,12 +182,14 @@ class AsyncAgentsAPI(AsyncAPIBase):
             expected = record.version if expected_version is None else expected_version
             with cache_invalidation.AGENTS.changing():
                 call = calls.override_agent(name, text, version=expected, by=by)
-                done = await write_in_lease_mode(self._engine, call, lambda one: one.status == "ok")
-            if done.status == "ok":
+                result = await write_in_lease_mode(
+                    self._engine, call, lambda reply: reply.status == "ok"
+                )
+            if result.status == "ok":
                 return await self.get(name)
-            if done.status == "unknown" or expected_version is not None:
+            if result.status == "unknown" or expected_version is not None:
                 break
-        raise _refusal(name, done, expected_version)
+        raise _refusal(name, result, expected_version)
 
     async def unregister(self, name: str, *, forget: bool = False) -> bool:
         """Marks an agent outside of workers as offline. Returns whether that changed anything.
@@ -206,21 +211,21 @@ class AsyncAgentsAPI(AsyncAPIBase):
         with cache_invalidation.AGENTS.changing():
             try:
                 if forget:
-                    done = await write_in_lease_mode(
-                        self._engine, call, lambda one: one.status == "gone"
+                    result = await write_in_lease_mode(
+                        self._engine, call, lambda reply: reply.status == "gone"
                     )
                 else:
-                    done = await self._engine.run(call)
+                    result = await self._engine.run(call)
             except WrongConsensusStore:
                 if self._store is None:
                     raise
                 await self._store.change(remove_overrides)
-                done = await self._engine.run(call)
-                if done.status == "unknown":  # only the store knew it
+                result = await self._engine.run(call)
+                if result.status == "unknown":  # only the store knew it
                     return True
-        if done.status != "gone":
-            raise _refusal(name, done, None)
-        return done.number == 1
+        if result.status != "gone":
+            raise _refusal(name, result, None)
+        return result.number == 1  # 0: it was offline already
 
     async def get(self, name: str) -> AgentView:
         """Returns one agent as it is now.
@@ -267,7 +272,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
             InvalidOption: An argument is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        most = check_limit(limit)
+        checked_limit = check_limit(limit)
         query = make_query(
             role=role,
             capabilities=capabilities,
@@ -278,7 +283,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
             state=state,
         )
         await update_directory(self._engine, self.directory)
-        return self.directory.find(query, most)
+        return self.directory.find(query, checked_limit)
 
     async def recommend(
         self,
@@ -316,7 +321,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
                 f"preferred_capabilities={preferred!r} is not a list of names.",
                 option="preferred_capabilities",
             )
-        wanted = frozenset(check_name("capability", one) for one in preferred)
+        wanted = frozenset(check_name("capability", name) for name in preferred)
         query = make_query(
             role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
         )
@@ -326,17 +331,18 @@ class AsyncAgentsAPI(AsyncAPIBase):
         experience = {}
         if task and views:
             experience = await self._records.experience(self.directory, task)
+        # Only the breakers of the best agents are read. One may be open, so then choose again.
         while True:
-            found = recommend(
+            recommendations = recommend(
                 views,
                 limit,
                 preferred=wanted,
                 breakers=self._breakers.states,
                 experience=experience,
             )
-            stale = self._breakers.stale(one.agent.name for one in found)
+            stale = self._breakers.stale(best.agent.name for best in recommendations)
             if not stale:
-                return found
+                return recommendations
             await self._breakers.ask(stale)
 
     async def stats(self) -> tuple[AgentStats, ...]:
@@ -381,17 +387,18 @@ class AsyncAgentsAPI(AsyncAPIBase):
         return self.directory.stand_ins()
 
 
-def _refusal(name: str, done: UpdateResult, expected_version: int | None) -> Exception:
-    match done.status:
+def _refusal(name: str, result: UpdateResult, expected_version: int | None) -> Exception:
+    """Returns the error for a change that a script of the registry has refused."""
+    match result.status:
         case "conflict":
             wanted_version = "" if expected_version is None else f", not {expected_version}"
             return Conflict(
-                f"Agent {name!r} has version {done.number}{wanted_version}: look at it again.",
+                f"Agent {name!r} has version {result.number}{wanted_version}: look at it again.",
                 name=name,
-                version=done.number,
+                version=result.number,
             )
         case "hosted":
-            workers = pluralize(done.number, "worker")
+            workers = pluralize(result.number, "worker")
             return Refused(f"Agent {name!r} is hosted and managed by {workers}.", name=name)
         case "full":
             return Refused(

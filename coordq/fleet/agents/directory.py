@@ -3,6 +3,10 @@
 It is updated by what changed since its revision, in one small round trip; the infos of workers are
 read again when they are older than a heartbeat. So finding one of a thousand agents is a look at
 memory. It does no I/O: the caller fetches the changes.
+
+Three sources are combined. *Registered* agents have a profile in the registry. *Live* ones appear
+in the *infos* that workers send with their heartbeats. *External* ones run outside workers, and
+send heartbeats themselves. `selection.update_directory` fetches the changes.
 """
 
 from __future__ import annotations
@@ -27,12 +31,12 @@ from coordq.work.worker import agent_stats
 
 MAX_AGE_S: Final = 2.0
 """Infos of workers are read again after this time, since they do not change more often."""
-SERVING = "hosted"
-OUTSIDE = "external"
-AWAY = "offline"
-STATES: Final = (SERVING, OUTSIDE, AWAY)
+HOSTED = "hosted"
+EXTERNAL = "external"
+OFFLINE = "offline"
+STATES: Final = (HOSTED, EXTERNAL, OFFLINE)
 ALL_STATES: Final = frozenset(STATES)
-ONLINE: Final = frozenset((SERVING, OUTSIDE))
+ONLINE: Final = frozenset((HOSTED, EXTERNAL))
 
 _WORD: Final = re.compile(r"\w+")
 
@@ -93,7 +97,7 @@ class AgentView(JSONFields):
         return agent_stats.success_percent(self.succeeded, self.failed)
 
     def to_json(self) -> dict[str, Any]:
-        """The fields, with the load rounded."""
+        """Returns the fields, with the load rounded."""
         return JSONFields.to_json(self) | {"load": round(self.load, 3)}
 
 
@@ -151,7 +155,7 @@ class _Snapshot:
     """Views that were requested."""
 
     def rows(self) -> Iterable[_Row]:
-        """The rows of all agents."""
+        """Returns the rows of all agents."""
         if not self.row_cache:
             self.row_cache.update(
                 (name, self.row(name)) for name in {**self.registered, **self.live}
@@ -159,44 +163,47 @@ class _Snapshot:
         return self.row_cache.values()
 
     def row(self, name: str) -> _Row:
-        """The row of one agent."""
+        """Returns the row of one agent."""
         registered = self.registered.get(name)
         live = self.live.get(name)
         if registered is None:
-            assert live is not None, "only names from `known` and `live` are requested"
+            assert live is not None, "only names from `registered` and `live` are requested"
             profile = unregistered_profile(live.profile_info)
             words = _all_words(name, profile)
         else:
             profile = registered.profile
             words = registered.words
-        zones: Collection[str] = (profile.zone,) if profile.zone else live.zones if live else ()
+        zones: Collection[str] = ()
+        if profile.zone:
+            zones = (profile.zone,)
+        elif live is not None:
+            zones = live.zones
+
         if live is not None and live.workers:
-            own = live.running / profile.max_concurrency if profile.max_concurrency else 0.0
-            load = max(live.busy / live.slots if live.slots else 0.0, own)
-            return _Row(name, profile, words, SERVING, min(1.0, load), zones)
+            agent_load = live.running / profile.max_concurrency if profile.max_concurrency else 0.0
+            workers_load = live.busy / live.slots if live.slots else 0.0
+            load = min(1.0, max(workers_load, agent_load))
+            return _Row(name, profile, words, HOSTED, load, zones)
         external = self.external.get(name)
         if external is not None and external.until_ms > self.now_ms:
-            return _Row(
-                name, profile, words, OUTSIDE, min(1.0, max(0.0, external.load or 0.0)), zones
-            )
-        return _Row(name, profile, words, AWAY, 0.0, zones)
+            load = min(1.0, max(0.0, external.load or 0.0))
+            return _Row(name, profile, words, EXTERNAL, load, zones)
+        return _Row(name, profile, words, OFFLINE, 0.0, zones)
 
     def view(self, name: str) -> AgentView:
-        """The view of one agent, made once."""
+        """Returns the view of one agent, made once."""
         view = self.view_cache.get(name)
         if view is None:
             view = self.view_cache[name] = _view(self, self.row_cache.get(name) or self.row(name))
         return view
 
     def is_unchanged_by(self, delta: RegistryDelta) -> bool:
-        """Whether these changes leave everything as it is, and no external agent expires."""
-        nothing = delta.infos is None and delta.external is None and delta.offline_since is None
-        return (
-            nothing
-            and delta.revision == self.revision
-            and not any(
-                self.now_ms < one.until_ms <= delta.now_ms for one in self.external.values()
-            )
+        """Returns whether `delta` changes nothing, and no external agent has expired."""
+        is_empty = delta.infos is None and delta.external is None and delta.offline_since is None
+        if not is_empty or delta.revision != self.revision:
+            return False
+        return not any(
+            self.now_ms < agent.until_ms <= delta.now_ms for agent in self.external.values()
         )
 
 
@@ -219,11 +226,11 @@ class Directory:
         return self._live_since_s
 
     def is_stale(self, now_s: float) -> bool:
-        """Whether the infos of workers should be read again; now_s: a monotonic clock."""
+        """Returns whether the infos of workers should be read again; now_s: a monotonic clock."""
         return now_s - self._live_since_s >= MAX_AGE_S
 
     def apply(self, delta: RegistryDelta, now_s: float) -> None:
-        """Apply changes of the registry; changes that arrive late are ignored."""
+        """Applies changes of the registry; changes that arrive late are ignored."""
         live = None if delta.infos is None else read_hosting(delta.infos)
         with self._lock:
             snapshot = self._snapshot
@@ -245,38 +252,38 @@ class Directory:
                 self._live_since_s = now_s
 
     def get(self, name: str) -> AgentView | None:
-        """One agent; None when it is unknown."""
+        """Returns one agent; None when it is unknown."""
         snapshot = self._snapshot
         if name not in snapshot.registered and name not in snapshot.live:
             return None
         return snapshot.view(name)
 
     def entry(self, name: str) -> AgentRecord | None:
-        """The registry entry of an agent; None when it has none."""
+        """Returns the registry entry of an agent; None when it has none."""
         entry = self._snapshot.registered.get(name)
         return None if entry is None else entry.record
 
     def stand_ins(self) -> dict[str, StandIn]:
-        """The stand-ins by agent."""
+        """Returns the stand-ins by agent."""
         return dict(self._snapshot.stand_ins)
 
     def names(self) -> list[str]:
-        """The names of all agents, sorted."""
+        """Returns the names of all agents, sorted."""
         return sorted({*self._snapshot.registered, *self._snapshot.live})
 
     def find(self, query: AgentQuery, limit: int | None = None) -> list[AgentView]:
-        """Matching agents: most matching words first, then online ones, then the least busy."""
+        """Returns matching agents: most matching words first, then online, then least busy."""
         snapshot = self._snapshot
         words = _words(query.text)
         ranked = [
-            (-len(words & row.words), row.state == AWAY, row.load, row.name)
+            (-len(words & row.words), row.state == OFFLINE, row.load, row.name)
             for row in _fitting(snapshot, query, words)
         ]
         first = sorted(ranked) if limit is None else nsmallest(limit, ranked)
         return [snapshot.view(name) for *_, name in first]
 
     def find_all(self, query: AgentQuery) -> list[AgentView]:
-        """All matching agents, unsorted."""
+        """Returns all matching agents, unsorted."""
         snapshot = self._snapshot
         return [snapshot.view(row.name) for row in _fitting(snapshot, query, _words(query.text))]
 
@@ -303,7 +310,7 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
     profile = row.profile
     live = snapshot.live.get(row.name) or AgentHosting({})
     entry = snapshot.registered.get(name)
-    done = most_runs(
+    totals = most_runs(
         snapshot.totals.get(name, NO_RUNS), AgentTotals(live.succeeded, live.failed, live.worked_ms)
     )
     return AgentView(
@@ -323,13 +330,13 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
         running=live.running,
         slots=live.slots,
         load=row.load,
-        succeeded=done.succeeded,
-        failed=done.failed,
-        worked_ms=done.worked_ms,
+        succeeded=totals.succeeded,
+        failed=totals.failed,
+        worked_ms=totals.worked_ms,
         version=entry.record.version if entry is not None else 0,
         created_ms=entry.record.created_ms if entry is not None else 0,
         changed_ms=entry.record.changed_ms if entry is not None else 0,
-        offline_since_ms=snapshot.offline_since.get(name, 0) if row.state == AWAY else 0,
+        offline_since_ms=snapshot.offline_since.get(name, 0) if row.state == OFFLINE else 0,
     )
 
 
@@ -339,6 +346,7 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
 def _merged(
     before: Mapping[str, _RegisteredAgent], delta: RegistryDelta
 ) -> Mapping[str, _RegisteredAgent]:
+    """Returns the registered agents after the changes of `delta`."""
     if not delta.complete and not delta.records:
         return before
     registered = {} if delta.complete else dict(before)
@@ -354,7 +362,10 @@ def _merged(
 def _parse_agent(
     name: str, record: AgentRecord, before: _RegisteredAgent | None
 ) -> _RegisteredAgent | None:
-    """None when coordq did not write the entry: one bad entry must not hide the others."""
+    """Parses a registry entry, reusing the profile of `before` if the texts are the same.
+
+    Returns None for an entry that coordq did not write, so that it does not hide the others.
+    """
     texts = None if before is None else (before.record.description, before.record.overrides)
     if before is not None and texts == (record.description, record.overrides):
         return replace(before, record=record)
@@ -370,6 +381,7 @@ def _words(text: str) -> frozenset[str]:
 
 
 def _all_words(name: str, profile: AgentProfile) -> frozenset[str]:
+    """Returns the words by which a text query finds an agent."""
     persona = json.dumps(dict(profile.persona), ensure_ascii=False)
     parts = (name, profile.role, *profile.capabilities, *profile.tasks, profile.interests, persona)
     return _words(" ".join(parts))
@@ -391,7 +403,7 @@ class AgentHosting:
 
 
 def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
-    """The hosting of all agents; infos that cannot be read are left out."""
+    """Returns the hosting of all agents; infos that cannot be read are left out."""
     live: dict[str, AgentHosting] = {}
     for info in map(parse_object, infos):
         counts = agent_stats.counts(info)
@@ -401,25 +413,26 @@ def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
         busy = agent_stats.whole_or_zero(info.get("running"))
         zone = info.get("zone") or info.get("host")
         for name, profile in agent_stats.agent_infos(info).items():
-            one = live.get(name)
-            if one is None:
-                one = live[name] = AgentHosting(profile)
-            if (amounts := counts.get(name)) is not None:
-                one.running += amounts["running"]
-                one.succeeded += amounts["succeeded"]
-                one.failed += amounts["failed"]
-                one.worked_ms += amounts["worked_ms"]
+            hosting = live.get(name)
+            if hosting is None:
+                hosting = live[name] = AgentHosting(profile)
+            amounts = counts.get(name)
+            if amounts is not None:
+                hosting.running += amounts["running"]
+                hosting.succeeded += amounts["succeeded"]
+                hosting.failed += amounts["failed"]
+                hosting.worked_ms += amounts["worked_ms"]
             if accepts_work:
-                one.workers.append(worker)
-                one.slots += slots
-                one.busy += busy
+                hosting.workers.append(worker)
+                hosting.slots += slots
+                hosting.busy += busy
                 if isinstance(zone, str):
-                    one.zones.add(zone)
+                    hosting.zones.add(zone)
     return live
 
 
 def unregistered_profile(profile_info: Mapping[str, Any]) -> AgentProfile:
-    """The profile of an agent that its worker has not registered yet, from the worker's info."""
+    """Builds a profile from a worker's info, for an agent that is not registered yet."""
     role = profile_info.get("role")
     return AgentProfile(
         role=role if isinstance(role, str) else "",
@@ -428,10 +441,10 @@ def unregistered_profile(profile_info: Mapping[str, Any]) -> AgentProfile:
     )
 
 
-def _texts(given: Any) -> frozenset[str]:
-    return frozenset(
-        one for one in (given if isinstance(given, list) else ()) if isinstance(one, str)
-    )
+def _texts(values: Any) -> frozenset[str]:
+    if not isinstance(values, list):
+        return frozenset()
+    return frozenset(value for value in values if isinstance(value, str))
 
 
 def agent_not_found(directory: Directory, name: str) -> AgentNotFound:
@@ -462,7 +475,7 @@ def make_query(
     check_load("max_load", max_load)
     check_choice("state", state, ("online", "all", *STATES))
     states = {"online": ONLINE, "all": ALL_STATES}.get(state, frozenset((state,)))
-    names = frozenset(check_name("capability", one) for one in capabilities)
+    names = frozenset(check_name("capability", capability) for capability in capabilities)
     return AgentQuery(role, names, task, zone, text, max_load, states)
 
 

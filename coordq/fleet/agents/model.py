@@ -57,34 +57,36 @@ class AgentProfile(JSONFields):
     """How long an external agent counts as online after each heartbeat; 0 for agents in workers."""
 
     def text(self) -> str:
-        """One line of JSON without defaults; equal profiles have equal lines."""
+        """Returns one line of JSON without defaults; equal profiles have equal lines."""
         defaults = AgentProfile().to_json()
-        return _line({k: value for k, value in self.to_json().items() if value != defaults[k]})
+        return _line(
+            {name: value for name, value in self.to_json().items() if value != defaults[name]}
+        )
 
 
-def make_profile(agent: object, **given: Any) -> AgentProfile:
-    """Make a profile from the arguments of a caller; `persona` may be text.
+def make_profile(agent: object, **arguments: Any) -> AgentProfile:
+    """Makes a profile from the arguments of a caller; `persona` may be text.
 
     ttl: seconds, for an agent outside workers. Raises InvalidInput (invalid-agent).
     """
     name = check_agent_name(agent)
-    facts = check_facts(name, given)
+    facts = check_facts(name, arguments)
     return AgentProfile(**facts)
 
 
-def check_agent_name(given: object) -> str:
-    """`given` itself when it is a valid agent name. Raises InvalidInput (invalid-agent)."""
-    return _checked_name("agent", "agent", given)
+def check_agent_name(value: object) -> str:
+    """Returns `given` itself when it is a valid agent name. Raises InvalidInput (invalid-agent)."""
+    return _checked_name("agent", "agent", value)
 
 
-def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate fields of a profile. Raises InvalidInput (invalid-agent)."""
-    for name in given:
+def check_facts(agent: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Validates fields of a profile. Raises InvalidInput (invalid-agent)."""
+    for name in arguments:
         if name not in _CHECKS:
             known = ", ".join(sorted(_CHECKS))
             raise _invalid(name, f"agent {agent!r} has no {name!r}; there are: {known}.")
     facts: dict[str, Any] = {
-        name: _CHECKS[name](agent, name, value) for name, value in given.items()
+        name: _CHECKS[name](agent, name, value) for name, value in arguments.items()
     }
     stand_ins: Collection[str] = facts.get("stand_ins", ())
     if agent in stand_ins:
@@ -94,26 +96,32 @@ def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
     return facts
 
 
-def overrides_text(agent: str, before: Mapping[str, Any], given: Mapping[str, Any]) -> str:
-    """The overrides of an operator after a change, as JSON text; None removes an override.
+def overrides_text(agent: str, before: Mapping[str, Any], changes: Mapping[str, Any]) -> str:
+    """Returns the overrides of an operator after a change, as JSON text; None removes an override.
 
     Raises InvalidInput (invalid-agent).
     """
-    for name in given:
+    for name in changes:
         if name not in OVERRIDABLE:
             raise _invalid(
                 name,
                 f"agent {agent!r}: {name} comes from the agent's code or registration, and cannot "
                 f"be overridden. These can: {', '.join(OVERRIDABLE)}.",
             )
-    dropped = {name for name, value in given.items() if value is None}
-    facts = check_facts(agent, {k: v for k, v in given.items() if k not in dropped})
-    values = {k: list(v) if isinstance(v, tuple) else v for k, v in facts.items()}
-    return _line({k: v for k, v in (dict(before) | values).items() if k not in dropped})
+    dropped = {name for name, value in changes.items() if value is None}
+    facts = check_facts(
+        agent, {name: value for name, value in changes.items() if name not in dropped}
+    )
+    values = {
+        name: list(value) if isinstance(value, tuple) else value for name, value in facts.items()
+    }
+    return _line(
+        {name: value for name, value in (dict(before) | values).items() if name not in dropped}
+    )
 
 
 def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -> AgentProfile:
-    """Parse a profile of the registry. Raises UnrecognizedData when coordq did not write it."""
+    """Parses a profile of the registry. Raises UnrecognizedData when coordq did not write it."""
     try:
         facts = {**parse_json_object(base), **parse_json_object(overrides)}
         ttl_ms = facts.pop("ttl_ms", 0)
@@ -125,7 +133,7 @@ def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -
 
 
 def parse_json_object(text: str | bytes) -> dict[str, Any]:
-    """Parse the description or the overrides. Raises ValueError for anything but a JSON object."""
+    """Parses the description or the overrides. Raises ValueError for anything but a JSON object."""
     return dict(check_shape(read_json(text), dict))
 
 
@@ -140,35 +148,37 @@ def _invalid(field: str, message: str) -> InvalidInput:
     return invalid_agent(message, field=field)
 
 
-def _checked_name(kind: str, field: str, given: object) -> str:
+def _checked_name(kind: str, field: str, value: object) -> str:
     try:
-        return check_name(kind, given)
+        return check_name(kind, value)
     except CoordqError as error:
-        raise invalid_agent(str(error), field=field, name=given) from error
+        raise invalid_agent(str(error), field=field, name=value) from error
 
 
-def _optional_name(_agent: str, field: str, given: object) -> str:
-    return "" if given == "" else _checked_name(field, field, given)
+def _optional_name(_agent: str, field: str, value: object) -> str:
+    return "" if value == "" else _checked_name(field, field, value)
 
 
-def _names(agent: str, field: str, given: Any) -> tuple[str, ...]:
-    if isinstance(given, str | bytes | Mapping) or not isinstance(given, Collection):
-        raise _invalid(field, f"agent {agent!r}: {field}={given!r:.80} is not a list of names.")
-    most = NAMES_MAX[field]
-    if len(given) > most:
-        raise _invalid(field, f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.")
+def _names(agent: str, field: str, value: Any) -> tuple[str, ...]:
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Collection):
+        raise _invalid(field, f"agent {agent!r}: {field}={value!r:.80} is not a list of names.")
+    count_max = NAMES_MAX[field]
+    if len(value) > count_max:
+        raise _invalid(
+            field, f"agent {agent!r}: {len(value):,} {field} are more than {count_max:,}."
+        )
     kind = {"capabilities": "capability", "tasks": "task", "stand_ins": "agent"}[field]
-    return tuple(dict.fromkeys(_checked_name(kind, field, one) for one in given))
+    return tuple(dict.fromkeys(_checked_name(kind, field, name) for name in value))
 
 
-def _name_set(agent: str, field: str, given: Any) -> frozenset[str]:
-    return frozenset(_names(agent, field, given))
+def _name_set(agent: str, field: str, value: Any) -> frozenset[str]:
+    return frozenset(_names(agent, field, value))
 
 
-def _persona(agent: str, field: str, given: Any) -> Persona:
-    if given is None or given == "":
+def _persona(agent: str, field: str, value: Any) -> Persona:
+    if value is None or value == "":
         return {}
-    persona = {"text": given} if isinstance(given, str) else given
+    persona = {"text": value} if isinstance(value, str) else value
     if not isinstance(persona, Mapping) or not all(isinstance(key, str) for key in persona):
         raise _invalid(field, f"agent {agent!r}: a persona is text or a mapping with text as keys.")
     try:
@@ -183,45 +193,45 @@ def _persona(agent: str, field: str, given: Any) -> Persona:
     return dict(persona)
 
 
-def _text(agent: str, field: str, given: Any) -> str:
-    if not isinstance(given, str):
-        raise _invalid(field, f"agent {agent!r}: {field}={given!r:.80} is not text.")
-    if len(given) > TEXT_MAX:
+def _text(agent: str, field: str, value: Any) -> str:
+    if not isinstance(value, str):
+        raise _invalid(field, f"agent {agent!r}: {field}={value!r:.80} is not text.")
+    if len(value) > TEXT_MAX:
         raise _invalid(
             field,
-            f"agent {agent!r}: {field} has {len(given):,} characters; use up to {TEXT_MAX:,}.",
+            f"agent {agent!r}: {field} has {len(value):,} characters; use up to {TEXT_MAX:,}.",
         )
     try:
-        given.encode()
+        value.encode()
     except UnicodeEncodeError as error:
         raise _invalid(field, f"agent {agent!r}: {field} is not Unicode.") from error
-    return given
+    return value
 
 
-def _load(agent: str, field: str, given: Any) -> int:
-    if not is_whole(given, 0, LOAD_MAX):
+def _max_concurrency(agent: str, field: str, value: Any) -> int:
+    if not is_whole(value, 0, LOAD_MAX):
         raise _invalid(
             field,
-            f"agent {agent!r}: {field}={given!r}: give a whole number of tasks up to {LOAD_MAX:,},"
+            f"agent {agent!r}: {field}={value!r}: give a whole number of tasks up to {LOAD_MAX:,},"
             " 0 for as many as its workers have slots.",
         )
-    return given
+    return value
 
 
-def _weight(agent: str, field: str, given: Any) -> float:
-    if not is_number(given, WEIGHT_MIN, WEIGHT_MAX):
+def _weight(agent: str, field: str, value: Any) -> float:
+    if not is_number(value, WEIGHT_MIN, WEIGHT_MAX):
         raise _invalid(
             field,
-            f"agent {agent!r}: {field}={given!r}: give a number from {WEIGHT_MIN} to "
+            f"agent {agent!r}: {field}={value!r}: give a number from {WEIGHT_MIN} to "
             f"{WEIGHT_MAX:g}; others have 1.",
         )
-    return float(given)
+    return float(value)
 
 
-def _ttl(agent: str, field: str, given: Any) -> int:
-    if not is_number(given, 1, TTL_MAX_S):
-        raise _invalid(field, f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.")
-    return round(given * 1000)
+def _ttl(agent: str, field: str, value: Any) -> int:
+    if not is_number(value, 1, TTL_MAX_S):
+        raise _invalid(field, f"agent {agent!r}: {field}={value!r}: give from 1 second to a day.")
+    return round(value * 1000)
 
 
 _CHECKS: Final[dict[str, Callable[[str, str, Any], Any]]] = {
@@ -231,9 +241,10 @@ _CHECKS: Final[dict[str, Callable[[str, str, Any], Any]]] = {
     "persona": _persona,
     "interests": _text,
     "zone": _optional_name,
-    "max_concurrency": _load,
+    "max_concurrency": _max_concurrency,
     "weight": _weight,
     "stand_ins": _names,
     "ttl": _ttl,
 }
-assert {one.name for one in fields(AgentProfile)} - {"ttl_ms"} <= set(_CHECKS)
+"""By field: a function of agent, field and value, which returns the value in its stored form."""
+assert {declared.name for declared in fields(AgentProfile)} - {"ttl_ms"} <= set(_CHECKS)

@@ -61,11 +61,11 @@ class PingRound:
         self._workers: dict[str, _Worker] = {}
 
     def add_worker(self, worker: str, now_s: float) -> None:
-        """Note when the command was sent to a worker."""
+        """Notes when the command was sent to a worker."""
         self._workers[worker] = _Worker(now_s)
 
     def add_reply(self, reply: Mapping[str, Any], now_s: float) -> None:
-        """Take a reply into account; invalid ones are ignored."""
+        """Takes a reply into account; invalid ones are ignored."""
         worker = self._workers.get(str(reply.get("worker")))
         children, child, agents = (reply.get(name) for name in ("children", "child", "agents"))
         if worker is None:
@@ -80,15 +80,15 @@ class PingRound:
     def complete(self) -> bool:
         """Whether all replies have arrived."""
         return all(
-            one.children is not None and one.children <= one.replies.keys()
-            for one in self._workers.values()
+            worker.children is not None and worker.children <= worker.replies.keys()
+            for worker in self._workers.values()
         )
 
     def result(self, agents: Iterable[AgentView]) -> tuple[AgentPing, ...]:
-        """The result for each agent, in the given order."""
-        return tuple(self._of(view) for view in agents)
+        """Returns the result for each agent, in the given order."""
+        return tuple(self._result_of(view) for view in agents)
 
-    def _of(self, view: AgentView) -> AgentPing:
+    def _result_of(self, view: AgentView) -> AgentPing:
         times = []
         silent = []
         for name in view.workers:
@@ -100,5 +100,11 @@ class PingRound:
             silent += [
                 f"{name}/{index}" for index in sorted(worker.children - worker.replies.keys())
             ]
-        best, worst = (min(times), max(times)) if times else (None, None)
-        return AgentPing(view.name, view.state, len(times), tuple(silent), best, worst)
+        return AgentPing(
+            view.name,
+            view.state,
+            replies=len(times),
+            silent=tuple(silent),
+            best_ms=min(times, default=None),
+            worst_ms=max(times, default=None),
+        )

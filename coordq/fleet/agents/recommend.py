@@ -62,7 +62,7 @@ class Recommendation:
     reasons: tuple[str, ...]
 
     def to_json(self) -> dict[str, Any]:
-        """The score rounded, and the agent by name."""
+        """Returns the score rounded, and the agent by name."""
         return {
             "agent": self.agent.name,
             "score": round(self.score, 3),
@@ -79,55 +79,58 @@ def recommend(
     breakers: Breakers | None = None,
     experience: Mapping[str, Experience] | None = None,
 ) -> list[Recommendation]:
-    """The agents with the highest scores, best first; ties by name."""
-    state = breakers or {}
-    similar = experience or {}
-    available = [view for view in views if state.get(view.name, CLOSED) != OPEN] if state else views
-    fastest = min((_mean_ms(view) for view in available if view.worked_ms), default=0.0)
+    """Returns the agents with the highest scores, best first; ties by name."""
+    breakers = breakers or {}
+    experience = experience or {}
+    available = [view for view in views if breakers.get(view.name) != OPEN]
+    fastest_ms = min((_mean_ms(view) for view in available if view.worked_ms), default=0.0)
     ranked = []
     for view in available:
-        parts = _parts(view, preferred, fastest, similar.get(view.name))
-        factor = HALF_OPEN_FACTOR if state.get(view.name) == HALF_OPEN else 1.0
-        ranked.append((-factor * sum(map(mul, WEIGHTS, parts)), view.name, view, parts))
-    return [
-        Recommendation(
-            view,
-            -score,
-            parts,
-            _reasons(view, preferred, fastest, state.get(view.name, CLOSED))
-            + ((similar[view.name].describe(),) if view.name in similar else ()),
-        )
-        for score, _, view, parts in nsmallest(limit, ranked)
-    ]
+        parts = _parts(view, preferred, fastest_ms, experience.get(view.name))
+        score = sum(map(mul, WEIGHTS, parts))
+        if breakers.get(view.name) == HALF_OPEN:
+            score *= HALF_OPEN_FACTOR
+        ranked.append((-score, view.name, view, parts))
+
+    recommendations = []
+    for negated_score, name, view, parts in nsmallest(limit, ranked):
+        reasons = _reasons(view, preferred, fastest_ms, breakers.get(name, CLOSED))
+        if name in experience:
+            reasons += (experience[name].describe(),)
+        recommendations.append(Recommendation(view, -negated_score, parts, reasons))
+    return recommendations
 
 
 def _mean_ms(view: AgentView) -> float:
-    """0 before the first run."""
+    """Returns the mean duration of an agent's runs; 0 before the first."""
     return view.worked_ms / ((view.succeeded + view.failed) or 1)
 
 
 def _parts(
-    view: AgentView, preferred: frozenset[str], fastest: float, similar: Experience | None
+    view: AgentView, preferred: frozenset[str], fastest_ms: float, similar: Experience | None
 ) -> ScoreParts:
-    least = wilson_interval(view.succeeded, view.succeeded + view.failed)[0]
+    """Returns the four parts of an agent's score, as the top of this module describes them."""
+    lowest_rate, _ = wilson_interval(view.succeeded, view.succeeded + view.failed)
     mean_ms = _mean_ms(view)
     return ScoreParts(
-        len(preferred & view.capabilities) / len(preferred) if preferred else 1.0,
-        1.0 - view.load,
-        similar.adjust(least) if similar else least,
-        fastest / mean_ms if mean_ms else UNKNOWN_SPEED,
+        match=len(preferred & view.capabilities) / len(preferred) if preferred else 1.0,
+        free=1.0 - view.load,
+        success=similar.adjust(lowest_rate) if similar else lowest_rate,
+        speed=fastest_ms / mean_ms if mean_ms else UNKNOWN_SPEED,
     )
 
 
 def _reasons(
-    view: AgentView, preferred: frozenset[str], fastest: float, breaker: str
+    view: AgentView, preferred: frozenset[str], fastest_ms: float, breaker: str
 ) -> tuple[str, ...]:
     reasons = [_match(view, preferred)] if preferred else []
     reasons.append(_capacity(view))
     reasons.append(_success(view))
     mean_ms = _mean_ms(view)
     if mean_ms:
-        beside = "the fastest" if mean_ms <= fastest else f"the fastest {format_duration(fastest)}"
+        beside = (
+            "the fastest" if mean_ms <= fastest_ms else f"the fastest {format_duration(fastest_ms)}"
+        )
         reasons.append(f"takes {format_duration(mean_ms)} on average, {beside}")
     if breaker == HALF_OPEN:
         reasons.append("its circuit breaker is half-open, which halves its score")
@@ -137,8 +140,12 @@ def _reasons(
 def _match(view: AgentView, preferred: frozenset[str]) -> str:
     has = sorted(preferred & view.capabilities)
     lacks = sorted(preferred - view.capabilities)
-    parts = [f"has {', '.join(has)}"] if has else []
-    return " and ".join(parts + ([f"lacks {', '.join(lacks)}"] if lacks else []))
+    parts = []
+    if has:
+        parts.append(f"has {', '.join(has)}")
+    if lacks:
+        parts.append(f"lacks {', '.join(lacks)}")
+    return " and ".join(parts)
 
 
 def _capacity(view: AgentView) -> str:
@@ -154,5 +161,5 @@ def _success(view: AgentView) -> str:
     if not runs:
         # Workers report their totals at intervals, so a track record may have runs before them.
         return "its overall success rate is not known yet"
-    least = wilson_interval(view.succeeded, runs)[0]
+    least, _ = wilson_interval(view.succeeded, runs)
     return f"{view.succeeded} of {pluralize(runs, 'run')} succeeded: a rate of at least {least:.0%}"

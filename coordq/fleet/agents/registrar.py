@@ -33,15 +33,16 @@ class AgentRegistrar:
         self._incarnation = incarnation
         self._agents: dict[str, AgentProfile] = {}
         self._registered: tuple[int, dict[str, AgentProfile]] = (0, {})
+        """The incarnation (how often the worker has joined) and the agents that Redis has."""
         self._changed = asyncio.Event()
 
     def update(self, profiles: Iterable[Mapping[str, Any]]) -> None:
-        """Take over the agents of a child that has loaded them: their profiles as JSON."""
+        """Takes over the agents of a child that has loaded them: their profiles as JSON."""
         self._agents = dict(_read_profiles(profiles))
         self._changed.set()
 
     async def run(self) -> None:
-        """Register the agents whenever they or the incarnation have changed, for ever."""
+        """Registers the agents whenever they or the incarnation have changed, for ever."""
         backoff = RefusalBackoff(_log)
         while True:
             await wait_for_event(self._changed, CHECK_S)
@@ -56,7 +57,7 @@ class AgentRegistrar:
                     backoff.logged = False
 
     async def _register(self, agents: dict[str, AgentProfile]) -> None:
-        """Store the agents. A full registry is logged, and not tried again."""
+        """Stores the agents. A full registry is logged, and not tried again."""
         if not agents:
             return
         changed = await self._engine.run(set_hosted_agents(self._worker, agents))
@@ -64,22 +65,23 @@ class AgentRegistrar:
             _log.error("the registry of agents is full: coordq agent unregister NAME --forget")
 
     async def unregister(self) -> None:
-        """Remove the worker from all agents, because it ends. Waits for a moment only."""
-        if self._registered[1]:
+        """Removes the worker from all agents, because it ends. Waits for a moment only."""
+        _, registered_agents = self._registered
+        if registered_agents:
             call = self._engine.run(clear_hosted_agents(self._worker))
             await last_call(call, "the worker's agents could not be unregistered", log=_log)
 
 
 def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, AgentProfile]]:
-    """Names and profiles; an invalid one is reduced, because it must not stop the worker."""
+    """Yields names and profiles. An invalid profile is reduced, so that the worker goes on."""
     for profile in profiles:
         name = str(profile["name"])
-        rest = {k: v for k, v in profile.items() if k != "name"}
+        fields = {key: value for key, value in profile.items() if key != "name"}
         try:
-            yield name, make_profile(name, **rest)
+            yield name, make_profile(name, **fields)
         except InvalidInput as error:
             _log.error("an agent is registered without its invalid metadata: %s", error)
             yield (
                 name,
-                AgentProfile(role=rest["role"], capabilities=frozenset(rest["capabilities"])),
+                AgentProfile(role=fields["role"], capabilities=frozenset(fields["capabilities"])),
             )

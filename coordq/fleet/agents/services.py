@@ -22,7 +22,7 @@ class AgentMonitor(LeaderService):
     name: ClassVar[str] = "agent-monitor"
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Check all pairs of agent and worker."""
+        """Checks all pairs of agent and worker."""
         left, replaced = await term.run(expire_agents(term.epoch))
         self.counts["left"] += left
         self.counts["stand_ins"] += replaced

@@ -74,21 +74,27 @@ def _name_words(name: str) -> frozenset[str]:
 
 def experience_by_agent(records: Iterable[TrackRecord], task: str) -> dict[str, Experience]:
     """Returns the experience of each agent that has run this task or a similar one."""
-    wanted = _name_words(task)
-    similar: dict[str, list[tuple[float, TrackRecord]]] = {}
+    wanted_words = _name_words(task)
+    weights_by_agent: dict[str, dict[TrackRecord, float]] = {}
     for record in records:
-        own = _name_words(record.task)
-        shared = len(own & wanted)
-        if shared and (weight := shared / len(own | wanted)) >= SIMILARITY_MIN:
-            similar.setdefault(record.agent, []).append((weight, record))
-    return {
-        agent: Experience(
-            tuple(record for _, record in sorted(found, key=lambda one: (-one[0], one[1].task))),
-            sum(weight * record.outcomes.count("s") for weight, record in found),
-            sum(weight * len(record.outcomes) for weight, record in found),
-        )
-        for agent, found in similar.items()
-    }
+        record_words = _name_words(record.task)
+        shared = len(record_words & wanted_words)
+        if not shared:
+            continue
+        similarity = shared / len(record_words | wanted_words)
+        if similarity >= SIMILARITY_MIN:
+            weights_by_agent.setdefault(record.agent, {})[record] = similarity
+    return {agent: _weigh(weights) for agent, weights in weights_by_agent.items()}
+
+
+def _weigh(weights: Mapping[TrackRecord, float]) -> Experience:
+    """Adds up one agent's track records, each weighted by the similarity of its task."""
+    most_similar_first = sorted(weights, key=lambda record: (-weights[record], record.task))
+    return Experience(
+        records=tuple(most_similar_first),
+        succeeded=sum(weight * record.outcomes.count("s") for record, weight in weights.items()),
+        runs=sum(weight * len(record.outcomes) for record, weight in weights.items()),
+    )
 
 
 def better_agents(
@@ -99,18 +105,22 @@ def better_agents(
     One is preferred if even the lower bound of its success rate is above the other's rate, so that
     chance seldom decides, and no two agents wait for each other.
     """
-    known = {agent: one for agent, one in experience.items() if one.runs >= RUNS_MIN}
-    bounds = {
-        agent: wilson_interval(int(one.succeeded), round(one.runs))[0]
-        for agent, one in known.items()
-    }
-    best = sorted(bounds, key=lambda agent: (-bounds[agent], agent))[:limit]
-    return {
-        agent: better
-        for agent, one in known.items()
-        if now_ms - max(record.last_ms for record in one.records) < RETRY_AFTER_MS
-        and (better := [other for other in best if bounds[other] > one.succeeded / one.runs + 1e-9])
-    }
+    experienced = {agent: past for agent, past in experience.items() if past.runs >= RUNS_MIN}
+    lower_bounds = {}
+    for agent, past in experienced.items():
+        lower_bounds[agent], _ = wilson_interval(int(past.succeeded), round(past.runs))
+    best = sorted(lower_bounds, key=lambda agent: (-lower_bounds[agent], agent))[:limit]
+
+    preferred = {}
+    for agent, past in experienced.items():
+        last_run_ms = max(record.last_ms for record in past.records)
+        if now_ms - last_run_ms >= RETRY_AFTER_MS:
+            continue
+        rate = past.succeeded / past.runs
+        better = [other for other in best if lower_bounds[other] > rate + 1e-9]
+        if better:
+            preferred[agent] = better
+    return preferred
 
 
 class OpenRuns:
@@ -159,7 +169,8 @@ def count_runs(events: Iterable[tuple[Event, str]]) -> list[TrackRecord]:
     for event, agent in events:
         if agent and event.kind in OUTCOMES and not event.name.startswith(RESERVED):
             runs.setdefault((agent, event.name), []).append(event)
-    return [
-        TrackRecord(*names, "".join(OUTCOMES[one.kind] for one in ends[-RUNS_KEPT:]), ends[-1].ms)
-        for names, ends in runs.items()
-    ]
+    records = []
+    for (agent, task), endings in runs.items():
+        outcomes = "".join(OUTCOMES[ending.kind] for ending in endings[-RUNS_KEPT:])
+        records.append(TrackRecord(agent, task, outcomes, last_ms=endings[-1].ms))
+    return records

@@ -40,14 +40,18 @@ async def read_stored(engine: AsyncEngine) -> list[TrackRecord]:
 
 
 def _read_record(field: bytes, value: bytes) -> TrackRecord:
-    (agent, task), (ms, outcomes) = field.decode().split(" "), value.decode().split(" ")
+    (agent, task) = field.decode().split(" ")
+    (ms, outcomes) = value.decode().split(" ")
     if not re.fullmatch("[sf]+", outcomes):
         raise ValueError("these are no outcomes")
     return TrackRecord(agent, task, outcomes, read_ms(ms))
 
 
 def _is_recording(reply: Any) -> bool:
-    """Whether the leader keeps track records: the fleet uses the memory, and it has read events."""
+    """Returns whether the leader keeps track records.
+
+    It does if the fleet uses the memory, and the leader has begun to read events.
+    """
     settings, cursors, has_entries, _ = reply
     return bool(settings or has_entries) and any(map(bytes.isdigit, cursors[::2]))
 
@@ -67,7 +71,9 @@ async def read_records(engine: AsyncEngine, directory: Directory) -> list[TrackR
     events.sort(key=lambda event: event.ms)
     runs = OpenRuns()
     agents = AgentResolver(directory)
-    return count_runs((one, agents.agent_of(runs.worker_of(one), one.name)) for one in events)
+    return count_runs(
+        (event, agents.agent_of(runs.worker_of(event), event.name)) for event in events
+    )
 
 
 class TrackRecordCache:
@@ -89,4 +95,5 @@ class TrackRecordCache:
 
 
 def _by_task(records: Sequence[TrackRecord]) -> Callable[[str], dict[str, Experience]]:
+    """Returns a caching function that gives the experience of all agents at a task."""
     return lru_cache(maxsize=64)(partial(experience_by_agent, records))

@@ -1,4 +1,9 @@
-"""`client.breakers`: circuit breakers."""
+"""`client.breakers`: circuit breakers.
+
+A *closed* breaker allows calls, and an *open* one refuses them. A *half-open* one allows a few
+*probes*, each with a *token* under which its result is reported. Redis holds the state;
+`local_state.py` caches it.
+"""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -75,7 +80,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
             ignore: Exceptions that do not count.
 
         Raises:
-            InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid
+            InvalidInput: `ignore` is not valid (`invalid-breaker`), or a name is not valid
                 (`invalid-name`).
             BreakerOpen: On entering the block, the breaker is open. See its `retry_after`.
         """
@@ -95,8 +100,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """
         (view,) = await self._engine.run(calls.get_breakers(subject))
         if not view.known:
-            found = await self.list()
-            names = ", ".join(one.subject for one in found[:20]) or "none yet"
+            views = await self.list()
+            names = ", ".join(other.subject for other in views[:20]) or "none yet"
             raise NotFound(
                 f"There is no breaker for {subject!r}; there are: {names}.",
                 code="breaker-not-found",
@@ -124,11 +129,13 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """
         return await self._set_thresholds(subject, thresholds)
 
-    async def _set_thresholds(self, subject: str, given: dict[str, Any] | None) -> BreakerView:
+    async def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
         """Gives a breaker its own thresholds, or with None the default ones."""
         with cache_invalidation.BREAKERS.changing():
             await self._engine.run(
-                calls.set_thresholds(subject, None if given is None else make_thresholds(**given))
+                calls.set_thresholds(
+                    subject, None if options is None else make_thresholds(**options)
+                )
             )
         (view,) = await self._engine.run(calls.get_breakers(subject))
         return view
@@ -141,12 +148,12 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """Opens a breaker until `reset`. This process follows at once, others within a second."""
         return await self._force(subject, "open", by=by, reason=reason)
 
-    async def _force(self, subject: str, what: str, *, by: str, reason: str) -> BreakerView:
+    async def _force(self, subject: str, action: str, *, by: str, reason: str) -> BreakerView:
         """Opens or closes a breaker, or lets it follow its calls again."""
-        if what == "reset":
+        if action == "reset":
             await self.get(subject)
         with cache_invalidation.BREAKERS.changing():
-            await self._engine.run(calls.override(subject, what, by=by, reason=reason))
+            await self._engine.run(calls.override(subject, action, by=by, reason=reason))
         (view,) = await self._engine.run(calls.get_breakers(subject))
         return view
 
@@ -187,16 +194,22 @@ class AsyncBreakersAPI(AsyncAPIBase):
         failed: bool | None,  # noqa: FBT001
         token: str,
     ) -> None:
-        """Counts a call that has ended. failed: None if that says nothing about the subject."""
+        """Counts a call that has ended.
+
+        Args:
+            failed: None if that says nothing about the subject.
+        """
         state = self.cache.state(subject)
         with self.cache.lock:
-            now = False
+            report_is_due = False
             if failed is not None:
-                now = state.count_call(failed=failed, now_s=monotonic())
-            if not (now or token):
+                report_is_due = state.count_call(failed=failed, now_s=monotonic())
+            if not (report_is_due or token):
                 return
-            outcome = "none" if failed is None else "bad" if failed else "good"
-            report = state.take_report(token, outcome if token else "none")
+            outcome = "none"
+            if token and failed is not None:
+                outcome = "bad" if failed else "good"
+            report = state.take_report(token, outcome)
         await self._report(state, report)
 
     def needs_refresh(self, subject: str) -> bool:
@@ -228,7 +241,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
     async def _report(
         self, state: LocalBreakerState, report: CallReport, *, ask: bool = False
     ) -> BreakerReply | None:
-        """Caches the reply. Returns None when Redis does not answer: calls go on without it."""
+        """Sends a report, and caches the reply. With `ask`, also requests a call.
+
+        Returns None when Redis does not answer, since calls go on without it.
+        """
         began_s = monotonic()
         try:
             async with time_limit(REPORT_TIMEOUT_S):
@@ -251,11 +267,14 @@ async def read_states(engine: AsyncEngine, subjects: Sequence[str]) -> dict[str,
     """
     if not subjects:
         return {}
-    found = await engine.run(calls.get_breakers(*subjects))
-    return {one.subject: one.forced or _as_of_now(one).state for one in found}
+    views = await engine.run(calls.get_breakers(*subjects))
+    return {view.subject: view.forced or _as_of_now(view).state for view in views}
 
 
 def _as_of_now(view: BreakerView) -> BreakerView:
-    """Redis changes an open breaker to half-open only at its next call, which may never come."""
+    """Returns the view as half-open if the breaker has been open for long enough.
+
+    Redis makes that change only at the breaker's next call, which may never come.
+    """
     is_due = view.state == "open" and not view.wait_ms and not view.forced
     return replace(view, state="half-open") if is_due else view

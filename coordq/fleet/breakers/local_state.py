@@ -44,7 +44,7 @@ class LocalBreakerState:
     pending_since_s: float = float("inf")
 
     def should_ask_redis(self, now_s: float) -> bool:
-        """Whether Redis has to be asked before the next call; if not, the call is allowed.
+        """Returns whether Redis has to be asked before the next call; if not, the call is allowed.
 
         While one caller asks, others use the last reply. Raises BreakerOpen when the call is not
         allowed.
@@ -56,28 +56,27 @@ class LocalBreakerState:
         raise self.reject(self.check_again_s - now_s)
 
     def is_stale(self, now_s: float) -> bool:
-        """Whether the last reply is outdated. The caller then has to ask Redis.
+        """Returns whether the last reply is outdated. The caller then has to ask Redis.
 
         Only one caller gets True, unless this process has changed a breaker since.
         """
-        answer = self.reply
-        old = now_s - self.updated_s >= TRUST_S or cache_invalidation.BREAKERS.changed_since(
-            self.asked_s
-        )
-        stale = old and now_s >= self.redis_retry_s
-        if answer is not None and not answer.closed:
+        reply = self.reply
+        is_old = now_s - self.updated_s >= TRUST_S
+        was_changed = cache_invalidation.BREAKERS.changed_since(self.asked_s)
+        stale = (is_old or was_changed) and now_s >= self.redis_retry_s
+        if reply is not None and not reply.closed:
             # a probe was granted to one caller; the next caller needs its own
-            stale = stale or bool(answer.token) or now_s >= self.check_again_s
+            stale = stale or bool(reply.token) or now_s >= self.check_again_s
         if stale:
             self.updated_s = now_s
         return stale
 
     def reject(self, wait_s: float) -> BreakerOpen:
-        """Count a call that is not allowed, and return the error to raise."""
+        """Counts a call that is not allowed, and returns the error to raise."""
         self.pending = replace(self.pending, rejected=self.pending.rejected + 1)
-        answer = self.reply
-        state = answer.state if answer is not None else "open"
-        who = ", opened by an operator" if answer is not None and answer.forced else ""
+        reply = self.reply
+        state = reply.state if reply is not None else "open"
+        who = ", opened by an operator" if reply is not None and reply.forced else ""
         left_s = max(0.0, wait_s)
         return BreakerOpen(
             f"{self.subject} is not called: its circuit breaker is {state}{who}. Try again in "
@@ -88,20 +87,20 @@ class LocalBreakerState:
         )
 
     def update(self, reply: BreakerReply, now_s: float) -> None:
-        """Take over the reply to a report."""
+        """Takes over the reply to a report."""
         self.reply = reply
         self.updated_s = now_s
         self.check_again_s = now_s + reply.wait_ms / 1000
 
     def admit(self, reply: BreakerReply, now_s: float) -> str:
-        """Take over the reply to a request; returns the token of the call. Raises BreakerOpen."""
+        """Takes over the reply to a request. Returns the token of the call. Raises BreakerOpen."""
         self.update(reply, now_s)
         if not reply.allowed:
             raise self.reject(reply.wait_ms / 1000)
         return reply.token
 
     def mark_redis_unreachable(self, report: CallReport, now_s: float) -> None:
-        """Note that Redis is unreachable, and keep the report for later."""
+        """Notes that Redis is unreachable, and keeps the report for later."""
         pending = self.pending
         self.pending = CallReport(
             pending.calls + report.calls,
@@ -111,7 +110,7 @@ class LocalBreakerState:
         self.redis_retry_s = now_s + RETRY_REDIS_S
 
     def admit_without_redis(self, now_s: float) -> None:
-        """Decide without Redis: a call is allowed unless the breaker was open a moment ago.
+        """Decides without Redis: a call is allowed unless the breaker was open a moment ago.
 
         A breaker protects what is called, and must not be another point of failure. Raises
         BreakerOpen.
@@ -123,12 +122,12 @@ class LocalBreakerState:
         self.reply = None
 
     def count_call(self, *, failed: bool, now_s: float) -> bool:
-        """Count a call that has ended; returns whether to report now."""
+        """Counts a call that has ended. Returns whether to report now."""
         pending = self.pending
         self.pending = replace(
             pending,
             calls=min(pending.calls + 1, AMOUNT_MAX),
-            failures=min(pending.failures + failed, AMOUNT_MAX),
+            failures=min(pending.failures + int(failed), AMOUNT_MAX),
         )
         self.pending_since_s = min(self.pending_since_s, now_s)
         if now_s < self.redis_retry_s:
@@ -137,7 +136,8 @@ class LocalBreakerState:
         return failed or late
 
     def take_report(self, token: str = "", outcome: str = "none") -> CallReport:
-        """The report to send now; the counts start again."""
+        """Returns the report to send now; the counts start again."""
         report = replace(self.pending, token=token, outcome=outcome)
-        self.pending, self.pending_since_s = CallReport(), float("inf")
+        self.pending = CallReport()
+        self.pending_since_s = float("inf")
         return report

@@ -41,16 +41,17 @@ class Thresholds(JSONFields):
     """How many calls are tried then; all must succeed to close the breaker."""
 
     def __post_init__(self) -> None:
-        for name, (least, most) in _BOUNDS.items():
+        for name, (minimum, maximum) in _BOUNDS.items():
             value: object = getattr(self, name)
-            if not (is_whole if name in _WHOLE else is_number)(value, least, most):
+            is_valid = is_whole if name in _WHOLE else is_number
+            if not is_valid(value, minimum, maximum):
                 whole = "a whole number" if name in _WHOLE else "a number"
                 raise invalid_breaker(
-                    name, f"{name}={value!r}: give {whole} from {least:g} to {most:,g}."
+                    name, f"{name}={value!r}: give {whole} from {minimum:g} to {maximum:,g}."
                 )
 
     def to_text(self) -> str:
-        """The text that Redis stores, see lua/breakers/lib/breaker.lua."""
+        """Returns the text that Redis stores, see lua/breakers/lib/breaker.lua."""
         numbers = (
             self.failures,
             self.failure_rate,
@@ -62,36 +63,38 @@ class Thresholds(JSONFields):
         return " ".join(f"{number:.15g}" for number in numbers)
 
     def describe(self) -> str:
-        """A description: `5 failures and 50% of 5 calls in 1m; 30s open, 3 probes`."""
+        """Returns a description: `5 failures and 50% of 5 calls in 1m; 30s open, 3 probes`."""
         share = f" and {self.failure_rate:.0%} of" if self.failure_rate else " of at least"
-        window, recovery = (format_duration(s * 1000) for s in (self.window, self.recovery))
+        window, recovery = (
+            format_duration(seconds * 1000) for seconds in (self.window, self.recovery)
+        )
         return (
             f"{self.failures} failures{share} {self.min_calls} calls in {window}; "
             f"{recovery} open, {self.probes} probes"
         )
 
 
-def make_thresholds(**given: Any) -> Thresholds:
-    """Make thresholds from the arguments of a caller. Raises InvalidInput (invalid-breaker)."""
-    known = [one.name for one in fields(Thresholds)]
-    for field in given:
+def make_thresholds(**options: Any) -> Thresholds:
+    """Makes thresholds from the arguments of a caller. Raises InvalidInput (invalid-breaker)."""
+    known = [declared.name for declared in fields(Thresholds)]
+    for field in options:
         if field not in known:
             raise invalid_breaker(
                 field,
                 f"A breaker has no threshold {field!r}; there are: {', '.join(known)}"
                 f"{did_you_mean(field, known)}",
             )
-    return Thresholds(**given)
+    return Thresholds(**options)
 
 
 def read_thresholds(text: bytes) -> Thresholds:
-    """Parse the text of Redis; the defaults when coordq did not write it."""
+    """Parses the text of Redis; the defaults when coordq did not write it."""
     try:
-        failures, rate, least, window, recovery, probes = map(float, text.split())
+        failures, rate, min_calls, window, recovery, probes = map(float, text.split())
         return Thresholds(
             failures=int(failures),
             failure_rate=rate,
-            min_calls=int(least),
+            min_calls=int(min_calls),
             window=window / 1000,
             recovery=recovery / 1000,
             probes=int(probes),
@@ -101,10 +104,10 @@ def read_thresholds(text: bytes) -> Thresholds:
 
 
 def check_subject(subject: object) -> str:
-    """`subject` itself when it is a valid name for what is called, such as `agent:critic`."""
+    """Returns `subject` if it is a valid name for what is called, such as `agent:critic`."""
     return check_name("subject", subject)
 
 
 def invalid_breaker(field: str, message: str) -> InvalidInput:
-    """The error for a setting of a breaker or a guard."""
+    """Returns the error for a setting of a breaker or a guard."""
     return InvalidInput(message, code="invalid-breaker", field=field)

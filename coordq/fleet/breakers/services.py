@@ -50,45 +50,48 @@ class BreakerReporter:
         self._reports = BackgroundTasks()
 
     async def run(self, claim: Any, /) -> TaskOutcome | None:
-        """Run a claim as the executor does, and report the outcome."""
+        """Runs a claim as the executor does, and reports the outcome."""
         subject = self._subjects.get(claim.name)
         if subject is None:
             return await self._executor.run(claim)
-        news = None
+        refreshing = None
         if self._breakers.needs_refresh(subject):
-            news = self._reports.start(self._breakers.refresh(subject))
+            refreshing = self._reports.start(self._breakers.refresh(subject))
         outcome = None
         try:
             outcome = await self._executor.run(claim)
         finally:
-            self._reports.start(self._report(subject, news, counts_as_failure(outcome)))
+            self._reports.start(self._report(subject, refreshing, counts_as_failure(outcome)))
         return outcome
 
-    def cancel(self, member: str, reason: Any, /) -> Any:
-        """Cancel as the executor does."""
-        return self._executor.cancel(member, reason)
+    def cancel(self, claim_key: str, reason: Any, /) -> Any:
+        """Cancels as the executor does."""
+        return self._executor.cancel(claim_key, reason)
 
     async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
-        """Refuse as the executor does; no report, as a missing input is not the agent's fault."""
+        """Refuses as the executor does; no report, as a missing input is not the agent's fault."""
         return await self._executor.refuse(claim, error)
 
     async def close(self) -> None:
-        """Wait until all outcomes are reported. To be called after all runs."""
+        """Waits until all outcomes are reported. To be called after all runs."""
         await self._reports.wait()
         await self._breakers.flush()
 
     async def _report(
         self,
         subject: str,
-        news: asyncio.Task[str] | None,
+        refreshing: asyncio.Task[str] | None,
         has_failed: bool | None,  # noqa: FBT001 - as `end_call` takes it
     ) -> None:
-        token = "" if news is None else await news
+        token = "" if refreshing is None else await refreshing
         await self._breakers.end_call(subject, has_failed, token)
 
 
 def counts_as_failure(outcome: TaskOutcome | None) -> bool | None:
-    """Whether an outcome is a failure of the agent; None if it says nothing about the agent."""
+    """Returns whether an outcome is a failure of the agent.
+
+    Returns None if it says nothing about the agent.
+    """
     if outcome is None:
         return None
     if outcome.kind == "succeeded":

@@ -48,6 +48,7 @@ class AsyncReplyWaiter:
         self._listener: asyncio.Task[None] | None = None
         self._questions = 0
         self._after = "0"
+        """The id of the last stream entry that was read."""
         self._tasks = BackgroundTasks()
         self._closed = False
 
@@ -68,13 +69,16 @@ class AsyncReplyWaiter:
             del self._waiting[question]
 
     async def _listen(self) -> None:
+        """Reads the client's reply stream, and hands each reply to the question that waits."""
         connection = await self._engine.dedicated(self._shard)
         key = bus_keys.replies(keys.root(self._engine.namespace, self._shard), self._name)
         words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key)
         try:
             while self._waiting:
-                found = await connection.execute(*words, self._after, timeout_s=BLOCK_S)
-                entries = found[0][1] if found else []
+                streams = await connection.execute(*words, self._after, timeout_s=BLOCK_S)
+                if not streams:
+                    continue
+                _, entries = streams[0]
                 for entry, fields in entries:
                     self._after = entry.decode()
                     reply = read_reply(fields)
@@ -89,6 +93,7 @@ class AsyncReplyWaiter:
             await connection.close()
 
     def _fail(self, error: Exception) -> None:
+        """Makes everybody who waits for a reply raise `error`."""
         for stream in self._waiting.values():
             stream.received.put_nowait(error)
 

@@ -23,7 +23,7 @@ PRIORITIES: Final = {lane: name for name, lane in LANES.items()}
 
 
 def mailbox(agent: object) -> str:
-    """The name of an agent's mailbox, both as a channel and as a group.
+    """Returns the name of an agent's mailbox, both as a channel and as a group.
 
     Raises InvalidInput (invalid-name).
     """
@@ -31,7 +31,7 @@ def mailbox(agent: object) -> str:
 
 
 def check_channel(channel: object) -> str:
-    """Return `channel` if it is a valid name of a channel.
+    """Returns `channel` if it is a valid name of a channel.
 
     Raises InvalidInput (invalid-topic, invalid-name).
     """
@@ -39,14 +39,17 @@ def check_channel(channel: object) -> str:
         return BROADCAST
     if isinstance(channel, str) and channel[:1] == "@":
         return mailbox(channel[1:])
-    if isinstance(channel, str) and channel[:1] in {"~", "!"}:
-        check_group(channel[1:]) if channel[0] == "!" else check_name("session", channel[1:])
+    if isinstance(channel, str) and channel[:1] == "~":
+        check_name("session", channel[1:])
+        return channel
+    if isinstance(channel, str) and channel[:1] == "!":
+        check_group(channel[1:])
         return channel
     return check_topic(channel)
 
 
 def check_group(group: object) -> str:
-    """Return `group` if it is a valid name of a group. Raises InvalidInput (invalid-name).
+    """Returns `group` if it is a valid name of a group. Raises InvalidInput (invalid-name).
 
     `@<agent>` is the group that consumes an agent's mailbox.
     """
@@ -56,8 +59,9 @@ def check_group(group: object) -> str:
 
 
 def shard_of_channel(channel: str, shards: int) -> int:
-    """The shard of a channel."""
+    """Returns the shard of a channel."""
     if shards <= 1:
         return 0
-    session = channel[1:] if channel[:1] == "~" else ""
-    return shard_of(session) if is_id(session) else crc32(channel.encode()) % shards
+    if channel[:1] == "~" and is_id(channel[1:]):
+        return shard_of(channel[1:])  # a session's id names its shard
+    return crc32(channel.encode()) % shards

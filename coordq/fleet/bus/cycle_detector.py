@@ -1,4 +1,9 @@
-"""Notices when handlers wait for each other in a cycle."""
+"""Notices when handlers wait for each other in a cycle.
+
+While `ask` waits in a handler, it tells Redis now and then which resources the handler *holds*
+(such as its listener's only slot) and which ones the answer *needs*. Redis looks for a cycle among
+all such waits, see `calls/question_cycle.py`. Outside a handler nothing is checked.
+"""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -34,20 +39,23 @@ class CycleDetector:
         self._since_ms = 0
 
     def block_s(self, left_s: float) -> float:
-        """For how many of the seconds that are left the asker may block before it calls `check`."""
+        """Returns how long the asker may block before it calls `check`, at most `left_s`."""
         if self._claim is None:
             return left_s
-        return min(left_s, CHECK_MAX_S, max(CHECK_MIN_S, (monotonic() - self._began) / 4))
+        waited_s = monotonic() - self._began
+        check_every_s = min(CHECK_MAX_S, max(CHECK_MIN_S, waited_s / 4))
+        return min(left_s, check_every_s)
 
     async def check(self, needs: Sequence[str]) -> None:
         """Tells Redis that the handler still waits. Raises AskFailed (question-cycle).
 
-        needs: names of the resources that keep the question from being answered.
+        Args:
+            needs: Names of the resources that keep the question from being answered.
         """
         claim = self._claim
         if claim is None or not needs:
             return
-        if hasattr(claim, "message"):
+        if hasattr(claim, "message"):  # a listener's MessageClaim, and not a task's Claim
             agent = claim.listener.agent.name
             run = claim.key
             holds = claim.holds()

@@ -56,7 +56,7 @@ class AsyncDelivery:
     @property
     def group(self) -> str:
         """The consumer group that received it."""
-        return self.entry.given.group
+        return self.entry.received.group
 
     @property
     def missing(self) -> tuple[MissingMessage, ...]:
@@ -80,15 +80,16 @@ class AsyncDelivery:
             reason: Stored with the message when this was its last delivery, and it is a dead
                 letter.
         """
-        ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
+        delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
         self._buffer.returned(self._prefetched)
-        await self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
+        await self._settle("n", delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     async def reject(self, reason: str) -> None:
         """Makes the message a dead letter of this group."""
         await self._settle("d", reason=" ".join(reason.split()))
 
     async def _settle(self, action: str, **more: Any) -> None:
+        """Tells Redis what became of the entry, unless it was settled before."""
         if self.entry.finish():
             try:
                 await self._buffer.settle(settlements(action, [self.entry], **more))
@@ -118,11 +119,12 @@ class AsyncDelivery:
         await self._reply({"code": code, "message": message}, "error", sender)
         await self.ack()
 
-    async def _reply(self, body: Any, how: str, sender: str) -> None:
+    async def _reply(self, body: Any, kind: str, sender: str) -> None:
+        """Sends the next reply of this delivery, of the kind "part", "last" or "error"."""
         self._replies += 1
         self._nonce = self._nonce or uuid4().hex
         await self._buffer.reply(
-            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
+            self.message, body, self._replies, kind, sender=sender, nonce=self._nonce
         )
 
     def __repr__(self) -> str:

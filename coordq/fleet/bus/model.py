@@ -37,7 +37,7 @@ OTHER_READINGS_MAX: Final = 4096
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
 
-_ONLY_ID: Final = 30
+_ONLY_ID_BYTES: Final = 30
 """Bytes of an envelope with only an id, as most messages have."""
 BODY_MAX: Final = 1024 * 1024
 """Bytes of JSON in one message, before compression."""
@@ -100,7 +100,7 @@ class Message(NamedTuple):
         return created_ms(self.id) if is_id(self.id) else 0
 
     def compare(self, other: Message) -> CausalRelation:
-        """What this message is to the other one: before, after, concurrent, or the same.
+        """Returns what this message is to the other one: before, after, concurrent, or the same.
 
         It is before if the other's publisher had sent or seen it, directly or through any chain of
         messages. It is unknown if one was published without `causal=`, or if the later one knows of
@@ -116,9 +116,9 @@ class Message(NamedTuple):
         return CausalRelation.SAME if self.id == other.id else CausalRelation.UNKNOWN
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON, without what only coordq needs."""
+        """Returns the fields as plain JSON, without what only coordq needs."""
         hidden = ("reply_to", "topology_version", "clock", "hops", "via", "other_readings")
-        values = {name: one for name, one in self._asdict().items() if name not in hidden}
+        values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
 
 
@@ -135,7 +135,7 @@ class OutgoingMessage(NamedTuple):
     """Time from its publication until it expires; 0 means never."""
 
     def with_clock(self, clock: CausalClock) -> OutgoingMessage:
-        """A copy with a clock in its envelope."""
+        """Returns a copy with a clock in its envelope."""
         header = b'%b,"o":%b}' % (self.header[:-1], clock.text(self.channel))
         return self._replace(header=header)
 
@@ -150,7 +150,7 @@ class EnvelopeTemplate(NamedTuple):
     compress: bool
 
     def encode_message(self, channel: str, body: Any, id_: str) -> OutgoingMessage:
-        """Encode a message for a valid channel. Raises as `dump`."""
+        """Encodes a message for a valid channel. Raises as `dump`."""
         header = b'{"i":"%b"%b}' % (id_.encode(), self.rest)
         text = dump(body, compress=self.compress)
         return OutgoingMessage(id_, channel, self.lane, header, text, self.expires_ms)
@@ -173,21 +173,26 @@ def new_template(
     expires: float | timedelta | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
-    """Create a template from the options of `publish`.
+    """Creates a template from the options of `publish`.
 
-    expires: seconds or a timedelta, after which the message is not delivered any more. compress:
-    compress bodies of 4 KiB or more.
     Raises InvalidInput (invalid-message), InvalidOption (invalid-time).
+
+    Args:
+        expires: Seconds or a timedelta, after which the message is not delivered any more.
+        compress: Compress bodies of 4 KiB or more.
     """
     lane = LANES.get(priority) if isinstance(priority, str) else None
     if lane is None:
         raise invalid_message(f"priority={priority!r}: use one of {', '.join(LANES)}.")
+    if trace == "":
+        trace = tracing.current_context().get("traceparent", "")
+    # A field with its default becomes "", which is not stored.
     fields: dict[str, object] = {
         "sender": sender,
         "kind": kind if kind != "message" else "",
         "correlation_id": correlation_id,
         "causation_id": causation_id,
-        "trace": tracing.current_context().get("traceparent", "") if trace == "" else trace,
+        "trace": trace,
         "schema": "" if type(schema) is int and schema == 1 else schema,
         "reply_to": reply_to,
         "topology_version": topology_version or "",
@@ -206,10 +211,12 @@ def encode_message(
     shard: int = 0,
     **envelope: Any,
 ) -> OutgoingMessage:
-    """Encode one message for a valid channel. Options as for `new_template`.
+    """Encodes one message for a valid channel. Options as for `new_template`.
 
-    id: from coordq.new_id; by default a new one. Raises InvalidInput (invalid-message),
-    PayloadTooLarge.
+    Raises InvalidInput (invalid-message), PayloadTooLarge.
+
+    Args:
+        id: From coordq.new_id; by default a new one.
     """
     if id is not None and (not isinstance(id, str) or not is_id(id)):
         raise invalid_message(f"id={id!r}: give an id from coordq.new_id().")
@@ -217,7 +224,7 @@ def encode_message(
 
 
 def _encode_fields(fields: dict[str, object]) -> bytes:
-    """Encode the envelope without the id and without empty fields."""
+    """Encodes the envelope without the id and without empty fields."""
     encoded: dict[str, object] = {}
     for field, value in fields.items():
         if value != "":
@@ -229,7 +236,7 @@ def _encode_fields(fields: dict[str, object]) -> bytes:
         text = json.dumps(encoded, separators=(",", ":"), ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
         raise invalid_message("The envelope holds half a surrogate pair: use Unicode.") from error
-    return b"," + text[1:-1]
+    return b"," + text[1:-1]  # without its braces, since it follows the id in the same object
 
 
 def _check_text(field: str, value: object, longest: int = TEXT_MAX) -> str:
@@ -280,10 +287,12 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "via": ("w", _check_text),
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
 }
+"""By field of a message: its key in the stored envelope, and the check of its value."""
 _FIELDS: Final = {"i": ("id", str)} | {
     key: (field, int if check is _check_version else str)
     for field, (key, check) in _ENCODED.items()
 }
+"""By key in the stored envelope: the field of the message, and its type."""
 
 
 def read_message(
@@ -296,8 +305,10 @@ def read_message(
     expires_ms: int = 0,
     turn: int = 0,
 ) -> Message:
-    """Decode an entry of a stream. Raises ValueError if coordq did not write it."""
-    if len(header) == _ONLY_ID and header[:6] == b'{"i":"' and header[28:] == b'"}':
+    """Decodes an entry of a stream. Raises ValueError if coordq did not write it."""
+    # Most envelopes are {"i":"<22 characters>"}. For speed, these are read without a JSON parser,
+    # and the Message gets its defaults by position.
+    if len(header) == _ONLY_ID_BYTES and header[:6] == b'{"i":"' and header[28:] == b'"}':
         id_ = header[6:28].decode()
         value = load(body)
         return Message(
@@ -311,9 +322,10 @@ def read_message(
     for key, value in encoded.items():
         known = _FIELDS.get(key)  # a newer version may have more fields
         if known is not None:
-            if type(value) is not known[1]:
-                raise ValueError(f"{known[0]} of an envelope is {value!r}")
-            fields[known[0]] = value
+            field, expected_type = known
+            if type(value) is not expected_type:
+                raise ValueError(f"{field} of an envelope is {value!r}")
+            fields[field] = value
     if "id" not in fields:
         raise ValueError("an envelope has an id")
     return Message(
@@ -328,13 +340,13 @@ def read_message(
 
 
 def dump(body: Any, *, compress: bool = False) -> bytes:
-    """`body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
+    """Returns `body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
     if type(body) not in FLAT and (why := why_not_json("body", body)):
         raise _invalid(why)
     try:
         text = to_json(body)
         if len(text) > DIGITS_MAX and has_long_number(text):
-            from_json(text)
+            from_json(text)  # refuse now what no consumer could read
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
         raise _invalid(why) from error
@@ -347,7 +359,7 @@ def dump(body: Any, *, compress: bool = False) -> bytes:
 
 
 def load(body: bytes) -> Any:
-    """Decode a body. Raises ValueError for data that coordq did not write."""
+    """Decodes a body. Raises ValueError for data that coordq did not write."""
     if body[:2] == PACKED:
         decompressor = zlib.decompressobj()
         try:

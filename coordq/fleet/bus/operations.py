@@ -28,6 +28,8 @@ from coordq.work.handlers.hop_limit import channels_passed
 
 CLEANUP_PAGES_MAX: Final = 250
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
+_FIRST_CHANNEL: Final = "c0"
+"""The cursor at which bus/cleanup skips the groups, and begins with the channels."""
 
 
 async def add_group(engine: AsyncEngine, group: ConsumerGroup, *, only_new: bool = False) -> None:
@@ -42,36 +44,36 @@ async def delete_group(engine: AsyncEngine, name: str) -> None:
     Raises NotFound (group-not-found).
     """
     check_group(name)
-    known = False
+    existed = False
     for shard in range(engine.shards):
-        known = await engine.run(consumer_group.unsubscribe(shard, name)) or known
-    for shard in range(engine.shards if known else 0):
-        cursor = "c0"
-        pages = 0
-        while cursor and pages < CLEANUP_PAGES_MAX:
-            swept = await engine.run(cleanup(shard, cursor))
-            cursor = swept.cursor
-            pages = pages + 1
-    if not known:
+        existed |= await engine.run(consumer_group.unsubscribe(shard, name))
+    if not existed:
         raise _unknown(name)
+    for shard in range(engine.shards):
+        cursor = _FIRST_CHANNEL
+        for _ in range(CLEANUP_PAGES_MAX):
+            page = await engine.run(cleanup(shard, cursor))
+            cursor = page.cursor
+            if not cursor:
+                break
 
 
 async def groups(
     engine: AsyncEngine, name: str = "", *, first_shard_only: bool = False
 ) -> list[GroupView]:
     """Reads all consumer groups, or one, summed over all shards, by name."""
-    found: list[GroupView] = []
+    views: list[GroupView] = []
     for shard in range(1 if first_shard_only else engine.shards):
-        found += await engine.run(queries.get_groups(shard, name))
-    return queries.merge_groups(found)
+        views += await engine.run(queries.get_groups(shard, name))
+    return queries.merge_groups(views)
 
 
 async def group(engine: AsyncEngine, name: str, *, first_shard_only: bool = False) -> GroupView:
     """Reads one consumer group. Raises NotFound (group-not-found)."""
-    found = await groups(engine, check_group(name), first_shard_only=first_shard_only)
-    if not found:
+    views = await groups(engine, check_group(name), first_shard_only=first_shard_only)
+    if not views:
         raise _unknown(name)
-    return found[0]
+    return views[0]
 
 
 def _unknown(name: str) -> NotFound:
@@ -88,49 +90,61 @@ async def publish_messages(
     Raises AgentNotFound, ChannelFull, both after all other messages were published.
     """
     replies: dict[int, PublishReply] = {}
-    for shard, places in batches(messages, engine.shards):
-        replies |= await _publish_batch(engine, shard, messages, places, policy)
-    return results(messages, [replies[at] for at in range(len(messages))], policy)
+    for shard, indexes in batches(messages, engine.shards):
+        replies |= await _publish_batch(engine, shard, messages, indexes, policy)
+    return results(messages, [replies[index] for index in range(len(messages))], policy)
 
 
 async def _publish_batch(
     engine: AsyncEngine,
     shard: int,
     messages: Sequence[OutgoingMessage],
-    places: list[int],
+    unsent: list[int],
     policy: OverflowPolicy,
 ) -> dict[int, PublishReply]:
+    """Publishes messages of one shard, and tries again those that found their channel full.
+
+    Args:
+        unsent: The indexes in `messages` to publish. Only those without room remain in it.
+
+    Returns:
+        The last reply for each message, by its index.
+    """
     deadline = math.inf if policy.wait_s is None else monotonic() + policy.wait_s
     replies: dict[int, PublishReply] = {}
 
     async def send(mode: str) -> None:
-        some = [messages[at] for at in places]
-        nonce = f"{ONCE}{some[0].id}:{some[0].channel}" if policy.once else uuid4().hex
+        batch = [messages[index] for index in unsent]
+        nonce = f"{ONCE}{batch[0].id}:{batch[0].channel}" if policy.once else uuid4().hex
         if policy.owner:
             nonce += f" {policy.owner}"
-        done = await engine.run(publish(shard, some, mode=mode, nonce=nonce))
-        replies.update(zip(places, done, strict=True))
-        places[:] = [at for at in places if replies[at].full]
+        batch_replies = await engine.run(publish(shard, batch, mode=mode, nonce=nonce))
+        replies.update(zip(unsent, batch_replies, strict=True))
+        unsent[:] = [index for index in unsent if replies[index].full]
 
-    await send(policy.mode)
-    if not places or policy.mode != "wait":
+    mode = policy.mode
+    await send(mode)
+    if not unsent or mode != "wait":
         return replies
-    mode = LOOP if _is_feedback_loop({messages[at].channel for at in places}) else policy.mode
-    if mode == LOOP:
+    # Waiting in a loop of listeners could last for ever, so LOOP may use the channel's reserve.
+    if _is_feedback_loop({messages[index].channel for index in unsent}):
+        mode = LOOP
         await send(mode)
-    if places:
-        with waiting():
-            while places and (left_s := deadline - monotonic()) > 0:
-                if mode != LOOP and await _waits_in_cycle(engine, messages[places[0]].channel):
-                    mode = LOOP
-                else:
-                    await _wait_for_room(engine, shard, messages[places[0]], left_s)
-                await send(mode)
+    if not unsent:
+        return replies
+    with waiting():
+        while unsent and (left_s := deadline - monotonic()) > 0:
+            first = messages[unsent[0]]
+            if mode != LOOP and await _waits_in_cycle(engine, first.channel):
+                mode = LOOP
+            else:
+                await _wait_for_room(engine, shard, first, left_s)
+            await send(mode)
     return replies
 
 
 def _is_feedback_loop(channels: set[str]) -> bool:
-    """Whether the caller handles a message that came through one of these channels.
+    """Returns whether the caller handles a message that came through one of these channels.
 
     Then the room that it would wait for may be taken by messages that wait for the caller.
     """
@@ -139,8 +153,9 @@ def _is_feedback_loop(channels: set[str]) -> bool:
 
 
 async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
-    """Whether the listeners of a full channel wait for the room that the caller's message takes."""
-    if (claim := current_message_claim()) is None:
+    """Returns whether a full channel's listeners wait for room in the caller's own channel."""
+    claim = current_message_claim()
+    if claim is None:
         return False
     try:
         return await engine.run(find_channel_cycle(claim.message.channel, channel))
@@ -151,6 +166,7 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
 async def _wait_for_room(
     engine: AsyncEngine, shard: int, message: OutgoingMessage, left_s: float
 ) -> None:
+    """Blocks until the message's channel may have room, for at most `left_s` and BLOCK_S."""
     space = bus_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
     block_s = min(left_s, BLOCK_S)
     began = monotonic()

@@ -89,7 +89,8 @@ def new_messages(
     shards: int, items: Iterable[Item], envelope: dict[str, Any]
 ) -> list[OutgoingMessage]:
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
-    shared = None if "id" in envelope else _template(envelope, "...")
+    # Items without an envelope of their own share one, which is encoded only once.
+    shared_template = None if "id" in envelope else _template(envelope, "...")
     shard_by_channel: dict[Any, int] = {}
     messages = []
     for item in items:
@@ -97,17 +98,16 @@ def new_messages(
             raise invalid_message(
                 f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each."
             )
-        if len(item) > 2 or shared is None:  # noqa: PLR2004 - it has an envelope of its own
-            channel, body, *own = item
-            fields = envelope | own[0] if own else envelope
+        if len(item) > 2 or shared_template is None:  # noqa: PLR2004 - it has an envelope of its own
+            channel, body, *own_envelope = item
+            fields = envelope | own_envelope[0] if own_envelope else envelope
             messages.append(new_message(shards, channel, body, fields))
             continue
-        channel = item[0]
-        body = item[1]
+        channel, body = item
         shard = shard_by_channel.get(channel) if isinstance(channel, str) else None
         if shard is None:
             shard = shard_by_channel[channel] = shard_of_channel(_check_channel(channel), shards)
-        messages.append(shared.encode_message(channel, body, new_id(shard)))
+        messages.append(shared_template.encode_message(channel, body, new_id(shard)))
     return messages
 
 
@@ -126,7 +126,8 @@ def _check_channel(channel: object) -> str:
 
 def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
     """Encodes an envelope. In a listener it counts one more hop, with whichever client."""
-    if current_claims.get() and "hops" not in fields and (claim := current_message_claim()):
+    claim = current_message_claim() if current_claims.get() else None
+    if claim and "hops" not in fields:
         fields = dict(fields)
         max_hops = whole("max_hops", fields.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
         fields |= next_hop(claim.message, to, max_hops)
@@ -135,7 +136,8 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
     except TypeError as error:
         if "unexpected keyword" not in str(error):
             raise
-        option = str(error).rpartition("'")[0].rpartition("'")[2]
+        # Python's message quotes the keyword: "got an unexpected keyword argument 'colour'".
+        option = str(error).split("'")[1]
         raise invalid_message(
             f"A message has no {option!r}; it has: priority, sender, kind, correlation_id, "
             "causation_id, trace, schema, expires, compress."
@@ -167,16 +169,20 @@ class PublishCalls(BatchCalls[tuple[OutgoingMessage, str], PublishReply]):
 
     def lane(self, item: tuple[OutgoingMessage, str]) -> tuple[int, str]:
         """Returns shard and mode."""
-        return shard_of_channel(item[0].channel, self._shards), item[1]
+        message, mode = item
+        return shard_of_channel(message.channel, self._shards), mode
 
     def size(self, item: tuple[OutgoingMessage, str]) -> int:
         """Returns the size of the header and the body."""
-        return len(item[0].header) + len(item[0].body)
+        message, _ = item
+        return len(message.header) + len(message.body)
 
     def one(self, item: tuple[OutgoingMessage, str]) -> Call[PublishReply]:
         """Publishes one message."""
         call = self.many([item])
-        return Call(call.script, call.shard, call.args, lambda got: call.read(got)[0], paged=True)
+        return Call(
+            call.script, call.shard, call.args, lambda reply: call.read(reply)[0], paged=True
+        )
 
     def many(self, items: Sequence[tuple[OutgoingMessage, str]]) -> Call[list[PublishReply]]:
         """Publishes messages in order."""
@@ -186,19 +192,20 @@ class PublishCalls(BatchCalls[tuple[OutgoingMessage, str], PublishReply]):
 
 def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int, list[int]]]:
     """Returns which messages share a call, as shard and positions. Each shard keeps the order."""
-    done: list[tuple[int, list[int]]] = []
-    open_: dict[int, tuple[list[int], int]] = {}
-    for at, message in enumerate(messages):
+    calls: list[tuple[int, list[int]]] = []
+    last_batches: dict[int, tuple[list[int], int]] = {}  # by shard: indexes and their bytes
+    for index, message in enumerate(messages):
         shard = shard_of_channel(message.channel, shards) if shards > 1 else 0
-        places, size = open_.get(shard, ([], 0))
-        own = len(message.header) + len(message.body)
-        if not places or len(places) == BATCH_MAX or size + own > BATCH_BYTES:
-            places = []
-            size = 0
-            done.append((shard, places))
-        places.append(at)
-        open_[shard] = places, size + own
-    return done
+        indexes, batch_bytes = last_batches.get(shard, ([], 0))
+        message_bytes = len(message.header) + len(message.body)
+        is_full = len(indexes) == BATCH_MAX or batch_bytes + message_bytes > BATCH_BYTES
+        if not indexes or is_full:
+            indexes = []
+            batch_bytes = 0
+            calls.append((shard, indexes))
+        indexes.append(index)
+        last_batches[shard] = indexes, batch_bytes + message_bytes
+    return calls
 
 
 def results(
@@ -215,7 +222,7 @@ def results(
                 "and wait until its first worker has started. Without a worker, register it or "
                 "subscribe to its mailbox.",
                 agent=agent,
-                ids=[each.id for each in replies if each.unknown],
+                ids=[other.id for other in replies if other.unknown],
             )
     full = [message for message, reply in zip(messages, replies, strict=True) if reply.full]
     if full and policy.mode != "shed":

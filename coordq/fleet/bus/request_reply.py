@@ -42,8 +42,8 @@ def limit(timeout: object) -> float:
 
 def envelope(reply_to: str, limit_s: float, options: dict[str, Any]) -> dict[str, Any]:
     """Returns the envelope of a question. It expires when nobody waits for the answer any more."""
-    usual = {"kind": "ask", "expires": max(0.001, limit_s), "timeout": limit_s}
-    return {**usual, **options, "reply_to": reply_to}
+    defaults = {"kind": "ask", "expires": max(0.001, limit_s), "timeout": limit_s}
+    return {**defaults, **options, "reply_to": reply_to}
 
 
 def check_received(to: str, receivers: int) -> None:
@@ -61,11 +61,13 @@ class ReplyCollector:
     """Selects the replies to one question. The first group that answers counts.
 
     Another attempt of that group continues the answer if it begins with the same parts.
-    parts: whether the caller sees them; if not, the first attempt that ends counts.
+
+    Args:
+        parts: Whether the caller sees them; if not, the first attempt that ends counts.
     """
 
-    def __init__(self, ask: str, to: str, limit_s: float, *, parts: bool) -> None:
-        self._ask = ask
+    def __init__(self, question_id: str, to: str, limit_s: float, *, parts: bool) -> None:
+        self._question_id = question_id
         self._to = to
         self._limit_s = limit_s
         self._parts = parts
@@ -73,12 +75,14 @@ class ReplyCollector:
         self._yielded: list[str] = []
         """A hash of each part that the caller has seen."""
         self._attempts: dict[str, list[Any]] = {}
+        """By `Reply.delivery`, which names one attempt to answer: the parts that it has sent."""
         self._different: set[str] = set()
+        """The attempts that have sent other parts than the caller has seen."""
         self.ended = False
 
     def counts(self, reply: Reply) -> bool:
-        """Whether a reply is for this question, and from the group that answered first."""
-        return reply.request_id == self._ask and self._group in {None, reply.group}
+        """Returns whether a reply is for this question, and from the group that answered first."""
+        return reply.request_id == self._question_id and self._group in {None, reply.group}
 
     def take(self, reply: Reply | None) -> Iterator[Reply]:
         """Yields the reply if it continues the answer.
@@ -91,33 +95,40 @@ class ReplyCollector:
         if reply.kind == "error":
             raise self._failed(reply)
         self.ended = reply.kind == "last"
-        if self._continues(reply) if self._parts and reply.delivery else self.ended:
+        is_streamed = self._parts and reply.delivery
+        is_for_caller = self._continues(reply) if is_streamed else self.ended
+        if is_for_caller:
             yield reply
         elif self.ended:
             text = (
-                f"{reply.sender} was interrupted, and then gave another answer to {self._ask}. "
-                "Discard the parts so far; `parts` of this error has the whole new answer."
+                f"{reply.sender} was interrupted, and then gave another answer to "
+                f"{self._question_id}. Discard the parts so far; `parts` of this error has "
+                "the whole new answer."
             )
             error = {"code": AnswerRestarted.code, "message": text}
             parts = self._attempts[reply.delivery]
             raise AnswerRestarted(text, parts=parts, error=error, by=reply.sender)
 
     def _continues(self, reply: Reply) -> bool:
-        """Whether the caller has seen exactly what this attempt has sent before."""
+        """Records a part, and returns whether it is the next one for the caller.
+
+        That is so if the caller has seen exactly the parts that the same attempt sent before.
+        """
         bodies = self._attempts.setdefault(reply.delivery, [])
-        at = len(bodies)
-        content = digest(reply.body)
+        position = len(bodies)
+        body_hash = digest(reply.body)
         bodies.append(reply.body)
-        if at < len(self._yielded):
-            if content != self._yielded[at]:
+        if position < len(self._yielded):
+            if body_hash != self._yielded[position]:
                 self._different.add(reply.delivery)
             return False
         if reply.delivery in self._different:
             return False
-        self._yielded.append(content)
+        self._yielded.append(body_hash)
         return True
 
     def _failed(self, reply: Reply) -> CoordqError:
+        """Returns the exception for a reply of the kind "error"."""
         error = reply.body if isinstance(reply.body, dict) else {}
         text = str(error.get("message") or reply.body)
         code = str(error.get("code"))
@@ -129,5 +140,6 @@ class ReplyCollector:
     def too_late(self) -> WaitTimeout:
         """Makes the error for an answer that did not come in time."""
         return WaitTimeout(
-            f"{self._to!r} did not answer {self._ask} within {self._limit_s:g} s.", id=self._ask
+            f"{self._to!r} did not answer {self._question_id} within {self._limit_s:g} s.",
+            id=self._question_id,
         )

@@ -47,8 +47,8 @@ class RoutedSendResult(JSONFields):
 
     def explain(self) -> list[str]:
         """Explains in sentences who received the message, who did not, and why."""
-        text = [f"{one.to}: {reason}" for one in self.sent for reason in one.reasons]
-        return text + [f"{name} was skipped: {why}" for name, why in self.skipped.items()]
+        lines = [f"{message.to}: {reason}" for message in self.sent for reason in message.reasons]
+        return lines + [f"{name} was skipped: {why}" for name, why in self.skipped.items()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +77,7 @@ class RoutedSendRequest:
             request_reply.channel_of(self.fallback)
         if self.envelope.get("id") is not None:
             raise invalid_message("Each receiver gets a message with its own id: leave out id=.")
+        # Building a message checks the body and the envelope. It is not sent.
         publishing.new_message(1, "*", self.body, self.envelope)
 
     @property

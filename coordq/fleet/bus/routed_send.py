@@ -8,13 +8,14 @@ agents or nobody is left. Agents that cannot receive it are skipped, with the re
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from coordq.base import tracing
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import AgentNotFound, ChannelFull, NoRoute, Refused
-from coordq.fleet.agents.directory import AWAY
+from coordq.fleet.agents.directory import OFFLINE
 from coordq.fleet.agents.recommend import CLOSED, HALF_OPEN, HALF_OPEN_FACTOR, OPEN
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.bus import publishing, request_reply, topology_check
@@ -30,7 +31,11 @@ if TYPE_CHECKING:
 
 
 class RoutedSend:
-    """One message on its way. topology: None if it need not be checked."""
+    """One message on its way.
+
+    Args:
+        topology: None if it need not be checked.
+    """
 
     def __init__(
         self,
@@ -65,15 +70,17 @@ class RoutedSend:
         """
         await self._load_candidates(decision)
         while len(self._sent) < self.request.top:
-            candidates = self._candidates(decision)[: self.request.top - len(self._sent)]
-            stale = self._breakers.stale(one.route for one in candidates)
+            missing = self.request.top - len(self._sent)
+            candidates = self._candidates(decision)[:missing]
+            stale = self._breakers.stale(candidate.route for candidate in candidates)
             if stale:
+                # A breaker may have opened, so read these and then choose again.
                 await self._breakers.ask(stale)
                 continue
             if not candidates:
                 break
-            for one in candidates:
-                await self._send(one, decision)
+            for candidate in candidates:
+                await self._send(candidate, decision)
         if len(self._sent) < self.request.top and self._may_have_more_candidates(decision):
             done = self._done
             self.among = [name for name in self._router.routes if name not in done]
@@ -81,35 +88,40 @@ class RoutedSend:
                 return
         if not self._sent:
             await self._fall_back(decision)
-        least = min(-2.0 if one.score is None else one.score for one in self._sent)
+        # Report only the skipped agents that would have been chosen; after a fallback, all.
+        scores = [message.score for message in self._sent if message.score is not None]
+        lowest_score = min(scores, default=-math.inf)
+        skipped = {
+            name: reason
+            for name, reason in self._skipped.items()
+            if self._scores[name] >= lowest_score
+        }
         self.result = RoutedSendResult(
-            sent=tuple(self._sent),
-            fallback=self._sent[0].score is None,
-            skipped={
-                name: why for name, why in self._skipped.items() if self._scores[name] >= least
-            },
-            decision=decision,
+            sent=tuple(self._sent), fallback=not scores, skipped=skipped, decision=decision
         )
 
     @property
     def _done(self) -> set[str]:
-        return {one.to for one in self._sent} | set(self._skipped)
+        """The routes that have got the message, or were skipped."""
+        return {message.to for message in self._sent} | set(self._skipped)
 
     async def _load_candidates(self, decision: RouteDecision) -> None:
         """Updates the directory if it does not know a candidate."""
-        if any(self._directory.get(one.route) is None for one in decision.candidates):
+        if any(self._directory.get(candidate.route) is None for candidate in decision.candidates):
             await update_directory(self._engine, self._directory)
 
-    def _near(self, one: RouteCandidate) -> bool:
-        least = one.threshold if self.request.threshold is None else self.request.threshold
-        return one.score >= least and not one.negated
+    def _is_similar_enough(self, candidate: RouteCandidate) -> bool:
+        threshold = (
+            candidate.threshold if self.request.threshold is None else self.request.threshold
+        )
+        return candidate.score >= threshold and not candidate.negated
 
     def _may_have_more_candidates(self, decision: RouteDecision) -> bool:
         """Returns whether there may be others that are similar enough."""
         from coordq.fleet.routing.router import TOP_MAX
 
-        found = decision.candidates
-        return len(found) >= TOP_MAX and self._near(found[-1])
+        candidates = decision.candidates
+        return len(candidates) >= TOP_MAX and self._is_similar_enough(candidates[-1])
 
     def _candidates(self, decision: RouteDecision) -> list[RouteCandidate]:
         """Returns candidates that are similar enough and can receive it, best first.
@@ -118,21 +130,24 @@ class RoutedSend:
         """
         done = self._done
         candidates = []
-        for one in decision.candidates:
-            if not self._near(one) or one.route in done:
+        for candidate in decision.candidates:
+            if not self._is_similar_enough(candidate) or candidate.route in done:
                 continue
-            self._scores[one.route] = one.score
-            why = self._obstacle(one.route)
+            self._scores[candidate.route] = candidate.score
+            why = self._obstacle(candidate.route)
             if why:
-                self._skipped[one.route] = why
+                self._skipped[candidate.route] = why
             else:
-                candidates.append(one)
+                candidates.append(candidate)
         return sorted(candidates, key=self._rank)
 
-    def _rank(self, one: RouteCandidate) -> float:
-        return -one.score * (HALF_OPEN_FACTOR if self._state(one.route) == HALF_OPEN else 1.0)
+    def _rank(self, candidate: RouteCandidate) -> float:
+        """Returns the key that sorts the best candidate first."""
+        if self._breaker_state(candidate.route) == HALF_OPEN:
+            return -candidate.score * HALF_OPEN_FACTOR
+        return -candidate.score
 
-    def _state(self, agent: str) -> str:
+    def _breaker_state(self, agent: str) -> str:
         return self._breakers.states.get(agent, CLOSED)
 
     def _obstacle(self, route: str) -> str:
@@ -142,9 +157,9 @@ class RoutedSend:
             return "" if _is_topic(route) else "no agent of this name is registered"
         if route == self.request.sender:
             return "it is the sender"
-        if agent.state == AWAY and agent.stand_in is None:
+        if agent.state == OFFLINE and agent.stand_in is None:
             return "it is offline and has no stand-in"
-        if self._state(route) == OPEN:
+        if self._breaker_state(route) == OPEN:
             return f"its breaker, agent:{route}, is open"
         if self._topology is not None:
             try:
@@ -154,20 +169,21 @@ class RoutedSend:
                 return error.message
         return ""
 
-    async def _send(self, one: RouteCandidate, decision: RouteDecision) -> None:
+    async def _send(self, candidate: RouteCandidate, decision: RouteDecision) -> None:
+        """Sends the message to a candidate, and records it as sent or as skipped."""
         try:
-            published = await self._publish(one.route)
+            published = await self._publish(candidate.route)
         except AgentNotFound:
-            self._skipped[one.route] = "it has no mailbox"
+            self._skipped[candidate.route] = "it has no mailbox"
         except ChannelFull as error:
             self._full = error
-            self._skipped[one.route] = "too many of its messages have not been acknowledged"
+            self._skipped[candidate.route] = "too many of its messages have not been acknowledged"
         else:
             if not published.receivers and not published.shed:
-                self._skipped[one.route] = "no group subscribes to this topic"
+                self._skipped[candidate.route] = "no group subscribes to this topic"
                 return
-            reasons = self._reasons(one, decision)
-            self._sent.append(RoutedMessage(one.route, *published, one.score, reasons))
+            reasons = self._reasons(candidate, decision)
+            self._sent.append(RoutedMessage(candidate.route, *published, candidate.score, reasons))
 
     async def _publish(self, to: str) -> PublishResult:
         channel = (
@@ -176,24 +192,28 @@ class RoutedSend:
         envelope = self.request.envelope
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
-        with tracing.sending("publish", channel) as note:
+        with tracing.sending("publish", channel) as add_to_span:
             shards = self._engine.shards
             request = self.request
             message = publishing.new_message(shards, channel, request.body, envelope)
-            note([message])
+            add_to_span([message])
             return (await publish_messages(self._engine, [message], request.policy))[0]
 
-    def _reasons(self, one: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
-        agent = self._directory.get(one.route)
-        least = one.threshold if self.request.threshold is None else self.request.threshold
-        reasons = [f'{one.score:.2f} similar to "{one.phrase}"; at least {least:g} is needed']
+    def _reasons(self, candidate: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
+        """Returns sentences that say why a candidate was chosen."""
+        agent = self._directory.get(candidate.route)
+        threshold = (
+            candidate.threshold if self.request.threshold is None else self.request.threshold
+        )
+        similarity = f'{candidate.score:.2f} similar to "{candidate.phrase}"'
+        reasons = [f"{similarity}; at least {threshold:g} is needed"]
         if decision.cached == "similar":
             reasons.append(
                 f"cached for a text with similarity {decision.similarity:.2f}, whose score it is"
             )
-        if self._state(one.route) == HALF_OPEN:
+        if self._breaker_state(candidate.route) == HALF_OPEN:
             reasons.append("its breaker is half open, so its score counts half")
-        if agent is not None and agent.state == AWAY and agent.stand_in is not None:
+        if agent is not None and agent.state == OFFLINE and agent.stand_in is not None:
             reasons.append(f"it is offline, and {agent.stand_in.by} stands in for it")
         return tuple(reasons)
 
@@ -216,6 +236,7 @@ class RoutedSend:
         self._sent.append(RoutedMessage(self._fallback, *published, None, reasons))
 
     def _no_route(self, decision: RouteDecision, more: str = "") -> Exception:
+        """Returns the error that best explains why nobody got the message."""
         if self._full is not None:
             return self._full
         denied = [error for name, error in self._denied.items() if name in self._skipped]

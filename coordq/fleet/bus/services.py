@@ -27,29 +27,29 @@ class BusJanitor(ShardService):
         self._cursors: dict[int, str] = {}
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Start from the first page."""
+        """Starts from the first page."""
         self._cursors.clear()
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Clean up one page, and close expired sessions."""
+        """Cleans up one page, and closes expired sessions."""
         cursor = self._cursors.get(shard, "")
-        swept = await term.run(cleanup(shard, cursor, limit=LIMIT, epoch=term.epoch))
-        self._cursors[shard] = swept.cursor
-        for what in ("released_messages", "removed_consumers", "removed_channels"):
-            if amount := getattr(swept, what):
-                self.counts[what] += amount
-        for gone in swept.removed_groups:
+        page = await term.run(cleanup(shard, cursor, limit=LIMIT, epoch=term.epoch))
+        self._cursors[shard] = page.cursor
+        for counter in ("released_messages", "removed_consumers", "removed_channels"):
+            if amount := getattr(page, counter):
+                self.counts[counter] += amount
+        for removed in page.removed_groups:
             self.counts["groups"] += 1
-            level = logging.WARNING if gone.messages else logging.INFO
+            level = logging.WARNING if removed.messages else logging.INFO
             text = "group %s %s: %d messages dropped"
-            _log.log(level, text, gone.group, gone.reason, gone.messages)
+            _log.log(level, text, removed.group, removed.reason, removed.messages)
         more = await self._close_sessions(term, shard)
-        return PAGE_PAUSE_S if swept.cursor or more else WALK_EVERY_S
+        return PAGE_PAUSE_S if page.cursor or more else WALK_EVERY_S
 
     async def _close_sessions(self, term: LeadershipTerm, shard: int) -> bool:
-        """Close expired sessions; true if there may be more of them."""
+        """Closes expired sessions. Returns True if there may be more of them."""
         cleaned = await term.run(cleanup_sessions(shard, limit=LIMIT, epoch=term.epoch))
-        for what in ("closed", "deleted"):
-            if amount := getattr(cleaned, what):
-                self.counts[f"sessions_{what}"] += amount
+        for counter in ("closed", "deleted"):
+            if amount := getattr(cleaned, counter):
+                self.counts[f"sessions_{counter}"] += amount
         return cleaned.more

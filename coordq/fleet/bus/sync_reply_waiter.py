@@ -28,6 +28,7 @@ class ReplyStream:
         """Where replies are sent; the question names it."""
         self.key = bus_keys.replies(keys.root(engine.namespace, self.shard), name)
         self._after = "0"
+        """The id of the last stream entry that was read."""
         self._received: deque[Reply] = deque()
         self.must_delete = False
 
@@ -40,8 +41,11 @@ class ReplyStream:
             if block_s <= 0:
                 return None
             words = ("BLOCK", max(1, int(block_s * 1000)), "STREAMS", self.key, self._after)
-            found = self._engine.execute(self.shard, "XREAD", *words, timeout_s=block_s)
-            for entry, fields in found[0][1] if found else []:
+            streams = self._engine.execute(self.shard, "XREAD", *words, timeout_s=block_s)
+            if not streams:
+                continue
+            _, entries = streams[0]
+            for entry, fields in entries:
                 self._after = entry.decode()
                 reply = read_reply(fields)
                 if reply is not None:

@@ -43,17 +43,25 @@ def allowed(view: AccessView, channel: str, envelope: dict[str, Any]) -> dict[st
             receiver=receiver,
             version=decision.version,
         )
-    return envelope | {"topology_version": view.version} if view.version else envelope
+    if not view.version:  # no topology is set
+        return envelope
+    return envelope | {"topology_version": view.version}
 
 
 def all_allowed(view: AccessView, items: Sequence[Any], envelope: dict[str, Any]) -> list[Any]:
-    """Does the same for many messages. None is sent if one is not allowed."""
-    return [
-        (item[0], item[1], allowed(view, item[0], _envelope_of(item, envelope)))
-        if _is_complete(item)
-        else item
-        for item in items
-    ]
+    """Returns the items of `publish_many`, each with the envelope from `allowed`.
+
+    Raises:
+        Refused: One of the messages is not allowed (`topology-denied`).
+    """
+    checked = []
+    for item in items:
+        if _is_complete(item):
+            channel, body, *_ = item
+            checked.append((channel, body, allowed(view, channel, _envelope_of(item, envelope))))
+        else:
+            checked.append(item)  # `publishing.new_messages` raises the error for it
+    return checked
 
 
 def _is_complete(item: Any) -> bool:
@@ -65,4 +73,5 @@ def _has_envelope(item: Any) -> bool:
 
 
 def _envelope_of(item: Any, envelope: dict[str, Any]) -> dict[str, Any]:
+    """Returns the shared envelope, overridden by the item's own."""
     return envelope | item[2] if _has_envelope(item) else envelope

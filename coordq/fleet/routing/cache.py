@@ -3,6 +3,9 @@
 It stores where texts were routed, not the texts: only a digest, a vector, and what the guards
 compare. A decision for a similar text is a guess, so a sample of them is compared with a new
 decision, and the share of wrong ones is reported.
+
+A *guard* is a feature that two texts must share however similar they are, such as their numbers
+(`similarity/key_terms.py`). `SemanticRouter` owns the cache, and holds a lock around it.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ class RouteCacheOptions:
         object.__setattr__(self, "guards", key_terms.check_guards(self.guards))
 
     def needed(self, similarity: float) -> float:
-        """How clear a decision must be to be used for a text with this similarity.
+        """Returns how clear a decision must be to be used for a text with this similarity.
 
         What the texts do not have in common may be similar to any phrase: it has the length `(1 -
         s²)^½`.
@@ -114,7 +117,10 @@ class RouteCacheStats(JSONFields):
     @property
     def false_rate_at_most(self) -> float | None:
         """The upper bound of that rate with a confidence of 95 %."""
-        return wilson_interval(self.wrong, self.checked)[1] if self.checked else None
+        if not self.checked:
+            return None
+        _, upper_bound = wilson_interval(self.wrong, self.checked)
+        return upper_bound
 
 
 @dataclass(slots=True)
@@ -136,12 +142,13 @@ class RouteCache:
         self._guards = tuple(settings.guards)
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._keys: dict[int, bytes] = {}
+        """By slot in `_vectors`: the digest of the text."""
         self._vectors = VectorSearch()
         self._exact = self._similar = self._misses = self._checked = self._wrong = 0
         self._guarded: dict[str, int] = {}
 
     def same(self, text: str) -> RouteDecision | None:
-        """The decision for the same text."""
+        """Returns the decision for the same text."""
         key = digest(text)
         entry = self._entries.get(key)
         if entry is None:
@@ -153,30 +160,30 @@ class RouteCache:
     def like(
         self, text: str, vector: Matrix, decide: Callable[[], RouteDecision]
     ) -> RouteDecision | None:
-        """The decision for a similar text; `decide` makes a new one, to compare."""
-        found = self._find_similar(text, vector)
-        if found is None:
+        """Returns the decision for a similar text; `decide` makes a new one, to compare."""
+        hit = self._find_similar(text, vector)
+        if hit is None:
             self._misses += 1
             return None
-        key, similarity = found
+        key, similarity = hit
         decision = self._entries[key].decision
         self._entries.move_to_end(key)
         every = self._settings.check_every
-        due = every and self._similar % every == 0
+        must_verify = every and self._similar % every == 0
         self._similar += 1
-        if due:
+        if must_verify:
             self._checked += 1
-            right = decide()
-            if right.route != decision.route:
+            fresh = decide()
+            if fresh.route != decision.route:
                 self._wrong += 1
                 if key in self._entries:  # in a cache of one entry `decide` has replaced it
                     self._forget(key)
-                return right
+                return fresh
         rule = "nearest" if decision.rule == "phrase" else decision.rule
         return replace(decision, rule=rule, cached="similar", similarity=similarity)
 
     def keep(self, text: str, vector: Matrix, decision: RouteDecision) -> None:
-        """Add a new decision."""
+        """Adds a new decision."""
         if not self._settings.size:
             return
         key = digest(text)
@@ -191,13 +198,13 @@ class RouteCache:
         self._entries[key] = _Entry(decision, same, slot, signature, clearance(decision))
 
     def clear(self) -> None:
-        """Remove all decisions; the counts go on."""
+        """Removes all decisions; the counts go on."""
         self._entries.clear()
         self._keys.clear()
         self._vectors = VectorSearch()
 
     def report(self) -> RouteCacheStats:
-        """The counts of hits, misses and wrong hits."""
+        """Returns the counts of hits, misses and wrong hits."""
         return RouteCacheStats(
             entries=len(self._entries),
             exact=self._exact,
@@ -209,14 +216,14 @@ class RouteCache:
         )
 
     def _find_similar(self, text: str, vector: Matrix) -> tuple[bytes, float] | None:
-        """The most similar text that passes the guards; the oldest of equal ones."""
+        """Returns the most similar text that passes the guards; the oldest of equal ones."""
         if self._settings.similarity > 1:
             return None
-        found = self._vectors.near(vector, self._settings.similarity)
-        if not found:
+        similar = self._vectors.near(vector, self._settings.similarity)
+        if not similar:
             return None
         signature = key_terms.signature(text, self._guards)
-        for slot, score in found[:_CHECKED_MAX]:
+        for slot, score in similar[:_CHECKED_MAX]:
             key = self._keys[slot]
             entry = self._entries[key]
             guard = key_terms.differs(signature, entry.signature, self._guards)
@@ -234,12 +241,12 @@ class RouteCache:
 
 
 def digest(text: str) -> bytes:
-    """A digest that identifies a text."""
+    """Returns a digest that identifies a text."""
     return blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).digest()
 
 
 def clearance(decision: RouteDecision) -> float:
-    """How much the scores may change before another route is chosen, or none."""
+    """Returns how much the scores may change before another route is chosen, or none."""
     if not decision.candidates:
         return 1.0
     best = decision.candidates[0]

@@ -41,42 +41,42 @@ Routes: TypeAlias = Mapping[str, "Route | Iterable[str] | Mapping[str, Any]"]
 
 
 def checked(routes: Routes) -> dict[str, Route]:
-    """Validate routes; returns them by name, sorted. Raises InvalidInput (invalid-routes)."""
+    """Validates routes. Returns them by name, sorted. Raises InvalidInput (invalid-routes)."""
     if not isinstance(routes, Mapping):
         raise _invalid("", f"write texts by name, not {type(routes).__name__}")
     if len(routes) > ROUTES_MAX:
         raise _invalid("", f"{len(routes):,} routes are too many: write at most {ROUTES_MAX:,}")
-    made = [checked_route(name, given) for name, given in routes.items()]
-    return {route.name: route for route in sorted(made, key=lambda route: route.name)}
+    valid_routes = [checked_route(name, definition) for name, definition in routes.items()]
+    return {route.name: route for route in sorted(valid_routes, key=lambda route: route.name)}
 
 
-def checked_route(name: Any, given: Any) -> Route:
-    """Validate one route. Raises InvalidInput (invalid-routes)."""
+def checked_route(name: Any, definition: Any) -> Route:
+    """Validates one route. Raises InvalidInput (invalid-routes)."""
     try:
         check_name("route", name)
     except InvalidInput as error:
         raise InvalidInput(str(error), code="invalid-routes", route=name) from error
-    if isinstance(given, Route):
-        given = {"texts": given.texts, "threshold": given.threshold}
-    elif not isinstance(given, Mapping):
-        given = {"texts": given}
-    for key in given:
+    if isinstance(definition, Route):
+        definition = {"texts": definition.texts, "threshold": definition.threshold}
+    elif not isinstance(definition, Mapping):
+        definition = {"texts": definition}
+    for key in definition:
         if key not in _KEYS:
             raise _invalid(name, f"{key!r} is not known; known here: {', '.join(_KEYS)}")
-    texts = _texts(name, given.get("texts"))
-    threshold = given.get("threshold")
+    texts = _texts(name, definition.get("texts"))
+    threshold = definition.get("threshold")
     return Route(name, texts, None if threshold is None else check_threshold(threshold, name))
 
 
 def check_threshold(value: Any, route: str = "") -> float:
-    """`value` itself when it is a valid threshold. Raises InvalidInput (invalid-routes)."""
+    """Returns `value` itself when it is a valid threshold. Raises InvalidInput (invalid-routes)."""
     if not is_number(value, -1, 1):
         raise _invalid(route, f"threshold = {_excerpt(value)}: write a number from -1 to 1")
     return float(value)
 
 
 def check_text(text: Any) -> str:
-    """`text` itself when it can be routed. Raises InvalidArguments, PayloadTooLarge."""
+    """Returns `text` itself when it can be routed. Raises InvalidArguments, PayloadTooLarge."""
     if not isinstance(text, str):
         raise InvalidArguments(
             f"A text to route must be str, not {type(text).__name__}. Pass the readable text of "
@@ -95,10 +95,10 @@ def check_text(text: Any) -> str:
     return text
 
 
-def _texts(name: str, given: Any) -> tuple[str, ...]:
-    if isinstance(given, str) or not isinstance(given, Iterable) or isinstance(given, Mapping):
-        raise _invalid(name, f'write a list of texts, ["..."], not {_excerpt(given)}')
-    texts = tuple(given)
+def _texts(name: str, value: Any) -> tuple[str, ...]:
+    if isinstance(value, str) or not isinstance(value, Iterable) or isinstance(value, Mapping):
+        raise _invalid(name, f'write a list of texts, ["..."], not {_excerpt(value)}')
+    texts = tuple(value)
     if not texts:
         raise _invalid(name, "write at least one text that describes it")
     if len(texts) > PHRASES_MAX:
@@ -118,9 +118,9 @@ def _excerpt(value: Any) -> str:
     return text if len(text) <= 60 else text[:57] + "..."  # noqa: PLR2004 - a line's worth
 
 
-def _invalid(name: str, what: str) -> InvalidInput:
+def _invalid(name: str, problem: str) -> InvalidInput:
     place = f"route {name}: " if name else "routes: "
-    return InvalidInput(f"{place}{what}.", code="invalid-routes", route=name)
+    return InvalidInput(f"{place}{problem}.", code="invalid-routes", route=name)
 
 
 Rule: TypeAlias = Literal["phrase", "nearest", "fallback", "none"]
@@ -197,7 +197,7 @@ class RouteDecision(JSONFields):
         return bool(self.candidates) and self.candidates[0].negated
 
     def explain(self) -> list[str]:
-        """Explain the decision: the route, the rule, and each candidate."""
+        """Explains the decision: the route, the rule, and each candidate."""
         reason = "the text says what is not wanted" if self.negated else _REASONS[self.rule]
         lines = [f"{self.route or 'no route'}: {reason}"]
         lines += [
@@ -215,15 +215,15 @@ class RouteDecision(JSONFields):
         return lines
 
     def _explain_candidate(self, place: int) -> str:
-        one = self.candidates[place]
-        words = f'{one.route} {one.score:.4f} for "{one.phrase}"'
-        if one.negated:
+        candidate = self.candidates[place]
+        words = f'{candidate.route} {candidate.score:.4f} for "{candidate.phrase}"'
+        if candidate.negated:
             return f"{words}: ruled out by a negation"
-        if not one.near:
-            return f"{words}: below its threshold {one.threshold:g}"
-        if one.route in self.routes:
+        if not candidate.near:
+            return f"{words}: below its threshold {candidate.threshold:g}"
+        if candidate.route in self.routes:
             return f"{words}: chosen"
-        behind = self.score - one.score
+        behind = self.score - candidate.score
         return (
             f"{words}: {behind:.4f} behind" if behind else f"{words}: the same score, later by name"
         )

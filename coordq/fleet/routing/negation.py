@@ -97,7 +97,10 @@ def split_negated(text: str) -> NegatedText | None:
     asks = False
     unquoted = _QUOTATION.sub(" ", text)
     for clause in _CLAUSE_END.split(unquoted if words(unquoted) else text):
-        plain = _FILLER.sub("", _CONTRACTED_NOT.sub(r"\1 not", " ".join([*words(clause), ""])))
+        # The patterns expect a space after each word, "do not" for "don't", and no fillers.
+        spaced = "".join(f"{word} " for word in words(clause))
+        expanded = _CONTRACTED_NOT.sub(r"\1 not", spaced)
+        plain = _FILLER.sub("", expanded)
         if plain in ("do not ", "never "):  # "do not, I repeat, refund it"
             return NegatedText(text, "", rest_asks=False)
         continues_list = unwanted and _LIST_ITEM.match(plain)
@@ -110,8 +113,11 @@ def split_negated(text: str) -> NegatedText | None:
 
 
 def _is_negated(clause: str) -> bool:
-    """Questions are not, nor is "drop the tables that we do not need"."""
-    found = _NEGATED.search(clause)
-    if found is None or _QUESTION.match(clause):
+    """Returns whether a clause says that something is not wanted.
+
+    A question does not, nor does a subordinate clause: "drop the tables that we do not need".
+    """
+    match = _NEGATED.search(clause)
+    if match is None or _QUESTION.match(clause):
         return False
-    return not _SUBORDINATE.search(clause, 0, found.start())
+    return not _SUBORDINATE.search(clause, 0, match.start())

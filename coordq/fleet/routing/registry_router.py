@@ -8,7 +8,7 @@ from threading import Lock
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
-from coordq.fleet.agents.directory import AWAY, AgentQuery, AgentView, Directory
+from coordq.fleet.agents.directory import OFFLINE, AgentQuery, AgentView, Directory
 from coordq.fleet.agents.directory import STATES as ALL_STATES
 from coordq.fleet.routing.cache import RouteCacheOptions
 from coordq.fleet.routing.model import PHRASE_MAX, PHRASES_MAX, Route, Routes, checked
@@ -34,8 +34,9 @@ class RegistryRouter:
         self._updated_s = float("-inf")
         self._read_s = float("-inf")
         """When the agents of the current routes were read."""
-        self._seen: object = None
-        self._agents = True
+        self._indexed_state: object = None
+        """The registry's revision and reachable agents when the routes were built; else None."""
+        self._includes_agents = True
         self._declared: Mapping[str, Route] = {}
         self.current = SemanticRouter()
 
@@ -57,9 +58,9 @@ class RegistryRouter:
         with self._lock:
             self.current = router
             self._declared = declared
-            self._agents = agents
+            self._includes_agents = agents
             self._updated_s = float("-inf")
-            self._seen = None
+            self._indexed_state = None
 
     @property
     def is_quick(self) -> bool:
@@ -70,11 +71,11 @@ class RegistryRouter:
         """Returns whether to update the directory now. If it is only old, one caller does."""
         with self._lock:
             now_s = monotonic()
-            if self._agents and cache_invalidation.AGENTS.changed_since(self._read_s):
+            if self._includes_agents and cache_invalidation.AGENTS.changed_since(self._read_s):
                 return True
-            if not self._agents or now_s - self._updated_s < MAX_AGE_S:
+            if not self._includes_agents or now_s - self._updated_s < MAX_AGE_S:
                 return False
-            if self._seen is not None:  # the first time, all callers wait for the agents
+            if self._indexed_state is not None:  # the first time, all callers wait for the agents
                 self._updated_s = now_s
             return True
 
@@ -92,21 +93,22 @@ class RegistryRouter:
             with self._lock:
                 router = self.current
                 declared = self._declared
-                seen = self._seen
-            now = (self.directory.revision, reachable)
-            if now != seen:
+                indexed_state = self._indexed_state
+            registry_state = (self.directory.revision, reachable)
+            if registry_state != indexed_state:
                 phrases_by_agent = dict(_describe(view) for view in views if view.name in reachable)
                 routes = {name: texts for name, texts in phrases_by_agent.items() if texts}
                 router.update({**routes, **declared}, router.version + 1)
             with self._lock:
                 if router is self.current:  # else `configure` was called meanwhile
-                    self._seen, self._updated_s = now, monotonic()
+                    self._indexed_state = registry_state
+                    self._updated_s = monotonic()
                     self._read_s = read_s
 
 
 def _is_reachable(view: AgentView) -> bool:
     """Returns whether somebody receives its messages: the agent, or a stand-in."""
-    return view.state != AWAY or view.stand_in is not None
+    return view.state != OFFLINE or view.stand_in is not None
 
 
 def _describe(view: AgentView) -> tuple[str, Any]:
@@ -116,10 +118,11 @@ def _describe(view: AgentView) -> tuple[str, Any]:
 def phrases(
     interests: str, capabilities: Iterable[str] = (), domain: Any = None
 ) -> tuple[str, ...]:
-    """Each sentence, line or part before a `;` of its interests, then its domain and capabilities.
+    """Returns the phrases by which texts are routed to an agent.
 
-    A capability counts by its words, `code-review` as "code review". An agent without any of these
-    has no phrases, and gets no texts.
+    They are each sentence, line or part before a `;` of its interests, then its domain and its
+    capabilities. A capability counts by its words, `code-review` as "code review". An agent without
+    any of these has no phrases, and gets no texts.
     """
     parts = [part.strip(" .\t") for part in _SEPARATOR.split(interests)]
     if isinstance(domain, str):

@@ -1,4 +1,9 @@
-"""The semantic router and its index: finds a route by phrase, by similarity, or the fallback."""
+"""The semantic router and its index: finds a route by phrase, by similarity, or the fallback.
+
+A *route* is a name with example *phrases*. An *embedder* turns phrases and texts into vectors, and
+a route's *score* for a text is the cosine of its nearest phrase, mixed with that of its *centroid*
+(the mean of its phrases) if it has one.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,10 @@ CENTROID_SHARE: Final = 0.7
 """The share of a route's centroid in its score; its most similar phrase has the rest."""
 PHRASE_FLOOR: Final = 0.8
 """A route scores at least this share of its best phrase: varied phrases make a poor centroid."""
+_NO_SCORE: Final = -2.0
+"""Below every cosine: marks a route that is removed, or not to be considered."""
+_NO_OWNER: Final = -1
+"""Marks a slot that holds no phrase: it is free, or holds a centroid."""
 
 
 class SemanticRouter:
@@ -99,7 +108,7 @@ class SemanticRouter:
             return dict(sorted(self._routes.items()))
 
     def update(self, routes: Routes, version: int) -> bool:
-        """Replace all routes; true when that changed anything.
+        """Replaces all routes. Returns True when that changed anything.
 
         Only phrases of changed routes are embedded. If `version` is the present one, nothing is
         done. Changed routes clear the cache.
@@ -110,20 +119,22 @@ class SemanticRouter:
             return self._replace(checked(routes), version)
 
     def put(self, name: str, texts: Any) -> None:
-        """Add or replace one route: phrases, or `{"texts": [...], "threshold": 0.4}`."""
+        """Adds or replaces one route: phrases, or `{"texts": [...], "threshold": 0.4}`."""
         with self._changing:
             self._replace(checked({**self._routes, name: texts}), self.version + 1)
 
     def drop(self, name: str) -> bool:
-        """Remove a route; false when it does not exist."""
+        """Removes a route. Returns False when it does not exist."""
         with self._changing:
             rest = {key: route for key, route in self._routes.items() if key != name}
-            return len(rest) < len(self._routes) and self._replace(rest, self.version + 1)
+            if len(rest) == len(self._routes):
+                return False
+            return self._replace(rest, self.version + 1)
 
     def route(
         self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
-        """Find the route for a text. A negated request ("do not refund it") is not routed.
+        """Finds the route for a text. A negated request ("do not refund it") is not routed.
 
         Args:
             top: The most routes to name, 1 to 16. Defaults to 1.
@@ -141,12 +152,15 @@ class SemanticRouter:
         only = None if among is None else frozenset(among)
         use_cache = not fresh and only is None
         with self._lock:
-            found = self._cache.same(text) if use_cache else None
-        found = found or self._from_vectors(text, only, use_cache=use_cache)
-        return found if len(found.routes) <= top else replace(found, routes=found.routes[:top])
+            decision = self._cache.same(text) if use_cache else None
+        if decision is None:
+            decision = self._from_vectors(text, only, use_cache=use_cache)
+        if len(decision.routes) <= top:
+            return decision
+        return replace(decision, routes=decision.routes[:top])
 
     def report(self) -> RouteCacheStats:
-        """The counts of the cache, with its hit rate and false-route rate."""
+        """Returns the counts of the cache, with its hit rate and false-route rate."""
         with self._lock:
             return self._cache.report()
 
@@ -155,6 +169,7 @@ class SemanticRouter:
     def _from_vectors(
         self, text: str, among: frozenset[str] | None, *, use_cache: bool
     ) -> RouteDecision:
+        """Embeds a text, and decides anew unless a similar text's decision is cached."""
         negated = split_negated(text)
         parts = [text] if negated is None else filter(None, [negated.unwanted, negated.rest])
         vectors = self._embed(list(parts))
@@ -163,10 +178,10 @@ class SemanticRouter:
 
         def decide() -> RouteDecision:
             if negated is None:
-                found = self._nearest(vectors[0], among)
+                nearest = self._nearest(vectors[0], among)
             else:
-                found = self._nearest_wanted(negated, vectors, among)
-            decision = self._decide(text, found, among)
+                nearest = self._nearest_wanted(negated, vectors, among)
+            decision = self._decide(text, nearest, among)
             if use_cache:
                 self._cache.keep(text, cached_as, decision)
             return decision
@@ -176,18 +191,22 @@ class SemanticRouter:
             return similar or decide()
 
     def _nearest(self, vector: Matrix, among: frozenset[str] | None) -> list[RouteCandidate]:
-        return [self._candidate(*one) for one in self._index.nearest(vector, TOP_MAX, among)]
+        return [self._candidate(*match) for match in self._index.nearest(vector, TOP_MAX, among)]
 
     def _nearest_wanted(
         self, text: NegatedText, vectors: Matrix, among: frozenset[str] | None
     ) -> list[RouteCandidate]:
-        """The candidates for a negated text. vectors: of its unwanted part, and of any rest."""
+        """Returns the candidates for a negated text.
+
+        Args:
+            vectors: Of its unwanted part, and of any rest.
+        """
         unwanted = self._nearest(vectors[0], among)
         if text.rest and unwanted:
-            scores = {one.route: one.score for one in unwanted}
+            scores = {candidate.route: candidate.score for candidate in unwanted}
             wanted = [
-                replace(one, negated=scores.get(one.route, -1) >= one.score)
-                for one in self._nearest(vectors[1], among)
+                replace(candidate, negated=scores.get(candidate.route, -1) >= candidate.score)
+                for candidate in self._nearest(vectors[1], among)
             ]
             best = wanted[0]
             refused = unwanted[0]
@@ -195,21 +214,34 @@ class SemanticRouter:
             is_clear = best.near and best.score >= best.threshold + REST_MARGIN
             if is_clear and (text.rest_asks or other_subject):
                 return wanted
+        # All routes are ruled out, with one exception.
         # The nearest route may be meant for such texts: "do not send me mail".
         return [
-            replace(one, negated=one.phrase != unwanted[0].phrase or not split_negated(one.phrase))
-            for one in unwanted
+            replace(
+                candidate,
+                negated=candidate.phrase != unwanted[0].phrase
+                or not split_negated(candidate.phrase),
+            )
+            for candidate in unwanted
         ]
 
     def _decide(
-        self, text: str, found: list[RouteCandidate], among: frozenset[str] | None
+        self, text: str, nearest: list[RouteCandidate], among: frozenset[str] | None
     ) -> RouteDecision:
-        own = self._phrases.get(folded(text).strip(), ())
-        matches = sorted(name for name in own if among is None or name in among)
-        first = [self._candidate(1.0, name, text.strip()) for name in matches]
-        candidates = [*first, *(one for one in found if one.route not in matches)][:TOP_MAX]
-        near = tuple(one.route for one in candidates if one.near)
-        rule: Rule = "phrase" if matches else "nearest" if near else "none"
+        """Builds the decision. Routes that have the text itself as a phrase come first."""
+        routes_with_phrase = self._phrases.get(folded(text).strip(), ())
+        matches = sorted(name for name in routes_with_phrase if among is None or name in among)
+        exact = [self._candidate(1.0, name, text.strip()) for name in matches]
+        candidates = [
+            *exact,
+            *(candidate for candidate in nearest if candidate.route not in matches),
+        ][:TOP_MAX]
+        near = tuple(candidate.route for candidate in candidates if candidate.near)
+        rule: Rule = "none"
+        if matches:
+            rule = "phrase"
+        elif near:
+            rule = "nearest"
         if not near and self.fallback is not None:
             near = (self.fallback,)
             rule = "fallback"
@@ -227,7 +259,7 @@ class SemanticRouter:
         return RouteCandidate(name, score, phrase, self.threshold if own is None else own)
 
     def _embed(self, texts: list[str]) -> Matrix:
-        """Embed texts; all vectors of a router have the same length."""
+        """Embeds texts; all vectors of a router have the same length."""
         matrix = embedded(self.embedder, texts, self._dimensions)
         self._dimensions = matrix.shape[1]
         return matrix
@@ -235,7 +267,7 @@ class SemanticRouter:
     # -- the routes ----------------------------------------------------------------------------
 
     def _replace(self, wanted: Mapping[str, Route], version: int) -> bool:
-        """Replace the routes. Texts are embedded first, so a failure changes nothing."""
+        """Replaces the routes. Texts are embedded first, so a failure changes nothing."""
         new = [route for name, route in wanted.items() if self._routes.get(name) != route]
         gone = [name for name in self._routes if name not in wanted]
         vectors = self._embed_routes(new)
@@ -254,7 +286,7 @@ class SemanticRouter:
             return True
 
     def _embed_routes(self, routes: list[Route]) -> dict[str, tuple[Matrix, Matrix | None]]:
-        """The vectors of each route's phrases; with the sentence encoder also its centroid."""
+        """Embeds each route's phrases, and with the sentence encoder adds its centroid."""
         phrases = [phrase for route in routes for phrase in route.texts]
         rest: Any = self._embed(phrases) if phrases else ()
         vectors = {}
@@ -269,7 +301,7 @@ class SemanticRouter:
 
 
 def _by_phrase(routes: Mapping[str, Route]) -> dict[str, list[str]]:
-    """The names of routes by phrase."""
+    """Returns the names of routes by phrase."""
     matches: dict[str, list[str]] = {}
     for route in routes.values():
         for phrase in dict.fromkeys(folded(text).strip() for text in route.texts):
@@ -278,13 +310,13 @@ def _by_phrase(routes: Mapping[str, Route]) -> dict[str, list[str]]:
 
 
 def check_top(top: Any) -> None:
-    """Validate the number of routes. Raises InvalidOption."""
+    """Validates the number of routes. Raises InvalidOption."""
     if not is_whole(top, 1, TOP_MAX):
         raise InvalidOption(f"top={top!r}: use a whole number from 1 to {TOP_MAX}.", option="top")
 
 
 def centroid(phrases: Matrix, name: Matrix) -> Matrix:
-    """The mean of a route's phrases, plus its name as far as that is similar to them.
+    """Returns the mean of a route's phrases, plus its name as far as that is similar to them.
 
     So "billing" adds to what the route means, and "worker-3" hardly does.
     """
@@ -297,6 +329,9 @@ class Index:
     """Routes by name, with a vector for each phrase, and perhaps a centroid.
 
     The result of a search depends only on the present routes, not on their history.
+
+    Each vector has a *slot*, its row in one matrix, and each route a *number*, its position in the
+    arrays of a search. Both are reused after a route is dropped.
     """
 
     def __init__(self) -> None:
@@ -307,12 +342,17 @@ class Index:
         self._names: list[str | None] = []
         self._free: list[int] = []
         self._owners: Any = None
+        """A numpy array, by slot: the number of the route whose phrase is there."""
         self._centroids: dict[int, int] = {}  # slots, by the number of the route
 
     def put(
         self, name: str, phrases: Sequence[str], vectors: Matrix, center: Matrix | None = None
     ) -> None:
-        """Add or replace a route, with a vector for each phrase. center: its `centroid`."""
+        """Adds or replaces a route, with a vector for each phrase.
+
+        Args:
+            center: Its `centroid`.
+        """
         self.drop(name)
         self._numbers[name] = number = self._next_number(name)
         self._phrases[name] = tuple(phrases)
@@ -320,13 +360,13 @@ class Index:
         self._set_owner(self._slots[name], number)
         if center is not None:
             self._centroids[number] = self._rows.add(center)
-            self._set_owner([self._centroids[number]], -1)
+            self._set_owner([self._centroids[number]], _NO_OWNER)
 
     def drop(self, name: str) -> None:
-        """Remove a route, if it exists."""
+        """Removes a route, if it exists."""
         for slot in self._slots.pop(name, ()):
             self._rows.remove(slot)
-            self._owners[slot] = -1
+            self._owners[slot] = _NO_OWNER
         self._phrases.pop(name, None)
         number = self._numbers.pop(name, None)
         if number is not None:
@@ -338,28 +378,33 @@ class Index:
     def nearest(
         self, vector: Matrix, limit: int, among: frozenset[str] | None = None
     ) -> list[tuple[float, str, str]]:
-        """The best routes as (score, name, phrase), best first; ties by name."""
+        """Returns the best routes as (score, name, phrase), best first; ties by name."""
         import numpy as np
 
         scores = self._rows.scores(vector)
-        best = np.full(len(self._names), -2.0)
         owners = self._owners[: len(scores)] if len(scores) else np.zeros(0, dtype=np.intp)
-        held = owners >= 0
-        np.maximum.at(best, owners[held], scores[held])
+        is_phrase = owners != _NO_OWNER
+        # By the number of a route: the score of its best phrase.
+        best = np.full(len(self._names), _NO_SCORE)
+        np.maximum.at(best, owners[is_phrase], scores[is_phrase])
         if self._centroids:
             numbers = list(self._centroids)
             slots = list(self._centroids.values())
             mixed = CENTROID_SHARE * scores[slots] + (1 - CENTROID_SHARE) * best[numbers]
             best[numbers] = np.maximum(mixed, PHRASE_FLOOR * best[numbers]).round(DIGITS)
         if among is not None:
-            best[[n for n, name in enumerate(self._names) if name not in among]] = -2.0
-        found = [(-float(best[n]), name) for n in _highest(best, limit) if (name := self._names[n])]
-        return [
-            (-score, name, self._best_phrase(name, scores)) for score, name in sorted(found)[:limit]
-        ]
+            excluded = [number for number, name in enumerate(self._names) if name not in among]
+            best[excluded] = _NO_SCORE
+
+        by_name: dict[str, float] = {}
+        for number in _highest(best, limit):
+            if name := self._names[number]:
+                by_name[name] = float(best[number])
+        names = sorted(by_name, key=lambda name: (-by_name[name], name))[:limit]
+        return [(by_name[name], name, self._best_phrase(name, scores)) for name in names]
 
     def _best_phrase(self, name: str, scores: Any) -> str:
-        """The most similar phrase of a route; the first of equal ones."""
+        """Returns the most similar phrase of a route; the first of equal ones."""
         phrase_scores = [float(scores[slot]) for slot in self._slots[name]]
         return self._phrases[name][phrase_scores.index(max(phrase_scores))]
 
@@ -372,24 +417,24 @@ class Index:
         return len(self._names) - 1
 
     def _set_owner(self, slots: Sequence[int], number: int) -> None:
+        """Records which route some slots belong to, and grows the array if needed."""
         import numpy as np
 
         missing = max(slots, default=0) + 1 - (0 if self._owners is None else len(self._owners))
         if self._owners is None:
-            self._owners = np.full(max(64, missing), -1, dtype=np.intp)
+            self._owners = np.full(max(64, missing), _NO_OWNER, dtype=np.intp)
         elif missing > 0:
-            more = np.full(max(missing, len(self._owners)), -1, dtype=np.intp)
+            more = np.full(max(missing, len(self._owners)), _NO_OWNER, dtype=np.intp)
             self._owners = np.concatenate([self._owners, more])
         self._owners[list(slots)] = number
 
 
 def _highest(best: Any, limit: int) -> list[int]:
-    """The indexes of the `most` highest scores, and of all that tie with the last of them."""
+    """Returns the indexes of the `limit` highest scores, and of all that tie with the last."""
     import numpy as np
 
+    is_chosen = best > _NO_SCORE
     if limit < len(best):
-        least = np.partition(best, len(best) - limit)[len(best) - limit]
-        places = np.flatnonzero((best >= least) & (best > -2.0))  # noqa: PLR2004 - no score
-    else:
-        places = np.flatnonzero(best > -2.0)  # noqa: PLR2004 - no score
-    return [int(place) for place in places]
+        lowest_chosen = np.partition(best, len(best) - limit)[len(best) - limit]
+        is_chosen &= best >= lowest_chosen
+    return [int(index) for index in np.flatnonzero(is_chosen)]

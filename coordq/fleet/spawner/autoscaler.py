@@ -46,34 +46,36 @@ class ScalingInput:
 
 
 def decide(load: ScalingInput, rule: ScalingRule) -> int:
-    """How many workers the group should have from now on."""
+    """Returns how many workers the group should have from now on."""
     size = min(max(load.size, rule.min_workers), rule.max_workers)
     if size != load.size:
         return size
     if load.size == 0:
         return 0 if load.backlog_age_s is None else min(1, rule.max_workers)
     if _too_small(load, rule):
-        wanted = math.ceil(load.size * load.utilisation / rule.utilisation)
-        return min(max(load.size + 1, min(wanted, load.size * 2)), rule.max_workers)
+        size_at_target = math.ceil(load.size * load.utilisation / rule.utilisation)
+        wanted = max(size_at_target, load.size + 1)
+        return min(wanted, load.size * 2, rule.max_workers)
     if too_large(load, rule) and load.idle_s >= rule.cooldown_s:
-        return max(load.size - 1, rule.min_workers)
+        return load.size - 1
     return load.size
 
 
 def _too_small(load: ScalingInput, rule: ScalingRule) -> bool:
-    """Whether tasks wait though all workers serve, and these are busy."""
+    """Returns whether tasks wait though all workers serve, and these are busy."""
     if load.backlog_age_s is None or load.backlog_age_s < rule.scale_up_age_s:
         return False
     return load.serving >= load.size and load.utilisation >= rule.utilisation
 
 
 def too_large(load: ScalingInput, rule: ScalingRule) -> bool:
-    """Whether one worker less would do. `ScalingInput.idle_s` says for how long."""
+    """Returns whether one worker less would do. `ScalingInput.idle_s` says for how long."""
     if load.size <= rule.min_workers or load.serving < load.size:
         return False
     if load.backlog_age_s is not None and load.backlog_age_s >= rule.scale_up_age_s:
         return False
     if load.size == 1:
+        # Nobody could take over from the last worker, so it must have nothing to do at all.
         return load.backlog_age_s is None and load.utilisation == 0
-    shared = load.utilisation * load.size / (load.size - 1)
-    return shared < rule.utilisation * SPARE
+    utilisation_with_one_less = load.utilisation * load.size / (load.size - 1)
+    return utilisation_with_one_less < rule.utilisation * SPARE

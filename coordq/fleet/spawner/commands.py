@@ -34,7 +34,7 @@ GONE_S: Final = 10.0
 """After being killed a process has exited within this time."""
 
 Message = dict[str, Any]
-Say = Callable[[str], Awaitable[None]]
+ReportProgress = Callable[[str], Awaitable[None]]
 
 
 class CommandHandler:
@@ -58,13 +58,13 @@ class CommandHandler:
         self._closed = False
 
     def close(self) -> None:
-        """Stop all operations, and begin no others, because the fleet ends."""
+        """Stops all operations, and begins no others, because the fleet ends."""
         self._closed = True
         for group in self._groups.values():
             self._interrupt(group)
 
     def handle(self, message: Message) -> None:
-        """Start to carry out a command. Never raises."""
+        """Starts to carry out a command. Never raises."""
         command_id = str(message.get("id", ""))
         if command_id in self._known:
             return
@@ -72,11 +72,13 @@ class CommandHandler:
         self._redis.background.start(self._answer(command_id, message))
 
     async def _answer(self, command_id: str, message: Message) -> None:
-        async def say(text: str) -> None:
+        """Carries out a command, and sends its progress and its last answer."""
+
+        async def report(text: str) -> None:
             await self._redis.answer(command_id, {"say": "progress", "text": text})
 
         try:
-            text = await self._do(message, say)
+            text = await self._do(message, report)
             answer = {"say": "done", "text": text}
         except asyncio.CancelledError:
             text = "Another command took its place."
@@ -85,25 +87,26 @@ class CommandHandler:
             answer = {"say": "refused", "code": error.code, "message": str(error)}
         await self._redis.answer(command_id, answer)
 
-    async def _do(self, message: Message, say: Say) -> str:
+    async def _do(self, message: Message, report: ReportProgress) -> str:
+        """Runs the operation that a command names, and returns the text of its answer."""
         if self._closed and message.get("do") != "down":
             raise Conflict("The fleet is ending.")
         match message.get("do"):
             case "scale":
-                return await self._scale(_sizes(message.get("sizes")), say)
+                return await self._scale(_sizes(message.get("sizes")), report)
             case "restart":
                 rolling = message.get("rolling") is True
-                return await self._restart(str(message.get("group", "")), say, rolling=rolling)
+                return await self._restart(str(message.get("group", "")), report, rolling=rolling)
             case "drain":
-                return await self._drain(str(message.get("group", "")), say)
+                return await self._drain(str(message.get("group", "")), report)
             case "down":
-                return await self._down(say)
+                return await self._down(report)
         raise InvalidOption("Unknown command: use scale, restart, drain or down.")
 
     # -- operations on groups ------------------------------------------------------------------
 
     def _chosen(self, name: str) -> list[WorkerGroup]:
-        """One group, or all. Raises NotFound (fleet-not-found)."""
+        """Returns one group, or all. Raises NotFound (fleet-not-found)."""
         if not name:
             return list(self._groups.values())
         if name not in self._groups:
@@ -118,7 +121,7 @@ class CommandHandler:
     async def _run_exclusively(
         self, group: WorkerGroup, operation: str, work: Awaitable[None]
     ) -> None:
-        """Run an operation on a group. No other command may disturb it, except one to drain it."""
+        """Runs an operation on a group. No other command may disturb it, except one to drain it."""
         task = BackgroundTasks.start_awaited(work)
         self._running[group.name] = task
         group.operation = operation
@@ -133,6 +136,7 @@ class CommandHandler:
             self._changes.notify()
 
     def _check_free(self, groups: list[WorkerGroup]) -> None:
+        """Raises Conflict if a command is already changing one of the groups."""
         for group in groups:
             if group.name in self._running:
                 raise Conflict(
@@ -142,13 +146,15 @@ class CommandHandler:
                 )
 
     def _interrupt(self, group: WorkerGroup) -> None:
-        if (task := self._running.pop(group.name, None)) is not None:
+        """Cancels the operation that is changing a group, if there is one."""
+        task = self._running.pop(group.name, None)
+        if task is not None:
             task.cancel()
         group.operation = ""
 
     # -- commands ------------------------------------------------------------------------------
 
-    async def _scale(self, sizes: dict[str, int], say: Say) -> str:
+    async def _scale(self, sizes: dict[str, int], report: ReportProgress) -> str:
         groups = [self._chosen(name)[0] for name in sizes]
         for group in groups:
             _check_size(group, sizes[group.name])
@@ -159,13 +165,13 @@ class CommandHandler:
             group.resize(sizes[group.name])
             detail = f"{before} -> {group.wanted}: by command"
             self._redis.record_event(group.name, "group-scaled", detail)
-            await say(f"{group.name}: {detail}")
+            await report(f"{group.name}: {detail}")
         for group in groups:
             await self._wait_until_settled(group, sizes[group.name])
         return ", ".join(f"{group.name} has {len(group.serving)}" for group in groups)
 
     async def _wait_until_settled(self, group: WorkerGroup, size: int) -> None:
-        """Wait until a group has the size it was told to have. Raises what prevents it."""
+        """Waits until a group has the size it was told to have. Raises what prevents it."""
 
         def done() -> bool:
             return group.wanted != size or group.settled or bool(group.given_up)
@@ -182,59 +188,61 @@ class CommandHandler:
             raise CoordqError(f"Group {group.name} has not finished the change yet; it continues.")
 
     def _timeout_s(self, group: WorkerGroup) -> float:
+        """Returns the longest time that a process may need to start or to end."""
         spec = group.spec
         return max(spec.start_s, spec.drain_s + STOP_S + LATE_S + GONE_S)
 
-    async def _drain(self, name: str, say: Say) -> str:
+    async def _drain(self, name: str, report: ReportProgress) -> str:
+        """Ends the processes of a group; without a name, of all groups but the supervisor."""
         groups = [group for group in self._chosen(name) if name or not group.spec.is_supervisor]
         for group in groups:
             self._interrupt(group)
             group.drained = True
             group.resize(0)
-            await say(f"{group.name}: {len(group.processes)} to end")
+            await report(f"{group.name}: {len(group.processes)} to end")
         for group in groups:
             await self._wait_until_settled(group, 0)
         return "drained: " + ", ".join(group.name for group in groups)
 
-    async def _down(self, say: Say) -> str:
+    async def _down(self, report: ReportProgress) -> str:
         self._end("requested through Redis")
         for group in self._groups.values():
-            await say(f"{group.name}: {len(group.processes)} to end")
+            await report(f"{group.name}: {len(group.processes)} to end")
         groups = self._groups.values()
         await self._changes.wait_until(lambda: not any(group.processes for group in groups))
         return "down"
 
-    async def _restart(self, name: str, say: Say, *, rolling: bool) -> str:
+    async def _restart(self, name: str, report: ReportProgress, *, rolling: bool) -> str:
         groups = [group for group in self._chosen(name) if group.wanted]
         self._check_free(groups)
         for group in groups:
             group.reset_given_up()
             one_by_one = rolling and not group.spec.exclusive
             work = self._restart_one_by_one if one_by_one else self._restart_all
-            await self._run_exclusively(group, "restarting", work(group, say))
+            await self._run_exclusively(group, "restarting", work(group, report))
         for group in self._chosen(name):
             await group.store_schedules()
         return "restarted: " + (", ".join(group.name for group in groups) or "none has a worker")
 
-    async def _restart_all(self, group: WorkerGroup, say: Say) -> None:
-        """Drain all processes, then start new ones."""
+    async def _restart_all(self, group: WorkerGroup, report: ReportProgress) -> None:
+        """Drains all processes, then starts new ones."""
         old = list(group.processes)
         for process in old:
             process.drain()
-        await say(f"{group.name}: {len(old)} to end")
+        await report(f"{group.name}: {len(old)} to end")
         await self._wait_for_exit(group, old)
         group.resize(group.wanted)
         await self._wait_until_settled(group, group.wanted)
 
-    async def _restart_one_by_one(self, group: WorkerGroup, say: Say) -> None:
-        """Replace one process after another; the new one serves before the old one is drained."""
-        running = [one for one in group.processes if not one.draining]
+    async def _restart_one_by_one(self, group: WorkerGroup, report: ReportProgress) -> None:
+        """Replaces one process after another; the new one serves before the old one is drained."""
+        running = [process for process in group.processes if not process.draining]
         group.resize(group.wanted)  # also starts what had been given up
-        for old in sorted(running, key=lambda one: one.number):
+        for old in sorted(running, key=lambda process: process.number):
             if old not in group.processes:
                 continue  # it has exited meanwhile, and its successor is new
             new = await self._start_replacement(group, old.number)
-            await say(f"{group.name}.{old.number}: {new.shown} serves, {old.shown} drains")
+            await report(f"{group.name}.{old.number}: {new.shown} serves, {old.shown} drains")
             await self._wait_for_exit(group, [old])
         await self._wait_until_settled(group, group.wanted)
 
@@ -245,7 +253,7 @@ class CommandHandler:
         )
 
     async def _start_replacement(self, group: WorkerGroup, number: int) -> ManagedProcess:
-        """Start a process beside the one of this number; it takes over once it serves."""
+        """Starts a process beside the one of this number; it takes over once it serves."""
         try:
             new = group.start_process(number, trial=True)
         except OSError as error:
@@ -268,13 +276,14 @@ class CommandHandler:
         return new
 
 
-def _sizes(given: Any) -> dict[str, int]:
-    if not isinstance(given, dict) or not given:
-        raise InvalidOption("Say how many workers a group should have, such as mail=4.")
-    for name, size in given.items():
+def _sizes(sizes: Any) -> dict[str, int]:
+    """Returns the sizes of a scale command, by group. Raises InvalidOption."""
+    if not isinstance(sizes, dict) or not sizes:
+        raise InvalidOption("ReportProgress how many workers a group should have, such as mail=4.")
+    for name, size in sizes.items():
         if not is_whole(size, 0, WORKERS_MAX):
             raise InvalidOption(f"{name}={size!r}: use a whole number from 0 to {WORKERS_MAX}.")
-    return given
+    return sizes
 
 
 def _check_size(group: WorkerGroup, size: int) -> None:

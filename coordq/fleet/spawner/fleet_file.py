@@ -97,7 +97,8 @@ class RestartConfig(Table):
                 "max_delay is shorter than initial_delay: write max_delay = initial_delay or more"
             )
         waits = sum(
-            min(self.max_delay, self.initial_delay * 2**n) for n in range(self.max_restarts)
+            min(self.max_delay, self.initial_delay * 2**doublings)
+            for doublings in range(self.max_restarts)
         )
         if waits > self.window:
             raise ValueError(
@@ -107,13 +108,15 @@ class RestartConfig(Table):
         return self
 
     def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
-        """The deaths that still count."""
+        """Returns the deaths that still count."""
         return [moment for moment in deaths if now - moment < self.window]
 
     def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
-        """How long to wait before the next start; None if there were too many.
+        """Returns how long to wait before the next start; None if there were too many.
 
-        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
+        Args:
+            deaths: When the process died, the last time included.
+            chance: A random number, 0 to 1.
         """
         counted = len(self.recent(deaths, now=now))
         if counted > self.max_restarts:
@@ -268,7 +271,7 @@ class FleetFile(Table):
 
 
 def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
-    """Read a fleet file; `variables` are the values of ${NAME}.
+    """Reads a fleet file; `variables` are the values of ${NAME}.
 
     Raises InvalidInput (invalid-fleet-file).
     """
@@ -280,7 +283,7 @@ def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
 
 
 def parse_file(text: str, path: Path, variables: Mapping[str, str]) -> FleetFile:
-    """Parse the text of the fleet file at `path`. Raises InvalidInput (invalid-fleet-file)."""
+    """Parses the text of the fleet file at `path`. Raises InvalidInput (invalid-fleet-file)."""
     try:
         raw = parse(text, ".toml")
     except ValueError as error:
@@ -289,13 +292,15 @@ def parse_file(text: str, path: Path, variables: Mapping[str, str]) -> FleetFile
     try:
         return FleetFile.model_validate(raw, context={"variables": dict(variables)})
     except ValidationError as error:
-        problems = [_sentence(one) for one in error.errors(include_url=False)]
+        problems = [_sentence(details) for details in error.errors(include_url=False)]
         raise _invalid(path, *problems) from error
 
 
 def _check_names(path: Path, groups: Any) -> None:
-    """Check the names of groups, which pydantic does not."""
-    for name in groups if isinstance(groups, dict) else ():
+    """Checks the names of groups, which pydantic does not."""
+    if not isinstance(groups, dict):
+        return
+    for name in groups:
         place = f"[groups.{name}]"
         if name == SUPERVISOR:
             raise _invalid(path, f"{place} is not a group: write [supervisor]")
@@ -313,20 +318,21 @@ def _invalid(path: Path, *problems: str) -> InvalidInput:
 
 
 def _sentence(error: ErrorDetails) -> str:
-    """An error of pydantic as a sentence: the place, and what to write."""
-    *tables, last = [str(word) for word in error["loc"]] or [""]
-    what = error["msg"].removeprefix("Value error, ")
+    """Returns an error of pydantic as a sentence: the place, and what to write."""
+    *tables, key = [str(word) for word in error["loc"]] or [""]
+    message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
         case "model_type" | "dict_type":
-            return f"{_place(tables)}{last}: write a table, [{'.'.join([*tables, last])}]"
+            return f"{_place(tables)}{key}: write a table, [{'.'.join([*tables, key])}]"
         case "extra_forbidden":
-            return f"{_place(tables)}{unknown_key(last, _model_of(tables).model_fields)}"
+            return f"{_place(tables)}{unknown_key(key, _model_of(tables).model_fields)}"
         case "missing":
-            return f'{_place(tables)}{last} is missing: write {last} = ["./workers"]'
+            return f'{_place(tables)}{key} is missing: write {key} = ["./workers"]'
     if isinstance(error["input"], dict):  # a whole table, whose values may be secrets
-        return f"{_place([*tables, last])}{what}"
-    shown = "" if last in ("url", "consensus") else f" = {_shown(error['input'])}"
-    return f"{_place(tables)}{last}{shown}: {what}"
+        return f"{_place([*tables, key])}{message}"
+    # These two may contain a password.
+    shown = "" if key in ("url", "consensus") else f" = {_shown(error['input'])}"
+    return f"{_place(tables)}{key}{shown}: {message}"
 
 
 def _place(tables: list[str]) -> str:
@@ -339,7 +345,7 @@ def _shown(value: Any) -> str:
 
 
 def _model_of(tables: list[str]) -> type[Table]:
-    """The model of a table of the file."""
+    """Returns the model of a table of the file."""
     model: type[Table] = FleetFile
     for word in tables:
         if model is FleetFile and word == "groups":

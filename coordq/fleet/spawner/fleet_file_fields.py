@@ -29,7 +29,7 @@ _NAMED_ELSEWHERE: Final = {
 
 
 def check_short_name(kind: str, text: object) -> str:
-    """Return `text` if it is a valid name of a fleet, group or zone.
+    """Returns `text` if it is a valid name of a fleet, group or zone.
 
     Raises InvalidInput (invalid-name).
     """
@@ -40,7 +40,7 @@ def check_short_name(kind: str, text: object) -> str:
 
 
 def whole(low: int, high: int) -> PlainValidator:
-    """A whole number in a range."""
+    """Returns a validator for a whole number in a range."""
 
     def read(value: Any) -> int:
         if not is_whole(value, low, high):
@@ -51,7 +51,7 @@ def whole(low: int, high: int) -> PlainValidator:
 
 
 def number(low: float, high: float) -> PlainValidator:
-    """A number in a range."""
+    """Returns a validator for a number in a range."""
 
     def read(value: Any) -> float:
         if not is_number(value, low, high):
@@ -62,20 +62,20 @@ def number(low: float, high: float) -> PlainValidator:
 
 
 def duration(low_s: float, high_s: float) -> PlainValidator:
-    """A duration in a range, as seconds."""
+    """Returns a validator for a duration in a range, which it converts to seconds."""
     expected = f'write a length of time from {low_s:g}s to {high_s:g}s, such as 90, "90s" or "5m"'
 
     def read(value: Any) -> float:
-        found = read_duration(value)
-        if found is None or not low_s <= found <= high_s:
+        seconds = read_duration(value)
+        if seconds is None or not low_s <= seconds <= high_s:
             raise ValueError(expected)
-        return found
+        return seconds
 
     return PlainValidator(read)
 
 
 def choice(*words: str) -> PlainValidator:
-    """One of a few words."""
+    """Returns a validator for one of a few words."""
 
     def read(value: Any) -> str:
         if value not in words:
@@ -114,6 +114,7 @@ def _queues(value: Any) -> tuple[tuple[str, int | None], ...]:
 
 
 def _queue(text: str, expected: str) -> tuple[str, int | None]:
+    """Parses `name` or `name:weight`. `expected` is the advice that ends an error message."""
     name, colon, weight = text.rpartition(":")
     if not colon:
         name = text
@@ -132,13 +133,14 @@ def _pairs(value: Any) -> dict[str, str]:
 
 
 def _plain(name: str, value: Any) -> str:
-    """Text, or a number as text. Booleans are refused: programs spell them differently."""
+    """Converts a value to text. Booleans are refused, since programs spell them differently."""
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise ValueError(f"{name}: write text in quotes")  # noqa: TRY004 - see _flag
     return str(value)
 
 
 def _environment(value: Any, info: ValidationInfo) -> dict[str, str]:
+    """Checks a table of environment variables, and fills in `${NAME}` in their values."""
     pairs = _pairs(value)
     for name in pairs:
         if VARIABLE_NAME.match(name) is None:
@@ -150,7 +152,7 @@ def _environment(value: Any, info: ValidationInfo) -> dict[str, str]:
 
 
 def _filled(text: str, info: ValidationInfo) -> str:
-    """`text` with `${NAME}` replaced from the environment of this process."""
+    """Returns `text` with `${NAME}` replaced from the environment of this process."""
     known: dict[str, str] = (info.context or {}).get("variables", {})
     try:
         return substitute(text, known)

@@ -22,7 +22,7 @@ from coordq.work.worker.settings import format_queues
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor has no tasks to finish, it only hands over."""
 SUPERVISOR_START_S: Final = 60.0
-_OURS: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
+_OPTION_PREFIXES: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of variables that set options of commands: those of the spawner are not handed on."""
 
 
@@ -71,11 +71,11 @@ class LaunchSpec:
 
 
 def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
-    """One for each group; the supervisor's is the last."""
-    found = [_of_group(name, group, fleet, shared) for name, group in fleet.groups.items()]
+    """Returns a launch spec for each group. The supervisor's is the last."""
+    specs = [_of_group(name, group, fleet, shared) for name, group in fleet.groups.items()]
     if fleet.supervisor is not None and fleet.supervisor.enabled:
-        found.append(_of_supervisor(fleet.supervisor, fleet, shared))
-    return found
+        specs.append(_of_supervisor(fleet.supervisor, fleet, shared))
+    return specs
 
 
 def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
@@ -114,32 +114,32 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
     )
 
 
-def _of_supervisor(chosen: SupervisorConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
+def _of_supervisor(config: SupervisorConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
     options = [
-        *_flag("zone", chosen.zone or fleet.zone),
-        *_flag("leader-lease", chosen.lease),
-        *_flag("on-minority", chosen.on_minority),
-        *_flag("audit-every", chosen.audit_every),
-        *_flag("dead-retention", chosen.dead_retention),
-        *_flag("event-retention", chosen.event_retention),
-        *_flag("stuck-after", chosen.stuck_after),
+        *_flag("zone", config.zone or fleet.zone),
+        *_flag("leader-lease", config.lease),
+        *_flag("on-minority", config.on_minority),
+        *_flag("audit-every", config.audit_every),
+        *_flag("dead-retention", config.dead_retention),
+        *_flag("event-retention", config.event_retention),
+        *_flag("stuck-after", config.stuck_after),
         *_gossip_flags(fleet),
-        *_flag("health-port", chosen.health_port),
-        *_flag("health-host", chosen.health_host),
+        *_flag("health-port", config.health_port),
+        *_flag("health-host", config.health_host),
     ]
     return LaunchSpec(
         group=SUPERVISOR,
         name=f"{shared.fleet}.{SUPERVISOR}",
         command=_command("supervisor", options, shared),
         command_tail=(),
-        environment=_environment(shared, fleet.environment, chosen.environment),
+        environment=_environment(shared, fleet.environment, config.environment),
         folder=shared.folder,
         size=1,
-        restart_policy=chosen.restart,
+        restart_policy=config.restart,
         drain_s=SUPERVISOR_END_S,
         start_s=SUPERVISOR_START_S,
         is_supervisor=True,
-        exclusive=bool(chosen.health_port),
+        exclusive=bool(config.health_port),
     )
 
 
@@ -154,10 +154,11 @@ def _gossip_flags(fleet: FleetFile) -> tuple[str, ...]:
 
 
 def _flag(name: str, value: float | str | None) -> tuple[str, ...]:
-    """An option as two words, or none if it is not set."""
+    """Returns an option as two words, or none if it is not set."""
     if value is None or value == "":
         return ()
-    return f"--{name}", value if isinstance(value, str) else f"{value:.15g}"
+    text = value if isinstance(value, str) else f"{value:.15g}"
+    return f"--{name}", text
 
 
 def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
@@ -166,9 +167,14 @@ def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tupl
 
 
 def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str, str]:
-    """Our environment and the file's values. The URL goes here: anybody can read command lines."""
+    """Returns our environment and the file's values.
+
+    The URL goes here: anybody can read command lines.
+    """
     inherited = settings.environment()
-    values = {key: value for key, value in inherited.items() if not key.startswith(_OURS)}
+    values = {
+        key: value for key, value in inherited.items() if not key.startswith(_OPTION_PREFIXES)
+    }
     values.setdefault("PYTHONUNBUFFERED", "1")  # or output would arrive only with a full buffer
     for pairs in overrides:
         values |= pairs
@@ -184,7 +190,7 @@ def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str,
 def _scaling_rule(group: GroupConfig) -> ScalingRule | None:
     if group.max is None:
         return None
-    chosen = group.autoscale
+    config = group.autoscale
     return ScalingRule(
-        group.min_workers, group.max, chosen.scale_up_age, chosen.utilisation, chosen.cooldown
+        group.min_workers, group.max, config.scale_up_age, config.utilisation, config.cooldown
     )

@@ -31,7 +31,8 @@ class LeaderFallback(ShardService):
 
     def __init__(self) -> None:
         super().__init__()
-        self._promoter, self._scheduler = Promoter(), Scheduler()
+        self._promoter = Promoter()
+        self._scheduler = Scheduler()
         self._answered_s: dict[int, tuple[float, float]] = {}
         """By shard: since when it answers without a gap, and when it last did."""
 
@@ -45,11 +46,13 @@ class LeaderFallback(ShardService):
         due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:
             reclaimed = await term.run(reclaim_expired(shard))
-            due_in_s = 0.0 if reclaimed.count == SMALL_PAGE else due_in_s
+            if reclaimed.count == SMALL_PAGE:
+                due_in_s = 0.0  # a full page: more may have expired
         pause_s = await self._scheduler.run_on_shard(term, shard)
         return pause_s if due_in_s else 0.0
 
     def _reachable_for_s(self, shard: int) -> float:
+        """Records that a shard has answered. Returns for how long it has done so steadily."""
         now_s = clock.monotonic()
         since_s, last_s = self._answered_s.get(shard, (now_s, now_s))
         if now_s - last_s > GRACE_S:

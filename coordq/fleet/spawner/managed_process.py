@@ -70,31 +70,31 @@ class ManagedProcess:
 
     @classmethod
     def start(cls, spec: LaunchSpec, number: int, *, form: Format) -> ManagedProcess:
-        """Start the process. Raises OSError."""
+        """Starts the process. Raises OSError."""
         link, lifeline = os.pipe()
-        reading, writing = os.pipe()
+        output_reader, output_writer = os.pipe()
         command = [*spec.command, "--name", f"{spec.name}.{number}"]
         try:
             process = subprocess.Popen(
-                [*command, "--spawner-fds", f"{link},{reading}", *spec.command_tail],
+                [*command, "--spawner-fds", f"{link},{output_reader}", *spec.command_tail],
                 env=spec.environment,
                 cwd=spec.folder,
                 stdin=subprocess.DEVNULL,
-                stdout=writing,
-                stderr=writing,
-                pass_fds=(link, reading),
+                stdout=output_writer,
+                stderr=output_writer,
+                pass_fds=(link, output_reader),
                 start_new_session=True,
             )
         except BaseException:
             os.close(lifeline)
-            os.close(reading)
+            os.close(output_reader)
             raise
         finally:
             os.close(link)
-            os.close(writing)
+            os.close(output_writer)
         managed = cls(spec, number, process)
         managed._lifeline = lifeline
-        managed._log_relay = LogRelay(reading, mark=f"{spec.group}.{number}", form=form)
+        managed._log_relay = LogRelay(output_reader, mark=f"{spec.group}.{number}", form=form)
         return managed
 
     @property
@@ -113,11 +113,11 @@ class ManagedProcess:
         return self.worker or f"{self._spec.name}.{self.number}.{self.pid}"
 
     def has_name(self, name: str) -> bool:
-        """Whether `name` is its name among workers or supervisors."""
+        """Returns whether `name` is its name among workers or supervisors."""
         return name.startswith(f"{self._spec.name}.{self.number}.{self.pid}-")
 
     def update(self, view: WorkerView) -> None:
-        """Take over what the registry of workers says of it."""
+        """Takes over what the registry of workers says of it."""
         self.worker = view.name
         children = view.info.get("children") or []
         ready = [child for child in children if child.get("state") != "starting"]
@@ -125,7 +125,7 @@ class ManagedProcess:
             self.mark_serving(view.name)
 
     def mark_serving(self, name: str) -> None:
-        """Note that it serves, under this name."""
+        """Notes that it serves, under this name."""
         self.worker = name
         if self.phase is ProcessPhase.STARTING:
             self._enter(ProcessPhase.SERVING)
@@ -137,7 +137,7 @@ class ManagedProcess:
     # -- end -----------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Tell it to finish its tasks and exit. It is killed if it does not in time."""
+        """Tells it to finish its tasks and exit. It is killed if it does not in time."""
         if self.draining:
             return
         self._enter(ProcessPhase.DRAINING)
@@ -146,12 +146,12 @@ class ManagedProcess:
         self._killer = asyncio.get_running_loop().call_later(limit_s, self.kill)
 
     def stop(self) -> None:
-        """Tell it to give its tasks back and exit now, by a second signal."""
+        """Tells it to give its tasks back and exit now, by a second signal."""
         self.drain()
         self._signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Kill all of its processes."""
+        """Kills all of its processes."""
         self.killed = True
         kill_group(self.pid)
 
@@ -160,7 +160,7 @@ class ManagedProcess:
             self._process.send_signal(number)
 
     async def wait(self) -> int:
-        """Wait until the whole tree has exited; returns the exit code of its first process."""
+        """Waits until the whole tree has exited. Returns the exit code of its first process."""
         code = await wait_for_exit(self._process)
         if self._killer is not None:
             self._killer.cancel()
@@ -170,7 +170,7 @@ class ManagedProcess:
         return code
 
     async def _kill_rest(self) -> None:
-        """Wait for the children, which may outlive their parent, and kill those that stay."""
+        """Waits for the children, which may outlive their parent, and kills those that stay."""
         for wait_s in (ORPHANS_S, KILLED_S):
             deadline = clock.monotonic() + wait_s
             while clock.monotonic() < deadline:
@@ -180,7 +180,7 @@ class ManagedProcess:
             kill_group(self.pid)
 
     def status(self) -> dict[str, Any]:
-        """Its part of the fleet's status."""
+        """Returns its part of the fleet's status."""
         return {
             "worker": self.shown,
             "pid": self.pid,
@@ -190,7 +190,7 @@ class ManagedProcess:
 
 
 def _group_exists(group: int) -> bool:
-    """Whether a process group has members. Collects those that are dead and our children.
+    """Returns whether a process group has members. Collects those that are dead and our children.
 
     In a container whose first process we are, orphans become our children.
     """
@@ -225,18 +225,21 @@ class LogRelay:
             return  # a false alarm of the event loop
 
     def _read(self) -> bool:
-        """Copy what is there; false when all writers have closed. Raises BlockingIOError."""
-        found = os.read(self._fd, READ_MAX)
-        *lines, self._incomplete = (self._incomplete + found).split(b"\n")
+        """Copies what is there.
+
+        Returns False when all writers have closed. Raises BlockingIOError.
+        """
+        chunk = os.read(self._fd, READ_MAX)
+        *lines, self._incomplete = (self._incomplete + chunk).split(b"\n")
         if len(self._incomplete) > LINE_MAX:
             lines = [*lines, self._incomplete]
             self._incomplete = b""
         if lines:
             _write([self._marked(line) for line in lines])
-        return bool(found)
+        return bool(chunk)
 
     def _marked(self, line: bytes) -> str:
-        """The line as it is shown; among JSON objects a plain line becomes one as well."""
+        """Returns the line as it is shown; among JSON objects a plain line becomes one as well."""
         text = line.decode(errors="backslashreplace")
         if self._form == "text":
             return f"{self._mark} | {text}"
@@ -247,7 +250,7 @@ class LogRelay:
         return printable_json(json.dumps(entry, ensure_ascii=False))
 
     def close(self) -> None:
-        """Copy the rest, and close the pipe."""
+        """Copies the rest, and closes the pipe."""
         asyncio.get_running_loop().remove_reader(self._fd)
         with suppress(BlockingIOError):
             while self._read():
@@ -258,6 +261,6 @@ class LogRelay:
 
 
 def _write(lines: list[str]) -> None:
-    """Write to stderr, unless it is closed: that is no reason to stop."""
+    """Writes to stderr, unless it is closed: that is no reason to stop."""
     with suppress(OSError, ValueError):
         write_lines(lines, sys.stderr)

@@ -35,7 +35,11 @@ _log = logging.getLogger("coordq.spawner")
 
 
 class RedisGateway:
-    """The connection of one spawner to Redis. info: returns the spawner's status."""
+    """The connection of one spawner to Redis.
+
+    Args:
+        info: Returns the spawner's status.
+    """
 
     def __init__(
         self, engine: AsyncEngine, *, name: str, instance: str, info: Callable[[], Facts]
@@ -52,7 +56,7 @@ class RedisGateway:
     # -- the spawner's own entry ---------------------------------------------------------------
 
     async def register(self) -> None:
-        """Register the spawner. Raises Conflict if another one of this name is running."""
+        """Registers the spawner. Raises Conflict if another one of this name is running."""
         predecessor = ""
         waited_s = 0.0
         while (holder := await self._engine.run(self._register_call(predecessor))) is not None:
@@ -77,7 +81,7 @@ class RedisGateway:
         )
 
     async def keep_registered(self) -> None:
-        """Renew the entry for ever, and at once when the status has changed."""
+        """Renews the entry for ever, and at once when the status has changed."""
         while True:
             await wait_for_event(self._renew_now, BEAT_S * random.uniform(0.9, 1.1))
             self._renew_now.clear()
@@ -92,18 +96,18 @@ class RedisGateway:
                 _log.error("another spawner took the name, on %s: end one", holder.get("host"))
 
     def renew_soon(self) -> None:
-        """Renew the entry now, because the status has changed."""
+        """Renews the entry now, because the status has changed."""
         self._renew_now.set()
 
     async def unregister(self) -> None:
-        """Remove the entry, if Redis answers."""
+        """Removes the entry, if Redis answers."""
         call = self._engine.run(unregister_spawner(self._name, instance=self._instance))
         await last_call(call, "the spawner could not be unregistered", log=_log)
 
     # -- reading -------------------------------------------------------------------------------
 
     async def read_stats(self) -> NamespaceStats | None:
-        """The queues and workers; None if Redis does not answer."""
+        """Returns the queues and workers; None if Redis does not answer."""
         try:
             return await read_stats(self._engine)
         except CoordqError as error:
@@ -111,20 +115,22 @@ class RedisGateway:
             return None
 
     async def supervisors(self) -> list[str]:
-        """The names of the supervisors that have campaigned lately."""
+        """Returns the names of the supervisors that have campaigned lately."""
         with suppress(CoordqError):
-            return [one.name for one in (await self._engine.run(get_leader())).supervisors]
+            return [
+                supervisor.name for supervisor in (await self._engine.run(get_leader())).supervisors
+            ]
         return []
 
     # -- writing -------------------------------------------------------------------------------
 
     def record_event(self, subject: str, kind: str, detail: str) -> None:
-        """Record an event, as soon as Redis answers."""
+        """Records an event, as soon as Redis answers."""
         call = add_event(0, subject, kind, detail)
         self.background.start(call_until_answered(self._engine, call, log=_log))
 
     async def release_worker_claims(self, worker: str, *, reason: str) -> int:
-        """Release all claims of a worker whose processes have exited; returns how many."""
+        """Releases all claims of a worker whose processes have exited. Returns how many."""
         total = 0
         for shard in range(self._engine.shards):
             call = release_worker_claims(shard, worker, reason=reason)
@@ -134,7 +140,7 @@ class RedisGateway:
         return total
 
     async def answer(self, command_id: str, message: Facts) -> None:
-        """Answer a command. Not repeated, since nobody may be waiting for it."""
+        """Answers a command. It tries only once, since nobody may be waiting any more."""
         try:
             if message.get("say") == "done":  # the status must be new when the command returns
                 await self._engine.run(self._register_call())
@@ -148,7 +154,7 @@ def _is_here(holder: Facts) -> bool:
 
 
 def _is_dead(holder: Facts) -> bool:
-    """Whether a spawner ran on this machine and has died.
+    """Returns whether a spawner ran on this machine and has died.
 
     If it has our own pid, it was our predecessor in a container that was restarted: host name and
     pids are the same again.

@@ -19,8 +19,9 @@ _log = logging.getLogger("coordq.spawner")
 
 async def store_declared_schedules(spec: LaunchSpec) -> None:
     """Runs that process, for `spec.start_s` at most. Logs why if it fails."""
+    _, *targets = spec.command_tail  # it begins with "--"
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", f"{__name__}_main", str(os.getpid()), *spec.command_tail[1:]),
+        *(sys.executable, "-P", "-m", f"{__name__}_main", str(os.getpid()), *targets),
         env=spec.environment,
         cwd=spec.folder,
         stdin=asyncio.subprocess.DEVNULL,
@@ -29,15 +30,15 @@ async def store_declared_schedules(spec: LaunchSpec) -> None:
         start_new_session=True,
     )
     awaited_pids.add(process.pid)
-    why = b"it took longer than start_timeout"
+    stderr = b"it took longer than start_timeout"
     try:
         with suppress(TimeoutError):
-            _, why = await asyncio.wait_for(process.communicate(), spec.start_s)
+            _, stderr = await asyncio.wait_for(process.communicate(), spec.start_s)
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await process.wait()
         awaited_pids.discard(process.pid)
     if process.returncode:
-        last_line = why.decode(errors="replace").strip().rpartition("\n")[2]
+        last_line = stderr.decode(errors="replace").strip().rpartition("\n")[2]
         _log.error("%s: declared schedules are not stored: %s", spec.group, last_line)

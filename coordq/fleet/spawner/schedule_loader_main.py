@@ -36,7 +36,7 @@ def _main(parent_pid: str, *targets: str) -> int:
     try:
         agents = load(targets)
         tasks: list[dict[str, object]] = [
-            {"name": one.name, "tasks": list(one.handlers)} for one in agents
+            {"name": agent.name, "tasks": list(agent.handlers)} for agent in agents
         ]
         asyncio.run(_store(declared_schedules(agents), tasks, url, namespace))
     except CoordqError as error:

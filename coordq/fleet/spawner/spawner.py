@@ -59,7 +59,7 @@ class Spawner:
         self._groups: dict[str, WorkerGroup] = {}
 
     async def run(self) -> int:
-        """Keep the fleet running until told to end; returns the exit code."""
+        """Keeps the fleet running until told to end. Returns the exit code."""
         shared = self._shared
         engine = await open_async_engine(
             shared.url, namespace=shared.namespace, name=f"coordq:fleet.{shared.fleet}"
@@ -103,7 +103,7 @@ class Spawner:
         return await self._close()
 
     def _on_failure(self, error: BaseException) -> None:
-        """End the fleet in good order when one of the loops fails, rather than go on without it."""
+        """Ends the fleet in good order when one of the loops fails."""
         _log.critical("the spawner failed", exc_info=error)
         self._failed = True
         self._shutdown.advance(ShutdownStage.DRAINING, "the spawner failed")
@@ -111,34 +111,37 @@ class Spawner:
     # -- loops ---------------------------------------------------------------------------------
 
     async def _publish_changes(self) -> None:
-        """Publish a changed status at once; several changes at a time count as one."""
+        """Publishes a changed status at once; several changes at a time count as one."""
         published = self._info()
         while True:
             await self._changes.wait()
-            if (now := self._info()) != published:
-                published = now
+            status = self._info()
+            if status != published:
+                published = status
                 self._redis.renew_soon()
 
     async def _watch(self) -> None:
-        """See which processes serve, and let groups scale."""
+        """Sees which processes serve, and lets groups scale."""
         while True:
             groups = list(self._groups.values())
-            starting = {group.spec.is_supervisor for group in groups if group.has_starting}
-            scales = any(group.spec.scaling_rule for group in groups)
-            stats = await self._redis.read_stats() if False in starting or scales else None
+            starting = [group.spec for group in groups if group.has_starting]
+            worker_is_starting = any(not spec.is_supervisor for spec in starting)
+            supervisor_is_starting = any(spec.is_supervisor for spec in starting)
+            autoscales = any(group.spec.scaling_rule for group in groups)
+            stats = await self._redis.read_stats() if worker_is_starting or autoscales else None
             if stats is not None:
                 for group in groups:
                     group.update(stats)
                     if self._shutdown.stage is ShutdownStage.RUNNING:
                         group.scale(stats)
-            if True in starting:
+            if supervisor_is_starting:
                 names = await self._redis.supervisors()
                 for group in groups:
                     group.update_supervisors(names)
             await self._pause(soon=bool(starting))
 
     async def _pause(self, *, soon: bool) -> None:
-        """Wait for the next check; it comes at once when a process is started."""
+        """Waits for the next check; it comes at once when a process is started."""
         if soon:
             await asyncio.sleep(STARTING_CHECK_S)
             return
@@ -148,7 +151,7 @@ class Spawner:
         )
 
     def _check_s(self) -> float:
-        """As often as the quickest scaling rule needs, within limits: a check costs Redis a bit."""
+        """Returns the seconds between two checks: what the quickest scaling rule needs."""
         rules = [group.spec.scaling_rule for group in self._groups.values()]
         ages_s = [rule.scale_up_age_s / 2 for rule in rules if rule is not None]
         return max(STARTING_CHECK_S, min([CHECK_S, *ages_s]))
@@ -159,20 +162,22 @@ class Spawner:
         self._shutdown.advance(ShutdownStage.DRAINING, why)
 
     def _enter_stage(self, stage: ShutdownStage) -> None:
+        """Drains, stops or kills all processes, as the stage of the shutdown demands."""
         self._commands.close()
         for group in self._groups.values():
-            watches = group.spec.is_supervisor
-            if stage is not ShutdownStage.DRAINING or not watches:  # the supervisor ends last
+            is_supervisor = group.spec.is_supervisor
+            # The supervisor ends last, see `_is_finished`.
+            if stage is not ShutdownStage.DRAINING or not is_supervisor:
                 group.resize(0)
             for process in group.processes:
-                if stage is ShutdownStage.STOPPING and not watches:
+                if stage is ShutdownStage.STOPPING and not is_supervisor:
                     process.stop()
                 elif stage is ShutdownStage.KILLED:
                     process.kill()
         self._changes.notify()
 
     def _is_finished(self) -> bool:
-        """Whether all processes have exited.
+        """Returns whether all processes have exited.
 
         Called after every change, so it also ends the fleet if nothing can run, and the supervisor
         after the workers.
@@ -181,9 +186,9 @@ class Spawner:
         supervisors = [group for group in self._groups.values() if group.spec.is_supervisor]
         if self._shutdown.stage is ShutdownStage.RUNNING:
             needed = workers or supervisors
-            if all(group.has_failed or not group.wanted for group in needed) and any(
-                group.has_failed for group in needed
-            ):
+            any_has_failed = any(group.has_failed for group in needed)
+            any_can_run = any(group.wanted and not group.has_failed for group in needed)
+            if any_has_failed and not any_can_run:
                 self._end("nothing is left that could run")
             return False
         if any(group.processes for group in workers):
@@ -194,6 +199,7 @@ class Spawner:
         return not any(group.processes for group in supervisors)
 
     async def _close(self) -> int:
+        """Makes the last calls to Redis, and returns the exit code."""
         await self._redis.background.wait(LAST_CALLS_S)
         await self._loops.close()
         await self._redis.unregister()
@@ -202,7 +208,7 @@ class Spawner:
         return 1 if broken or self._shutdown.stage is ShutdownStage.KILLED else 0
 
     def _info(self) -> Facts:
-        """The spawner's entry in the registry of fleets."""
+        """Returns the spawner's entry in the registry of fleets."""
         stage = self._shutdown.stage
         return {
             "name": self._shared.fleet,
@@ -216,12 +222,13 @@ class Spawner:
 
 
 def host_name() -> str:
-    """The name of a fleet without one: this machine's."""
-    return re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname()).lstrip(".-")[:NAME_MAX] or "fleet"
+    """Returns the name of a fleet without one: this machine's."""
+    name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())
+    return name.lstrip(".-")[:NAME_MAX] or "fleet"
 
 
 def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
-    """Run a fleet until it is told to end; returns the process's exit code.
+    """Runs a fleet until it is told to end. Returns the process's exit code.
 
     0: it ended in good order. 1: a group gave up, or processes had to be killed. Raises Conflict if
     a fleet of this name is running, InvalidInput (invalid-fleet-file) for targets that do not
@@ -237,7 +244,7 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
 
 
 def check_targets(fleet: FleetFile, shared: FleetSettings) -> None:
-    """Raise InvalidInput (invalid-fleet-file) if a target is a path that does not exist."""
+    """Raises InvalidInput (invalid-fleet-file) if a target is a path that does not exist."""
     for name, group in fleet.groups.items():
         for target in group.targets:
             path = target.partition(":")[0]

@@ -39,6 +39,7 @@ class WorkerSlot:
 
     number: int
     deaths: list[float] = field(default_factory=list)
+    """When its recent processes have died, in monotonic seconds."""
     restarts: int = 0
     waiting: asyncio.TimerHandle | None = None
     """The timer of the next start."""
@@ -70,12 +71,12 @@ class WorkerGroup:
         self._changes = changes
         self._form = form
         self._queues = set(spec.queues)
-        self._large_since: float | None = None
+        self._too_large_since: float | None = None
 
     # -- size ----------------------------------------------------------------------------------
 
     def resize(self, size: int) -> None:
-        """Start what is missing, and drain what is too many."""
+        """Starts what is missing, and drains what is too many."""
         self.wanted = size
         for number in [number for number in self.slots if number > size]:
             self._remove_slot(number)
@@ -91,19 +92,20 @@ class WorkerGroup:
             slot.waiting.cancel()
 
     def reset_given_up(self) -> None:
-        """Forget that slots were given up, and that the group was drained."""
+        """Forgets that slots were given up, and that the group was drained."""
         self.gave_up = self.drained = False
         for slot in self.given_up:
             self._remove_slot(slot.number)
 
     def _fill(self) -> None:
+        """Starts a process in each empty slot that neither waits to restart nor was given up."""
         for number in range(1, self.wanted + 1):
             slot = self.slots.setdefault(number, WorkerSlot(number))
             if slot.waiting is None and not slot.failure and self._current(number) is None:
                 self._start(slot)
 
     def _current(self, number: int) -> ManagedProcess | None:
-        """The process in a slot, unless it is draining."""
+        """Returns the process in a slot, unless it is draining."""
         for process in self.processes:
             if process.number == number and not process.draining and not process.trial:
                 return process
@@ -116,7 +118,7 @@ class WorkerGroup:
             self._schedule_restart(slot, f"could not be started: {error.strerror or error}")
 
     def start_process(self, number: int, *, trial: bool = False) -> ManagedProcess:
-        """Start a process of a number. Raises OSError."""
+        """Starts a process of a number. Raises OSError."""
         process = ManagedProcess.start(self.spec, number, form=self._form)
         process.trial = trial
         self.processes.append(process)
@@ -124,7 +126,7 @@ class WorkerGroup:
         return process
 
     def promote(self, process: ManagedProcess) -> None:
-        """Give a process on trial its slot, because it serves, and drain the former one."""
+        """Gives a process on trial its slot, because it serves, and drains the former one."""
         slot = self.slots.setdefault(process.number, WorkerSlot(process.number))
         if slot.waiting is not None:
             slot.waiting.cancel()
@@ -137,39 +139,44 @@ class WorkerGroup:
     # -- exits and restarts --------------------------------------------------------------------
 
     async def _wait_for_exit(self, process: ManagedProcess) -> None:
+        """Waits until a process exits, then restarts it and releases its claims if needed."""
         code = await process.wait()
         self.processes.remove(process)
-        how = describe_exit(code)
+        exit_text = describe_exit(code)
         if not process.draining:
-            self._on_crash(process, how)
+            self._on_crash(process, exit_text)
         else:
             _log.info("%s has ended", process.shown)
         if code != 0 or not process.draining:
-            self._redis.background.start(self._release_claims(process, how, code))
+            self._redis.background.start(self._release_claims(process, exit_text, code))
         self._changes.notify()
 
-    def _on_crash(self, process: ManagedProcess, how: str) -> None:
-        """Restart a process that has exited by itself, unless its slot has another one."""
-        self.last_exit = how
-        _log.warning("%s (pid %d) %s", process.shown, process.pid, how)
+    def _on_crash(self, process: ManagedProcess, exit_text: str) -> None:
+        """Restarts a process that has exited by itself, unless its slot has another one."""
+        self.last_exit = exit_text
+        _log.warning("%s (pid %d) %s", process.shown, process.pid, exit_text)
         slot = self.slots.get(process.number)
         if slot and not process.trial and self._current(process.number) is None:
-            self._schedule_restart(slot, how)
+            self._schedule_restart(slot, exit_text)
 
-    async def _release_claims(self, process: ManagedProcess, how: str, code: int) -> None:
-        """Release the claims of a process that has exited: nothing of it can run any more."""
-        where = f"group {self.name}, pid {process.pid}: {how}"
+    async def _release_claims(self, process: ManagedProcess, exit_text: str, code: int) -> None:
+        """Releases the claims of a process that has exited: nothing of it can run any more."""
+        where = f"group {self.name}, pid {process.pid}: {exit_text}"
         amount = 0
         if not self.spec.is_supervisor and await self._find_name(process):
             blameless = code == 0 or process.killed
             reason = "shutdown" if blameless else "crash"
             amount = await self._redis.release_worker_claims(process.worker, reason=reason)
         if not process.draining:
-            tasks = f"; {amount} task{'' if amount == 1 else 's'} given back" if amount else ""
+            noun = "task" if amount == 1 else "tasks"
+            tasks = f"; {amount} {noun} given back" if amount else ""
             self._redis.record_event(process.shown, "process-exited", where + tasks)
 
     async def _find_name(self, process: ManagedProcess) -> bool:
-        """Look for a process in the registry of workers; false if it has never registered."""
+        """Looks for a process in the registry of workers.
+
+        Returns False if it has never registered.
+        """
         while not process.worker:
             stats = await self._redis.read_stats()
             if stats is None:
@@ -182,13 +189,14 @@ class WorkerGroup:
             return False
         return True
 
-    def _schedule_restart(self, slot: WorkerSlot, how: str) -> None:
+    def _schedule_restart(self, slot: WorkerSlot, exit_text: str) -> None:
+        """Counts a death, and starts the slot's restart timer or gives the slot up."""
         now = clock.monotonic()
         policy = self.spec.restart_policy
         slot.deaths = [*policy.recent(slot.deaths, now=now), now]
         wait_s = policy.wait_s(slot.deaths, now=now, chance=random.random())
         if wait_s is None:
-            self._give_up(slot, how)
+            self._give_up(slot, exit_text)
             return
         slot.restarts += 1
         self.restarts += 1
@@ -201,21 +209,21 @@ class WorkerGroup:
         self._fill()
         self._changes.notify()
 
-    def _give_up(self, slot: WorkerSlot, how: str) -> None:
-        slot.failure = how
+    def _give_up(self, slot: WorkerSlot, exit_text: str) -> None:
+        slot.failure = exit_text
         self.gave_up = True
         window = format_duration(self.spec.restart_policy.window * 1000)
         detail = f"worker {slot.number}: ended {len(slot.deaths)} times within {window}"
-        _log.error("%s gives up %s, the last one %s", self.name, detail, how)
+        _log.error("%s gives up %s, the last one %s", self.name, detail, exit_text)
         self._redis.record_event(
-            self.name, "restart-limit-reached", f"{detail}, the last one {how}"
+            self.name, "restart-limit-reached", f"{detail}, the last one {exit_text}"
         )
         self._changes.notify()
 
     # -- the state of its workers --------------------------------------------------------------
 
     def update(self, stats: NamespaceStats) -> None:
-        """Take over what the registry of workers says of the processes."""
+        """Takes over what the registry of workers says of the processes."""
         for process in self.processes:
             for view in stats.workers:
                 if process.has_name(view.name):
@@ -223,13 +231,14 @@ class WorkerGroup:
                     self._queues |= set(view.info.get("queues") or ())
 
     def update_supervisors(self, names: list[str]) -> None:
-        """Note which processes are among the supervisors of these names."""
+        """Notes which processes are among the supervisors of these names."""
         for process in self.processes:
             for name in names:
                 if process.has_name(name):
                     self._update(process, partial(process.mark_serving, name))
 
     def _update(self, process: ManagedProcess, update: Callable[[], None]) -> None:
+        """Calls `update`, and reports it if the process has thereby begun to serve."""
         before = process.phase
         update()
         if before is ProcessPhase.STARTING and process.phase is ProcessPhase.SERVING:
@@ -239,15 +248,15 @@ class WorkerGroup:
             self._changes.notify()
 
     def scale(self, stats: NamespaceStats) -> None:
-        """Grow or shrink, if the group scales by itself."""
+        """Grows or shrinks, if the group scales by itself."""
         rule = self.spec.scaling_rule
         if rule is None or self.operation or self.drained:
             return
         load = self._load(stats)
         if not too_large(load, rule):
-            self._large_since = None
-        elif self._large_since is None:
-            self._large_since = clock.monotonic()
+            self._too_large_since = None
+        elif self._too_large_since is None:
+            self._too_large_since = clock.monotonic()
         size = decide(load, rule)
         if size != self.wanted:
             age = format_duration((load.backlog_age_s or 0) * 1000)
@@ -255,15 +264,16 @@ class WorkerGroup:
             detail = f"{self.wanted} -> {size}: tasks wait {age}, {used:.0%} busy"
             _log.info("%s scales %s", self.name, detail)
             self._redis.record_event(self.name, "group-scaled", detail)
-            self._large_since = None
+            self._too_large_since = None
             self.resize(size)
 
     async def store_schedules(self) -> None:
-        """Store the declared schedules if it has scaled to zero, so that they can wake it."""
+        """Stores the declared schedules if it has scaled to zero, so that they can wake it."""
         if self.spec.scaling_rule is not None and not self.wanted and not self.drained:
             await store_declared_schedules(self.spec)
 
     def _load(self, stats: NamespaceStats) -> ScalingInput:
+        """Returns what the autoscaler needs to know of this group's workers and queues."""
         ours = {process.worker for process in self.serving}
         infos = [view.info for view in stats.workers if view.name in ours]
         slots = sum(int(info.get("slots", 0)) for info in infos)
@@ -278,7 +288,9 @@ class WorkerGroup:
             backlog_age_s=max(ages) / 1000 if ages else None,
             utilisation=min(1.0, running / slots) if slots else 0.0,
             serving=len(infos),
-            idle_s=0 if self._large_since is None else clock.monotonic() - self._large_since,
+            idle_s=0
+            if self._too_large_since is None
+            else clock.monotonic() - self._too_large_since,
         )
 
     # -- status --------------------------------------------------------------------------------
@@ -286,12 +298,12 @@ class WorkerGroup:
     @property
     def serving(self) -> list[ManagedProcess]:
         """The processes that serve."""
-        return [one for one in self.processes if one.phase is ProcessPhase.SERVING]
+        return [process for process in self.processes if process.phase is ProcessPhase.SERVING]
 
     @property
     def has_starting(self) -> bool:
         """Whether a process is starting."""
-        return any(one.phase is ProcessPhase.STARTING for one in self.processes)
+        return any(process.phase is ProcessPhase.STARTING for process in self.processes)
 
     @property
     def given_up(self) -> list[WorkerSlot]:
@@ -310,22 +322,26 @@ class WorkerGroup:
         return not self.processes and 0 < self.wanted <= len(self.given_up)
 
     def state(self) -> str:
-        """The state of the group in one word."""
+        """Returns the state of the group in one word."""
         if self.given_up:
             return "broken"
         if self.operation:
             return self.operation
-        if not self.wanted:
-            return "draining" if self.processes else "drained" if self.drained else "idle"
-        return "running" if len(self.serving) >= self.wanted else "starting"
+        if self.wanted:
+            return "running" if len(self.serving) >= self.wanted else "starting"
+        if self.processes:
+            return "draining"
+        return "drained" if self.drained else "idle"
 
     def status(self) -> dict[str, Any]:
-        """Its part of the fleet's status."""
+        """Returns its part of the fleet's status."""
         rule = self.spec.scaling_rule
         restarts = {slot.number: slot.restarts for slot in self.slots.values()}
         workers = [
             {**process.status(), "restarts": restarts.get(process.number, 0)}
-            for process in sorted(self.processes, key=lambda one: (one.number, one.since_ms))
+            for process in sorted(
+                self.processes, key=lambda process: (process.number, process.since_ms)
+            )
         ]
         for slot in self.slots.values():
             if self._current(slot.number) is None:
@@ -346,24 +362,24 @@ class WorkerGroup:
 
 
 class ChangeNotifier:
-    """Shared by a spawner and all of its groups."""
+    """Lets a spawner and its commands wait until any of its groups changes."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake all who wait, because something has changed."""
+        """Wakes all who wait, because something has changed."""
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def wait(self) -> None:
-        """Wait until something changes."""
+        """Waits until something changes."""
         await self._changed.wait()
 
     async def wait_until(
         self, condition: Callable[[], bool], *, timeout_s: float | None = None
     ) -> bool:
-        """Wait until a condition is true; false if it was not in time."""
+        """Waits until a condition is true. Returns False if it was not in time."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:

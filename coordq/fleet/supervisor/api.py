@@ -55,10 +55,10 @@ class AsyncFleetAPI(AsyncAPIBase):
         reports = await self._engine.run(get_leader_reports("rates"))
         groups = await self._engine.run(list_spawners())
         binding = await self._engine.run(get_binding())
-        found = status.build_status(
+        fleet_status = status.build_status(
             view, leadership, groups=tuple(groups), rates=reports.get("rates")
         )
-        return replace(found, consensus=binding.url or None)
+        return replace(fleet_status, consensus=binding.url or None)
 
     async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.
@@ -96,7 +96,8 @@ class AsyncFleetAPI(AsyncAPIBase):
         known = member or member_list.new_member(
             worker, worker_info or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0
         )
-        silence_ms = int(SUSPECT_BEATS[0] * known.beat_ms)
+        earliest_suspicion_beats, _ = SUSPECT_BEATS
+        silence_ms = int(earliest_suspicion_beats * known.beat_ms)
         for shard in range(self._shards):
             outcome = await self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
             if outcome == "alive":
@@ -160,28 +161,25 @@ class AsyncFleetAPI(AsyncAPIBase):
             raise InvalidOption(f"on={on!r}: say True or False.", option="on")
         by = check_is_text("by", by)
         reason = check_is_text("reason", reason)
-        # first the leader has to know that it must not do otherwise
+        # The policy comes first, or a leader could make the fleet read-only again at once.
         await self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
         changed = False
         for shard in range(self._shards):
-            done = await self._engine.run(
-                read_only.set_read_only(shard, by=by, reason=reason)
-                if on
-                else read_only.end_read_only(shard)
-            )
-            changed = changed or done
+            if on:
+                call = read_only.set_read_only(shard, by=by, reason=reason)
+            else:
+                call = read_only.end_read_only(shard)
+            changed |= await self._engine.run(call)
         if changed:
-            why = f": {reason}" if reason else ""
-            await self._engine.run(
-                add_leader_events(
-                    0, None, [("read-only" if on else "writable", "fleet", f"by {by}{why}")]
-                )
-            )
+            kind = "read-only" if on else "writable"
+            detail = f"by {by}: {reason}" if reason else f"by {by}"
+            await self._engine.run(add_leader_events(0, None, [(kind, "fleet", detail)]))
         return changed
 
 
 async def has_scheduler(engine: AsyncEngine) -> bool:
     """Returns whether somebody fires schedules: the leader, or else a spawner."""
-    return (await engine.run(get_leader())).leader is not None or bool(
-        await engine.run(list_spawners())
-    )
+    leadership = await engine.run(get_leader())
+    if leadership.leader is not None:
+        return True
+    return bool(await engine.run(list_spawners()))

@@ -26,22 +26,22 @@ class BacklogEndpoint:
         self._engine = engine
 
     async def page(self, query: dict[str, list[str]]) -> dict[str, Any]:
-        """The answer to a request. Raises RedisUnreachable."""
+        """Returns the answer to a request. Raises RedisUnreachable."""
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
-        chosen = await read_queues(self._engine, wanted or None)
-        return {**measure(chosen), "queues": {queue.name: measure([queue]) for queue in chosen}}
+        queues = await read_queues(self._engine, wanted or None)
+        return {**measure(queues), "queues": {queue.name: measure([queue]) for queue in queues}}
 
 
-def measure(chosen: Sequence[Queue]) -> dict[str, Any]:
-    """The figures of some queues together."""
-    ages = [queue.oldest_ready_ms for queue in chosen if not queue.paused]
-    startable = sum(queue.ready for queue in chosen if not queue.paused)
-    running = sum(queue.running for queue in chosen)
+def measure(queues: Sequence[Queue]) -> dict[str, Any]:
+    """Returns the figures of some queues together."""
+    ages = [queue.oldest_ready_ms for queue in queues if not queue.paused]
+    startable = sum(queue.ready for queue in queues if not queue.paused)
+    running = sum(queue.running for queue in queues)
     return {
         "load": startable + running,
-        "ready": sum(queue.ready for queue in chosen),
-        "scheduled": sum(queue.scheduled for queue in chosen),
+        "ready": sum(queue.ready for queue in queues),
+        "scheduled": sum(queue.scheduled for queue in queues),
         "running": running,
-        "backlog": sum(queue.backlog for queue in chosen),
+        "backlog": sum(queue.backlog for queue in queues),
         "oldest_ready_s": max((age or 0 for age in ages), default=0) / 1000,
     }

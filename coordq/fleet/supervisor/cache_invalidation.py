@@ -28,7 +28,7 @@ class LastChange:
             self._at_s = monotonic()
 
     def changed_since(self, read_s: float) -> bool:
-        """Whether a read that began at this monotonic time may have missed a change."""
+        """Returns whether a read that began at this monotonic time may have missed a change."""
         return self._at_s > read_s
 
 

@@ -1,4 +1,8 @@
-"""Changes topology and fleet size: through the consensus store, or in lease mode with a replica."""
+"""Changes the settings of a fleet, such as its topology and its expected size.
+
+A fleet with a consensus store changes them there. In *lease mode*, where Redis alone elects the
+leader, they are written to Redis, and a replica must confirm them if there is one.
+"""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -27,8 +31,10 @@ async def write_in_lease_mode(
 ) -> T:
     """Runs a call; where Redis has a replica, with durability="replica".
 
-    is_done: false for a result that is a refusal.
     Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
+
+    Args:
+        is_done: False for a result that is a refusal.
     """
 
     def check(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
@@ -50,5 +56,6 @@ async def set_expected_size(engine: AsyncEngine, store: FleetStore | None, size:
     async def edit(settings: StoredSettings) -> StoredSettings:
         return replace(settings, expected_size=size)
 
-    if store is None or not await store.change(edit):
+    is_in_store = store is not None and await store.change(edit)
+    if not is_in_store:
         await write_in_lease_mode(engine, set_fleet_policy("expect", size))

@@ -3,6 +3,10 @@
 A leader must notice by itself when its lease is over. A renewal counts from the moment before it
 was sent, on a clock that goes on while the process is stopped. When the lease has passed since
 then, the term is over, whatever Redis would say. Scripts refuse later writes by their epoch.
+
+A *campaign* is one request to acquire or renew the lease. A *term* lasts from winning it to losing
+it, and has an *epoch* that is higher than that of every earlier term. Supervisors that do not lead
+are *stand-bys*.
 """
 
 from __future__ import annotations
@@ -49,10 +53,10 @@ class LeaderCallbacks(Protocol):
     """Called when a term begins and ends."""
 
     async def begin(self, term: LeadershipTerm) -> None:
-        """A term has begun, and every shard that answers knows its epoch."""
+        """Returns a term has begun, and every shard that answers knows its epoch."""
 
     async def end(self, term: LeadershipTerm) -> None:
-        """A term is over."""
+        """Returns a term is over."""
 
 
 class LeaderElection:
@@ -78,11 +82,11 @@ class LeaderElection:
         self._outage = OutageLog(_log)
 
     def silent_s(self) -> float:
-        """How long ago Redis answered a campaign."""
+        """Returns how long ago Redis answered a campaign."""
         return clock.monotonic() - self._answered_at
 
     async def run(self) -> None:
-        """Campaign for ever, and lead while elected."""
+        """Campaigns for ever, and leads while elected."""
         async with await self._engine.dedicated(0) as connection:
             while True:
                 asked_at = clock.monotonic()
@@ -96,7 +100,7 @@ class LeaderElection:
                     await self._stand_by(connection, reply.leader)
 
     async def resign(self) -> None:
-        """Hand over to a stand-by, if Redis answers."""
+        """Hands over to a stand-by, if Redis answers."""
         call = self._engine.run(release_leadership(self._candidate.name))
         if await last_call(call, "could not resign", log=_log):
             _log.info("resigned: another supervisor can lead at once")
@@ -106,7 +110,7 @@ class LeaderElection:
     async def _campaign(
         self, connection: DedicatedConnection, *, within_s: float | None = None
     ) -> ElectionReply | None:
-        """The reply to a campaign; None if there was none in time."""
+        """Returns the reply to a campaign; None if there was none in time."""
         timeout_s = max(1.0, self._lease_s * CALL_TIMEOUT_LEASES) if within_s is None else within_s
         try:
             async with asyncio.timeout(timeout_s):
@@ -131,25 +135,28 @@ class LeaderElection:
         return reply
 
     def _cannot_lead(self, error: CoordqError) -> None:
-        """Log a refusal once, and end a term."""
+        """Logs a refusal once, and end a term."""
         # `problem` is cleared for each campaign, and a full etcd refuses one every second
-        code, at = self._last_refusal
-        is_repeated = code == error.code and clock.monotonic() - at < REFUSAL_REPEATS_S
+        last_code, last_refused_s = self._last_refusal
+        is_repeated = (
+            last_code == error.code and clock.monotonic() - last_refused_s < REFUSAL_REPEATS_S
+        )
         if self.problem != error.code and not is_repeated:
             _log.error("cannot lead: %s", error)
-        self.problem, self._last_refusal = error.code, (error.code, clock.monotonic())
+        self.problem = error.code
+        self._last_refusal = (error.code, clock.monotonic())
         if self.term is not None:
             self.term.end(str(error))
 
     def _candidate_now(self) -> LeaderCandidate:
-        """The candidate with our clock's time, which `coordq doctor` compares with Redis's."""
+        """Returns the candidate with our time, which `coordq doctor` compares with Redis's."""
         info = {**self._candidate.info, "clock_ms": clock.now_ms()}
         if self.problem:
             info["problem"] = self.problem
         return replace(self._candidate, info=info)
 
     async def _stand_by(self, connection: DedicatedConnection, leader: Leader) -> None:
-        """Wait until the leader resigns, or its lease may have expired."""
+        """Waits until the leader resigns, or its lease may have expired."""
         wait_s = min(leader.lease_left_ms / 1000 + LATE_S, self._lease_s)
         key = keys.handover(keys.root(self._engine.namespace, 0))
         try:
@@ -160,30 +167,31 @@ class LeaderElection:
             await _short_pause()
 
     def _log_leader(self, leader: Leader) -> None:
-        """Log who leads if that has changed, and which of our settings do not apply."""
-        known, self.leader = self.leader, leader
-        if known is not None and known.epoch == leader.epoch:
+        """Logs who leads if that has changed, and which of our settings do not apply."""
+        previous = self.leader
+        self.leader = leader
+        if previous is not None and previous.epoch == leader.epoch:
             return
         _log.info("stand-by: %s leads with epoch %d", leader.name, leader.epoch)
-        for name, ours in self._candidate.settings.items():
-            if name in leader.settings and leader.settings[name] != ours:
+        for name, our_value in self._candidate.settings.items():
+            if name in leader.settings and leader.settings[name] != our_value:
                 _log.warning(
                     "the leader's settings apply: %s is %s there, %s here",
                     name,
                     leader.settings[name],
-                    ours,
+                    our_value,
                 )
 
     # -- as the leader -------------------------------------------------------------------------
 
     async def _lead(self, connection: DedicatedConnection, leader: Leader, asked_at: float) -> None:
-        """Lead until the term is over."""
+        """Leads until the term is over."""
         term = LeadershipTerm(self._engine, name=leader.name, epoch=leader.epoch)
         self.leader = leader
         await self._run_term(term, self._renew(connection, term, asked_at), self._begin(term))
 
     async def _run_term(self, term: LeadershipTerm, *loops: Coroutine[Any, Any, None]) -> None:
-        """Run the loops of a term until it is over."""
+        """Runs the loops of a term until it is over."""
         self.term = term
         _log.info("leads with epoch %d", term.epoch)
         tasks = BackgroundTasks(partial(_on_failure, term))
@@ -201,12 +209,14 @@ class LeaderElection:
     async def _renew(
         self, connection: DedicatedConnection, term: LeadershipTerm, confirmed_at: float
     ) -> None:
-        """Renew the lease; end the term if that is not possible in time."""
+        """Renews the lease; ends the term if that is not possible in time."""
+        # Campaigns ask for an epoch above this one, so a renewal keeps the term's epoch.
         self._min_epoch = term.epoch - 1
         pause_s = self._lease_s / RENEWALS
         while True:
             left_s = confirmed_at + self._lease_s - clock.monotonic()
-            await asyncio.sleep(min(pause_s * random.uniform(0.9, 1), max(0, left_s)))
+            jittered_s = pause_s * random.uniform(0.9, 1)
+            await asyncio.sleep(min(jittered_s, max(0, left_s)))
             asked_at = clock.monotonic()
             left_s = confirmed_at + self._lease_s - asked_at
             if left_s <= 0:
@@ -226,20 +236,21 @@ class LeaderElection:
         term.end(f"Redis has not confirmed it for {format_duration(self._lease_s * 1000)}")
 
     async def _begin(self, term: LeadershipTerm) -> None:
-        """Publish the epoch on every shard, then begin to lead.
+        """Publishes the epoch on every shard, then begins to lead.
 
         A shard that does not answer is awaited for one lease, and gets the epoch when it is back.
         Until then nobody can write there, and the first write of a service publishes the epoch too.
         """
         async with asyncio.TaskGroup() as group:
-            known = [
+            publications = [
                 group.create_task(self._publish_epoch(term, shard)) for shard in range(term.shards)
             ]
-            await asyncio.wait(known, timeout=self._lease_s)
+            await asyncio.wait(publications, timeout=self._lease_s)
             if not term.reason:
                 await self._callbacks.begin(term)
 
     async def _publish_epoch(self, term: LeadershipTerm, shard: int) -> None:
+        """Tells a shard the epoch until it answers. Ends the term if it knows a newer one."""
         while True:
             try:
                 await term.run(publish_epoch(shard, term.epoch))
@@ -258,6 +269,6 @@ async def _short_pause() -> None:
 
 
 def _on_failure(term: LeadershipTerm, error: BaseException) -> None:
-    """End the term after a bug of ours: better to stand by than to lead halfway."""
+    """Ends the term after a bug of ours: better to stand by than to lead halfway."""
     _log.error("leading failed", exc_info=error)
     term.end(f"{type(error).__name__}: {error}")

@@ -50,32 +50,33 @@ class LeaderService:
         self._last_error = ""
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Do what is to be done now; returns the seconds until the next round."""
+        """Does what is to be done now. Returns the seconds until the next round."""
         raise NotImplementedError
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Forget what an earlier term knew. Called before the first round of each term."""
+        """Forgets what an earlier term knew. Called before the first round of each term."""
 
     def start(self, term: LeadershipTerm) -> None:
-        """Start the loops of a term."""
+        """Starts the loops of a term."""
         self.reset(term)
         for work in self.loops(term):
             self._tasks.start(self._repeat(work, term))
 
     def loops(self, term: LeadershipTerm) -> list[Work]:
-        """What is repeated, each at its own pace."""
+        """Returns what is repeated, each at its own pace."""
         return [partial(self.run_once, term)]
 
     async def stop(self) -> None:
-        """End the loops, also in the middle of a call."""
+        """Ends the loops, also in the middle of a call."""
         await self._tasks.close()
 
     def stats(self) -> dict[str, Any]:
-        """What the service has done, as plain JSON."""
+        """Returns what the service has done, as plain JSON."""
         error = {"last_error": self._last_error} if self._last_error else {}
         return {"busy_s": round(self._busy_s, 3), **self.counts, **error}
 
     async def _repeat(self, work: Work, term: LeadershipTerm) -> None:
+        """Runs rounds of `work` until the term ends, with exponential backoff after errors."""
         failures = 0
         while True:
             began = clock.monotonic()
@@ -90,11 +91,12 @@ class LeaderService:
                 longest_s = (
                     UNREACHABLE_MAX_S if isinstance(error, RedisUnreachable) else RETRY_MAX_S
                 )
-                pause_s = min(longest_s, RETRY_S * 2 ** min(failures - 1, 10))
+                doublings = min(failures - 1, 10)
+                pause_s = min(longest_s, RETRY_S * 2**doublings) * random.uniform(0.95, 1.05)
                 self._record_failure(error, failures)
             self._busy_s += clock.monotonic() - began
             self.counts["rounds"] += 1
-            await asyncio.sleep(pause_s * random.uniform(0.95, 1.05) if failures else pause_s)
+            await asyncio.sleep(pause_s)
 
     def _record_failure(self, error: Exception, failures: int) -> None:
         self.counts["errors"] += 1
@@ -107,11 +109,11 @@ class ShardService(LeaderService):
     """A service with one loop per shard, so that a shard that is away does not delay the others."""
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Do what a shard needs now; returns the seconds until its next round."""
+        """Does what a shard needs now. Returns the seconds until its next round."""
         raise NotImplementedError
 
     def loops(self, term: LeadershipTerm) -> list[Work]:
-        """One loop for each shard."""
+        """Returns one loop for each shard."""
         return [partial(self.run_on_shard, term, shard) for shard in range(term.shards)]
 
 
@@ -139,15 +141,18 @@ class LeadershipTerm:
         return self.engine.shards
 
     async def run(self, call: Call[T]) -> T:
-        """Run a call. Raises StaleEpoch if a newer epoch is known, and the errors of the engine."""
+        """Runs a call.
+
+        Raises StaleEpoch if a newer epoch is known, and the errors of the engine.
+        """
         return await self.engine.run(call)
 
     def end(self, reason: str) -> None:
-        """End the term. The first reason counts."""
+        """Ends the term. The first reason counts."""
         if not self._over.is_set():
             self.reason = reason
             self._over.set()
 
     async def wait_until_over(self) -> None:
-        """Wait until the term has ended."""
+        """Waits until the term has ended."""
         await self._over.wait()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any, Final
 
 from coordq.work.worker import agent_stats
@@ -36,37 +37,39 @@ class DecayingSum:
     elapsed_s: float = 0.0
     sums: dict[str, float] = field(default_factory=dict)
     waits: list[float] = field(default_factory=list)
+    """A histogram of how long tasks have waited, see `percentile_ms`."""
     runs: list[float] = field(default_factory=list)
+    """A histogram of how long they have run."""
 
     def decay(self, elapsed_s: float) -> None:
-        """Let the sums decay."""
+        """Lets the sums decay."""
         share = math.exp(-elapsed_s / WINDOW_S)
         self.elapsed_s = self.elapsed_s * share + elapsed_s
         self.sums = {name: amount * share for name, amount in self.sums.items()}
         self.waits = [amount * share for amount in self.waits]
         self.runs = [amount * share for amount in self.runs]
 
-    def add(self, what: CounterDelta) -> None:
-        """Add what was counted since the last reading."""
-        for name, amount in what.sums.items():
+    def add(self, growth: CounterDelta) -> None:
+        """Adds what was counted since the last reading."""
+        for name, amount in growth.sums.items():
             self.sums[name] = self.sums.get(name, 0.0) + amount
-        self.waits = _sum_lists(self.waits, what.waits)
-        self.runs = _sum_lists(self.runs, what.runs)
+        self.waits = _sum_lists(self.waits, growth.waits)
+        self.runs = _sum_lists(self.runs, growth.runs)
 
     def rate(self, *names: str) -> float:
-        """Events per second, for the given counters together."""
+        """Returns the events per second, for the given counters together."""
         amount = sum(self.sums.get(name, 0.0) for name in names)
         return round(amount / self.elapsed_s, 2) if self.elapsed_s else 0.0
 
     def overhead(self) -> float | None:
-        """The percentage of the time of occupied slots in which no handler ran."""
+        """Returns the percentage of the time of occupied slots in which no handler ran."""
         held_ms = self.sums.get("held_ms", 0.0)
         if held_ms < 1:
             return None
         return _percent(held_ms - self.sums.get("worked_ms", 0.0), held_ms)
 
     def worked(self) -> float | None:
-        """The percentage of the time of all slots in which a handler ran."""
+        """Returns the percentage of the time of all slots in which a handler ran."""
         whole_ms = self.sums.get("slots_ms", 0.0)
         return _percent(self.sums.get("worked_ms", 0.0), whole_ms) if whole_ms else None
 
@@ -81,8 +84,7 @@ class CounterDelta:
 
 
 def _sum_lists(left: Sequence[float], right: Sequence[float]) -> list[float]:
-    long, short = (left, right) if len(left) >= len(right) else (right, left)
-    return [*(a + b for a, b in zip(long, short, strict=False)), *long[len(short) :]]
+    return [first + second for first, second in zip_longest(left, right, fillvalue=0.0)]
 
 
 def _percent(part: float, whole: float) -> float:
@@ -90,7 +92,7 @@ def _percent(part: float, whole: float) -> float:
 
 
 def percentile_ms(counts: Sequence[float], percent: float) -> float | None:
-    """A percentile of a histogram, in milliseconds; None when it is empty.
+    """Returns a percentile of a histogram, in milliseconds; None when it is empty.
 
     Bucket n holds what took less than 2**n microseconds. Values are interpolated within a bucket,
     so the result is right within a factor of two.
@@ -100,10 +102,12 @@ def percentile_ms(counts: Sequence[float], percent: float) -> float | None:
         return None
     wanted = total * percent / 100
     passed = 0.0
-    for at, amount in enumerate(counts):
+    for bucket, amount in enumerate(counts):
         if amount and passed + amount >= wanted:
-            low, high = (1 << at) >> 1, 1 << at  # the first holds 0 only
-            return round((low + (high - low) * (wanted - passed) / amount) / 1000, 3)
+            high_us = 1 << bucket
+            low_us = high_us // 2  # 0 for the first bucket
+            share = (wanted - passed) / amount
+            return round((low_us + (high_us - low_us) * share) / 1000, 3)
         passed += amount
     return round((1 << len(counts)) / 1000, 3)
 
@@ -130,20 +134,28 @@ class RateMeter:
         queues: Mapping[str, Mapping[str, int]],
         workers: Mapping[str, Mapping[str, Any]],
     ) -> dict[str, Any]:
-        """Take a reading, and return the metrics as plain JSON.
+        """Takes a reading, and returns the metrics as plain JSON.
 
-        at_s: a monotonic clock. queues: counters by name. workers: infos by name.
+        Args:
+            at_s: A monotonic clock.
+            queues: Counters by name.
+            workers: Infos by name.
         """
-        before_s, self._at_s = self._at_s, at_s
-        first = before_s is None
+        before_s = self._at_s
+        self._at_s = at_s
+        is_first = before_s is None
         elapsed_s = 0.0 if before_s is None else max(0.0, at_s - before_s)
         self._fleet.decay(elapsed_s)
         _update_names(self._queues, queues, elapsed_s, unseen_s=elapsed_s)
         _update_names(self._workers, workers, elapsed_s)
         for name, counters in queues.items():
-            growth = _queue_growth(counters, counters if first else self._last_queues.get(name, {}))
+            # The first reading is only the baseline. A queue that appears later began at 0.
+            before = counters if is_first else self._last_queues.get(name, {})
+            growth = _queue_growth(counters, before)
             self._queues[name].add(growth)
-            self._fleet.add(CounterDelta({f"queue {key}": n for key, n in growth.sums.items()}))
+            self._fleet.add(
+                CounterDelta({f"queue {key}": amount for key, amount in growth.sums.items()})
+            )
         for name, info in workers.items():
             growth = _worker_growth(info, self._last_workers.get(name), elapsed_s)
             self._workers[name].add(growth)
@@ -154,7 +166,7 @@ class RateMeter:
         return self._metrics()
 
     def _update_agents(self, workers: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
-        """Update the sums of agents; new ones were counted since the last reading."""
+        """Updates the sums of agents; new ones were counted since the last reading."""
         seen = {
             name
             for info in workers.values()
@@ -166,6 +178,7 @@ class RateMeter:
                 self._agents[name].add(growth)
 
     def _metrics(self) -> dict[str, Any]:
+        """Returns the report. A name such as `ended_s` is a rate per second."""
         fleet = self._fleet
         slots = sum(slots_of(info) for info in self._last_workers.values())
         busy = sum(_whole(info.get("running")) for info in self._last_workers.values())
@@ -188,58 +201,62 @@ class RateMeter:
         }
 
     def _queue_facts(self, name: str) -> dict[str, Any]:
-        one = self._queues[name]
-        rates = {f"{counter}_s": one.rate(counter) for counter in COUNTERS}
-        return {**rates, "ended_s": one.rate(*ENDINGS)}
+        queue = self._queues[name]
+        rates = {f"{counter}_s": queue.rate(counter) for counter in COUNTERS}
+        return {**rates, "ended_s": queue.rate(*ENDINGS)}
 
     def _worker_facts(self, name: str) -> dict[str, Any]:
-        one = self._workers[name]
+        worker = self._workers[name]
         info = self._last_workers[name]
         return {
-            "ended_s": one.rate("succeeded", "failed"),
+            "ended_s": worker.rate("succeeded", "failed"),
             "busy": _whole(info.get("running")),
             "slots": slots_of(info),
-            "worked_percent": one.worked(),
-            "overhead_percent": one.overhead(),
-            "wait_p95_ms": percentile_ms(one.waits, 95),
-            "run_p95_ms": percentile_ms(one.runs, 95),
+            "worked_percent": worker.worked(),
+            "overhead_percent": worker.overhead(),
+            "wait_p95_ms": percentile_ms(worker.waits, 95),
+            "run_p95_ms": percentile_ms(worker.runs, 95),
         }
 
 
-def _agent_facts(one: DecayingSum) -> dict[str, Any]:
-    succeeded = one.sums.get("succeeded", 0.0)
-    failed = one.sums.get("failed", 0.0)
+def _agent_facts(agent: DecayingSum) -> dict[str, Any]:
+    succeeded = agent.sums.get("succeeded", 0.0)
+    failed = agent.sums.get("failed", 0.0)
     return {
-        "ended_s": one.rate("succeeded", "failed"),
+        "ended_s": agent.rate("succeeded", "failed"),
         "success_percent": agent_stats.success_percent(succeeded, failed),
-        "mean_ms": agent_stats.mean_ms(one.sums.get("worked_ms", 0.0), succeeded + failed),
+        "mean_ms": agent_stats.mean_ms(agent.sums.get("worked_ms", 0.0), succeeded + failed),
     }
 
 
 def _update_names(
     kept: dict[str, DecayingSum], seen: Iterable[str], elapsed_s: float, *, unseen_s: float = 0.0
 ) -> None:
-    """Let sums decay, add new names, and remove those that are gone.
+    """Lets sums decay, adds new names, and removes those that are gone.
 
-    unseen_s: for how long new names have been counted.
+    Args:
+        unseen_s: For how long new names have been counted.
     """
     names = set(seen)
     for name in kept.keys() - names:
         del kept[name]
-    for one in kept.values():
-        one.decay(elapsed_s)
+    for sums in kept.values():
+        sums.decay(elapsed_s)
     for name in names - kept.keys():
         kept[name] = DecayingSum(unseen_s)
 
 
 def slots_of(info: Mapping[str, Any]) -> int:
-    """How many tasks a worker can run at once."""
+    """Returns how many tasks a worker can run at once."""
     known = _whole(info.get("slots"))
     return known or _whole(info.get("concurrency")) * max(1, _whole(info.get("processes")))
 
 
 def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterDelta:
-    """The growth of a queue's counters. A new one began at 0, also if it was removed before."""
+    """Returns the growth of a queue's counters.
+
+    A new one began at 0, also if it was removed before.
+    """
     grown = {name: max(0, now.get(name, 0) - before.get(name, 0)) for name in COUNTERS}
     return CounterDelta(dict(grown))
 
@@ -247,7 +264,9 @@ def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterD
 def _worker_growth(
     now: Mapping[str, Any], before: Mapping[str, Any] | None, elapsed_s: float
 ) -> CounterDelta:
-    """The growth of a worker's counters; nothing for a new one, which may have been cut off.
+    """Returns the growth of a worker's counters.
+
+    It is empty for a worker that the last reading lacked, which may only have been cut off.
 
     One that was restarted under its name began at 0.
     """
@@ -268,19 +287,22 @@ def _worker_growth(
 def _agent_growth(
     now: Mapping[str, Any], before: Mapping[str, Any] | None
 ) -> dict[str, CounterDelta]:
-    """The growth of the counters of each agent of a worker; like `_worker_growth`."""
+    """Returns the growth of the counters of each agent of a worker; like `_worker_growth`."""
     if before is None:
         return {}
-    known = agent_stats.counts(before) if before.get("started_ms") == now.get("started_ms") else {}
-    return {
-        name: CounterDelta(
-            {what: max(0, one[what] - known.get(name, {}).get(what, 0)) for what in _AGENT_COUNTERS}
+    was_restarted = before.get("started_ms") != now.get("started_ms")
+    earlier = {} if was_restarted else agent_stats.counts(before)
+    growth = {}
+    for agent, counts in agent_stats.counts(now).items():
+        earlier_counts = earlier.get(agent, {})
+        growth[agent] = CounterDelta(
+            {name: max(0, counts[name] - earlier_counts.get(name, 0)) for name in _AGENT_COUNTERS}
         )
-        for name, one in agent_stats.counts(now).items()
-    }
+    return growth
 
 
 def _list_growth(now: Any, before: Any) -> list[float]:
+    """Returns by how much each bucket of a histogram has grown."""
     new = _histogram(now)
     old = _histogram(before)
     old += [0] * (len(new) - len(old))
@@ -288,5 +310,5 @@ def _list_growth(now: Any, before: Any) -> list[float]:
 
 
 def _histogram(value: Any) -> list[int]:
-    """A histogram as a list; invalid values count 0."""
-    return [_whole(one) for one in value[:_BUCKETS_MAX]] if isinstance(value, list) else []
+    """Returns a histogram as a list; invalid values count 0."""
+    return [_whole(count) for count in value[:_BUCKETS_MAX]] if isinstance(value, list) else []

@@ -62,7 +62,7 @@ class SupervisorSettings:
     """File descriptors of the spawner that started it, see `spawner_link.py`; empty without one."""
 
     def check(self) -> None:
-        """Raise InvalidOption or InvalidInput (invalid-name) for invalid settings."""
+        """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
         check_range("lease_s", self.lease_s, 0.5, 300)
         check_range("audit_every_s", self.audit_every_s, 0.1, 86_400)
         check_range("dead_retention_s", self.dead_retention_s, 0, 10 * _YEAR_S)
@@ -80,5 +80,5 @@ class SupervisorSettings:
         return round(self.lease_s * 1000)
 
     def of_the_leader(self) -> dict[str, Any]:
-        """The settings that apply to the whole fleet while this supervisor leads."""
+        """Returns the settings that apply to the whole fleet while this supervisor leads."""
         return {name: getattr(self, name) for name in _OF_THE_LEADER}

@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 import socket
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import coordq
 from coordq.base import clock, features
@@ -35,9 +35,6 @@ from coordq.work.process.shutdown import CLOSE_S
 from coordq.work.process.spawner_link import SpawnerLink
 from coordq.work.worker.settings import unique_name
 
-if TYPE_CHECKING:
-    pass
-
 REDIS_TIMEOUT_S: Final = 1.0
 """Services and election repeat calls themselves, because each must say what is true just then."""
 
@@ -59,7 +56,7 @@ class Supervisor:
         self._election: LeaderElection
 
     async def run(self) -> int:
-        """Run until told to stop; returns the exit code."""
+        """Runs until told to stop. Returns the exit code."""
         settings = self._settings
         health = HealthServer()
         if settings.health_port is not None:
@@ -98,7 +95,7 @@ class Supervisor:
         return StoreElection(engine, url, candidate=self._candidate(), callbacks=self)
 
     def _on_failure(self, error: BaseException) -> None:
-        """End the process when the election fails, rather than go on without it."""
+        """Ends the process when the election fails, rather than go on without it."""
         is_expected = isinstance(error, SchemaMismatch)
         _log.critical("the supervisor failed: %s", error, exc_info=None if is_expected else error)
         self._failed = True
@@ -140,12 +137,12 @@ class Supervisor:
     # -- the leader's services -----------------------------------------------------------------
 
     async def begin(self, term: LeadershipTerm) -> None:
-        """Start the services for a new term."""
+        """Starts the services for a new term."""
         for service in self._services:
             service.start(term)
 
     async def end(self, term: LeadershipTerm) -> None:
-        """Stop the services, because the term is over."""
+        """Stops the services, because the term is over."""
         await asyncio.gather(*(service.stop() for service in self._services))
 
     # -- status --------------------------------------------------------------------------------
@@ -154,7 +151,10 @@ class Supervisor:
         return GossipStatus(cut_off=self._election.silent_s() > self._settings.lease_s)
 
     def _health_status(self) -> dict[str, Any]:
-        """The answer to health checks. A stand-by is as ready as a leader: it can take over."""
+        """Returns the answer to health checks.
+
+        A stand-by is as ready as a leader: it can take over.
+        """
         election = self._election
         silent_s = election.silent_s()
         term = election.term
@@ -172,7 +172,7 @@ class Supervisor:
 
 
 def run_supervisor(settings: SupervisorSettings) -> int:
-    """Run a supervisor until it is told to stop; returns the process's exit code, 0.
+    """Runs a supervisor until it is told to stop. Returns the process's exit code, 0.
 
     Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
     (RedisUnreachable, ...).
@@ -194,7 +194,7 @@ def run_supervisor(settings: SupervisorSettings) -> int:
 def services(
     settings: SupervisorSettings, *, gossip: ProcessGossip | None = None
 ) -> list[LeaderService]:
-    """The services of one supervisor, in the order in which they start."""
+    """Returns the services of one supervisor, in the order in which they start."""
     return [
         WorkerMonitor(settings, gossip=gossip),
         Reclaimer(),

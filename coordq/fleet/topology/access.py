@@ -40,7 +40,7 @@ class AccessView:
         self._peers = _peers(topology) if topology else {}
 
     def can_send(self, sender: str, receiver: str) -> AccessDecision:
-        """Whether `sender` may send to `receiver`, and why not.
+        """Returns whether `sender` may send to `receiver`, and why not.
 
         "" stands for a program that is no agent: it may always send.
         """
@@ -63,10 +63,12 @@ class AccessView:
         )
 
     def can_deliver(self, sender: str, receiver: str, sent_under: int) -> AccessDecision:
-        """Whether a message that was sent under an older version is still delivered.
+        """Returns whether a message that was sent under an older version is still delivered.
 
-        sent_under: the version under which it was sent, 0 for none. With in_flight=deliver it is
-        delivered if it was allowed then; with in_flight=return only if it is allowed now.
+        Args:
+            sent_under: The version under which it was sent, 0 for none. With in_flight=deliver it
+                is delivered if it was allowed then; with in_flight=return only if it is allowed
+                now.
         """
         decision = self.can_send(sender, receiver)
         if decision.ok or self.topology is None:
@@ -76,23 +78,24 @@ class AccessView:
         return decision
 
     def peers(self, agent: str) -> frozenset[str]:
-        """The members to which an agent may send, without itself."""
+        """Returns the members to which an agent may send, without itself."""
         if self.topology is not None and self.topology.kind == "mesh":
             return frozenset(self._members) - {agent} if agent in self._members else frozenset()
         return frozenset(self._peers.get(agent, ()))
 
     def manager(self, agent: str) -> str:
-        """The agent to which an agent reports; "" for none."""
+        """Returns the agent to which an agent reports; "" for none."""
         return self._managers.get(agent, "")
 
     def reports(self, agent: str) -> tuple[str, ...]:
-        """The agents that report to an agent."""
-        return tuple(low for low, high in self._managers.items() if high == agent)
+        """Returns the agents that report to an agent."""
+        return tuple(report for report, manager in self._managers.items() if manager == agent)
 
     def __contains__(self, agent: object) -> bool:
         return agent in self._members
 
     def _denial(self, sender: str, receiver: str) -> str:
+        """Returns the sentence that says why one member may not send to another."""
         topology = self.topology
         assert topology is not None
         start = f"{sender} may not send to {receiver}: "
@@ -118,12 +121,12 @@ class AccessView:
 
 
 def _peers(topology: Topology) -> dict[str, set[str]]:
-    """By agent: to which others it may send; empty for a mesh, where that is everyone."""
+    """Returns to whom each agent may send. It is empty for a mesh, which allows all."""
     peers: dict[str, set[str]] = {}
     if topology.kind == "mesh":
         return peers
-    for one, other in topology.all_links():
-        peers.setdefault(one, set()).add(other)
+    for source, target in topology.all_links():
+        peers.setdefault(source, set()).add(target)
         if not topology.one_way:
-            peers.setdefault(other, set()).add(one)
+            peers.setdefault(target, set()).add(source)
     return peers

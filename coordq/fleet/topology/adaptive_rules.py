@@ -54,10 +54,11 @@ class AdaptiveRules(JSONFields):
     """Agents per group."""
 
     def __post_init__(self) -> None:
-        for name, (least, most) in _BOUNDS.items():
+        for name, (minimum, maximum) in _BOUNDS.items():
             value: object = getattr(self, name)
-            if not (is_whole if name in _WHOLE else is_number)(value, least, most):
-                raise _invalid(f"{name}={value!r}: give a number from {least:g} to {most:g}.")
+            is_valid = is_whole if name in _WHOLE else is_number
+            if not is_valid(value, minimum, maximum):
+                raise _invalid(f"{name}={value!r}: give a number from {minimum:g} to {maximum:g}.")
         if self.star_max >= self.tree_max * (1 - self.slack):
             raise _invalid(
                 f"star_max={self.star_max} is too close to tree_max={self.tree_max}: below "
@@ -79,33 +80,33 @@ class PendingKindChange:
 
 
 def effective_size(rules: AdaptiveRules, size: int, load: float) -> float:
-    """The size of a fleet, increased by its load up to twice.
+    """Returns the size of a fleet, increased by its load up to twice.
 
-    load: the share of all slots that are used, 0 to 1.
+    Args:
+        load: The share of all slots that are used, 0 to 1.
     """
     above = max(0.0, min(load, 1.0) - rules.busy)
     return size * (1 + above / (1 - rules.busy))
 
 
 def kind_for(rules: AdaptiveRules, kind: str, size: float) -> str:
-    """The kind that fits a fleet of this size, given its present kind."""
+    """Returns the kind that fits a fleet of this size, given its present kind."""
     bounds = (rules.star_max, rules.tree_max)
-    if kind not in STAGES:
-        return STAGES[sum(size > bound for bound in bounds)]
-    at = STAGES.index(kind)
-    while at < len(bounds) and size > bounds[at]:
-        at += 1
-    while at > 0 and size < bounds[at - 1] * (1 - rules.slack):
-        at -= 1
-    return STAGES[at]
+    stage = STAGES.index(kind) if kind in STAGES else 0
+    while stage < len(bounds) and size > bounds[stage]:
+        stage += 1
+    while stage > 0 and size < bounds[stage - 1] * (1 - rules.slack):
+        stage -= 1
+    return STAGES[stage]
 
 
 def next_kind(
     rules: AdaptiveRules, kind: str, size: float, pending: PendingKindChange, now_s: float
 ) -> tuple[str, PendingKindChange]:
-    """The kind to use now, and a change that waits.
+    """Returns the kind to use now, and a change that waits.
 
-    now_s: a monotonic clock.
+    Args:
+        now_s: A monotonic clock.
     """
     target = kind_for(rules, kind, size)
     if target == kind:

@@ -32,24 +32,30 @@ class TopologyCache:
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine
         self._known = AccessView(), float("-inf")
+        """The view, and when it was compared. One tuple, so that threads replace both at once."""
 
     @property
     def view(self) -> AccessView:
         """The topology of the last comparison."""
-        return self._known[0]
+        view, _ = self._known
+        return view
 
     def fresh(self, now_s: float, max_age_s: float) -> bool:
         """Returns whether it need not be compared."""
-        at_s = self._known[1]
-        return now_s - at_s < max_age_s and not cache_invalidation.TOPOLOGY.changed_since(at_s)
+        _, compared_s = self._known
+        return now_s - compared_s < max_age_s and not cache_invalidation.TOPOLOGY.changed_since(
+            compared_s
+        )
 
     async def compare(self, now_s: float) -> AccessView:
         """Reads the version, and the topology only if there is a newer one."""
-        view, at_s = self._known
-        found = await self._engine.run(calls.get_topology(view.version if at_s >= 0 else None))
-        if found is not None:
-            view = AccessView(found.version, found.topology)
-        if now_s >= self._known[1]:  # else a later comparison was faster
+        view, compared_s = self._known
+        known_version = view.version if compared_s >= 0 else None  # None: never compared
+        newer = await self._engine.run(calls.get_topology(known_version))
+        if newer is not None:
+            view = AccessView(newer.version, newer.topology)
+        _, compared_s = self._known
+        if now_s >= compared_s:  # else a later comparison was faster
             self._known = view, now_s
         return view
 
@@ -64,7 +70,11 @@ async def set_topology(
     reason: str,
     epoch: int | None = None,
 ) -> None:
-    """Sets a valid topology, or removes it. epoch: that of a leader. Raises Conflict."""
+    """Sets a valid topology, or removes it. Raises Conflict.
+
+    Args:
+        epoch: That of a leader.
+    """
 
     async def edit(settings: StoredSettings) -> StoredSettings:
         current = settings.topology
@@ -75,7 +85,8 @@ async def set_topology(
         new = StoredTopology(current.version + 1, binding.now_ms, *texts)
         return settings if new.text == current.text else replace(settings, topology=new)
 
-    if store is None or not await store.change(edit, epoch=epoch):
+    is_in_store = store is not None and await store.change(edit, epoch=epoch)
+    if not is_in_store:
         call = calls.set_topology(
             topology, expected_version=expected_version, by=by, reason=reason, epoch=epoch
         )

@@ -28,29 +28,34 @@ KIND_OPTIONS: Final = {
 COMMON_OPTIONS: Final = ("non_members", "in_flight", "adapt")
 
 
-def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> Topology:
-    """Make a topology; what is not given is arranged evenly.
+def make_topology(kind: str, members: Iterable[str] = (), /, **options: Any) -> Topology:
+    """Makes a topology. What the options do not say is arranged evenly.
 
-    star: `hub`, by default the first member. tree: `reports`, pairs of agent and manager; else the
-    members are arranged from the first one down, with `fanout` reports each. groups: `groups`; else
-    they are filled with `group_size` members each. graph: `links`, `one_way`, `acyclic`, `reports`.
-    auto: star, tree or groups, by the number of agents, and from then on by the rules in `adapt`.
+    - A star takes `hub`, by default the first member.
+    - A tree takes `reports`, pairs of agent and manager. Without them, the members are arranged
+      from the first one down, with `fanout` reports each.
+    - Groups take `groups`. Without them, they are filled with `group_size` members each.
+    - A graph takes `links`, `one_way`, `acyclic` and `reports`.
+    - "auto" is a star, a tree or groups, by the number of agents and the rules in `adapt`.
+
     Members can be omitted if groups, reports or links name them all. See `Topology` for
-    `non_members`, `in_flight` and `adapt`.
+    `non_members`, `in_flight` and `adapt`. The graph is not validated here; `check_topology` does
+    that.
 
-    Raises InvalidInput (invalid-topology, invalid-name); `check` validates the graph.
+    Raises:
+        InvalidInput: An option or a name is not valid (`invalid-topology`, `invalid-name`).
     """
     if kind not in (*KINDS, AUTO):
         raise invalid_topology("kind", f"kind={kind!r}: use one of {', '.join((*KINDS, AUTO))}.")
-    _check_options(kind, given)
+    _check_options(kind, options)
     if isinstance(members, str) or not isinstance(members, Iterable):
         raise invalid_topology("form", f"members={members!r}: give a list of names of agents.")
-    named_members = [check_name("agent", one) for one in members]
+    named_members = [check_name("agent", name) for name in members]
     if kind == AUTO:
-        return _adaptive(named_members, given)
-    fanout = given.pop("fanout", None)
-    size = given.pop("group_size", None)
-    facts: dict[str, Any] = {"kind": kind, **given}
+        return _adaptive(named_members, options)
+    fanout = options.pop("fanout", None)
+    size = options.pop("group_size", None)
+    facts: dict[str, Any] = {"kind": kind, **options}
     facts["members"] = named_members or read_topology({**facts, "members": []}).named_agents()
     names: list[str] = facts["members"]
     if kind == "star" and not facts.get("hub"):
@@ -62,9 +67,9 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     return read_topology(facts)
 
 
-def _check_options(kind: str, given: dict[str, Any]) -> None:
+def _check_options(kind: str, options: dict[str, Any]) -> None:
     known = (*KIND_OPTIONS.get(kind, ()), *COMMON_OPTIONS)
-    for name in given:
+    for name in options:
         if name not in known:
             raise invalid_topology(
                 "form",
@@ -73,17 +78,20 @@ def _check_options(kind: str, given: dict[str, Any]) -> None:
             )
 
 
-def _adaptive(names: list[str], given: dict[str, Any]) -> Topology:
-    bare = read_topology({"kind": "mesh", "members": names, **given})
-    settings = bare.adapt or AdaptiveRules()
-    kind = kind_for(settings, "", len(names)) if names else STAGES[0]
-    bare = replace(bare, adapt=settings)
-    return rearrange(bare, kind, bare.members) if names else replace(bare, kind=kind)
+def _adaptive(names: list[str], options: dict[str, Any]) -> Topology:
+    """Makes an "auto" topology, of the kind that fits the number of agents."""
+    # A mesh needs no arrangement, so it serves to parse the options.
+    mesh = read_topology({"kind": "mesh", "members": names, **options})
+    rules = mesh.adapt or AdaptiveRules()
+    mesh = replace(mesh, adapt=rules)
+    if not names:
+        return replace(mesh, kind=STAGES[0])
+    return rearrange(mesh, kind_for(rules, "", len(names)), mesh.members)
 
 
-def _option(field: str, given: object, default: int) -> int:
-    if given is None:
+def _option(field: str, value: object, default: int) -> int:
+    if value is None:
         return default
-    if not is_whole(given, 1):
-        raise invalid_topology("form", f"{field}={given!r}: give a whole number from 1.")
-    return given
+    if not is_whole(value, 1):
+        raise invalid_topology("form", f"{field}={value!r}: give a whole number from 1.")
+    return value

@@ -52,12 +52,12 @@ class Topology:
     """How the leading supervisor adapts the topology to the fleet; None: not at all."""
 
     def all_links(self) -> Iterator[Pair]:
-        """Each link once; of a graph as given."""
+        """Yields each link once; of a graph as given."""
         match self.kind:
             case "mesh":
                 yield from combinations(self.members, 2)
             case "star":
-                yield from ((self.hub, one) for one in self.members if one != self.hub)
+                yield from ((self.hub, agent) for agent in self.members if agent != self.hub)
             case "ring":
                 yield from pairwise((*self.members, *self.members[:1]))
             case "tree":
@@ -70,36 +70,36 @@ class Topology:
                 yield from self.links
 
     def reporting_lines(self) -> Iterator[Pair]:
-        """The reporting lines: (agent, the one it reports to)."""
+        """Yields the reporting lines: (agent, the one it reports to)."""
         match self.kind:
             case "star":
-                yield from ((one, self.hub) for one in self.members if one != self.hub)
+                yield from ((agent, self.hub) for agent in self.members if agent != self.hub)
             case "groups":
-                yield from ((one, group[0]) for group in self.groups for one in group[1:])
+                yield from ((agent, group[0]) for group in self.groups for agent in group[1:])
             case _:
                 yield from self.reports
 
     def named_agents(self) -> list[str]:
-        """All agents in groups, reports and links, managers before their reports."""
-        names = [one for group in self.groups for one in group]
-        names += [one for low, high in self.reports for one in (high, low)]
-        names += [one for link in self.links for one in link]
+        """Returns all agents in groups, reports and links, managers before their reports."""
+        names = [agent for group in self.groups for agent in group]
+        names += [agent for report, manager in self.reports for agent in (manager, report)]
+        names += [agent for link in self.links for agent in link]
         return list(dict.fromkeys(([self.hub] if self.hub else []) + names))
 
     def to_json(self) -> dict[str, Any]:
-        """The fields without defaults; `read_topology` reads them."""
+        """Returns the fields without defaults; `read_topology` reads them."""
         return {
-            one.name: plain(value)
-            for one in fields(self)
-            if (value := getattr(self, one.name)) != one.default
+            field.name: plain(value)
+            for field in fields(self)
+            if (value := getattr(self, field.name)) != field.default
         }
 
     def to_text(self) -> str:
-        """The text that Redis stores."""
+        """Returns the text that Redis stores."""
         return json.dumps(self.to_json(), separators=(",", ":"))
 
     def describe(self) -> str:
-        """A description: `star of 5, around planner`."""
+        """Returns a description: `star of 5, around planner`."""
         more = {
             "star": f", around {self.hub}",
             "groups": f" in {len(self.groups)} groups",
@@ -114,10 +114,10 @@ class Topology:
 
 
 def read_topology(facts: object) -> Topology:
-    """Make a topology from plain JSON. Raises InvalidInput (invalid-topology, invalid-name)."""
+    """Makes a topology from plain JSON. Raises InvalidInput (invalid-topology, invalid-name)."""
     if not isinstance(facts, Mapping):
         raise invalid_topology("form", f"A topology is a JSON object, not {type(facts).__name__}.")
-    known = [one.name for one in fields(Topology)]
+    known = [field.name for field in fields(Topology)]
     for name in facts:
         if name not in known:
             raise invalid_topology(
@@ -145,80 +145,80 @@ def read_topology(facts: object) -> Topology:
 
 
 def load_topology(text: bytes | str) -> Topology | None:
-    """Parse the text of Redis; None when coordq did not write it."""
+    """Parses the text of Redis. Returns None when coordq did not write it."""
     try:
         return read_topology(read_json(text))
     except READ_ERRORS:
         return None
 
 
-def invalid_topology(rule: str, words: str, *agents: str) -> InvalidInput:
-    """The error for a topology that breaks a rule."""
-    return InvalidInput(words, code="invalid-topology", rule=rule, agents=list(agents))
+def invalid_topology(rule: str, message: str, *agents: str) -> InvalidInput:
+    """Returns the error for a topology that breaks a rule."""
+    return InvalidInput(message, code="invalid-topology", rule=rule, agents=list(agents))
 
 
-def _names(field: str, given: object) -> tuple[str, ...]:
-    if isinstance(given, str) or not isinstance(given, list | tuple | set | frozenset):
-        raise invalid_topology("form", f"{field}={given!r}: give a list of names of agents.")
-    if len(given) > MEMBERS_MAX:
+def _names(field: str, value: object) -> tuple[str, ...]:
+    if isinstance(value, str) or not isinstance(value, list | tuple | set | frozenset):
+        raise invalid_topology("form", f"{field}={value!r}: give a list of names of agents.")
+    if len(value) > MEMBERS_MAX:
         raise invalid_topology(
-            "size", f"{field}: {len(given):,} agents are too many; up to {MEMBERS_MAX:,}."
+            "size", f"{field}: {len(value):,} agents are too many; up to {MEMBERS_MAX:,}."
         )
-    some = sorted(given) if isinstance(given, set | frozenset) else given
-    return tuple(check_name("agent", one) for one in some)
+    names = sorted(value) if isinstance(value, set | frozenset) else value
+    return tuple(check_name("agent", agent) for agent in names)
 
 
-def _hub(given: object) -> str:
-    return "" if given in ("", None) else check_name("agent", given)
+def _hub(value: object) -> str:
+    return "" if value in ("", None) else check_name("agent", value)
 
 
-def _pairs(field: str, given: object) -> tuple[Pair, ...]:
-    if isinstance(given, Mapping):
-        given = list(given.items())
-    if isinstance(given, str) or not isinstance(given, list | tuple):
+def _pairs(field: str, value: object) -> tuple[Pair, ...]:
+    if isinstance(value, Mapping):
+        value = list(value.items())
+    if isinstance(value, str) or not isinstance(value, list | tuple):
         raise invalid_topology(
-            "form", f"{field}={given!r}: give pairs of names, such as [('a', 'b')]."
+            "form", f"{field}={value!r}: give pairs of names, such as [('a', 'b')]."
         )
-    if len(given) > LINKS_MAX:
+    if len(value) > LINKS_MAX:
         raise invalid_topology(
-            "size", f"{field}: {len(given):,} pairs are too many; up to {LINKS_MAX:,}."
+            "size", f"{field}: {len(value):,} pairs are too many; up to {LINKS_MAX:,}."
         )
-    return tuple(_pair(field, one) for one in given)
+    return tuple(_pair(field, pair) for pair in value)
 
 
-def _pair(field: str, given: object) -> Pair:
-    if isinstance(given, str) or not isinstance(given, list | tuple) or len(given) != 2:  # noqa: PLR2004 - a pair
-        raise invalid_topology("form", f"{field}: {given!r} is not a pair of names.")
-    return check_name("agent", given[0]), check_name("agent", given[1])
+def _pair(field: str, value: object) -> Pair:
+    if isinstance(value, str) or not isinstance(value, list | tuple) or len(value) != 2:  # noqa: PLR2004 - a pair
+        raise invalid_topology("form", f"{field}: {value!r} is not a pair of names.")
+    return check_name("agent", value[0]), check_name("agent", value[1])
 
 
-def _groups(given: object) -> tuple[tuple[str, ...], ...]:
-    if isinstance(given, str) or not isinstance(given, list | tuple):
+def _groups(value: object) -> tuple[tuple[str, ...], ...]:
+    if isinstance(value, str) or not isinstance(value, list | tuple):
         raise invalid_topology(
-            "form", f"groups={given!r}: give lists of names, one for each group."
+            "form", f"groups={value!r}: give lists of names, one for each group."
         )
-    return tuple(_names("groups", group) for group in given)
+    return tuple(_names("groups", group) for group in value)
 
 
-def _flag(field: str, given: object) -> bool:
-    if not isinstance(given, bool):
-        raise invalid_topology("form", f"{field}={given!r}: use True or False.")
-    return given
+def _flag(field: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise invalid_topology("form", f"{field}={value!r}: use True or False.")
+    return value
 
 
-def _choice(field: str, given: object, known: tuple[str, ...]) -> str:
-    if given not in known:
-        raise invalid_topology("form", f"{field}={given!r}: use one of {', '.join(known)}.")
-    return str(given)
+def _choice(field: str, value: object, known: tuple[str, ...]) -> str:
+    if value not in known:
+        raise invalid_topology("form", f"{field}={value!r}: use one of {', '.join(known)}.")
+    return str(value)
 
 
-def _adapt(given: object) -> AdaptiveRules | None:
-    if given is None or isinstance(given, AdaptiveRules):
-        return given
-    if not isinstance(given, Mapping):
-        raise invalid_topology("form", f"adapt={given!r}: give settings by name, or None.")
-    known = [one.name for one in fields(AdaptiveRules)]
-    for name in given:
+def _adapt(value: object) -> AdaptiveRules | None:
+    if value is None or isinstance(value, AdaptiveRules):
+        return value
+    if not isinstance(value, Mapping):
+        raise invalid_topology("form", f"adapt={value!r}: give settings by name, or None.")
+    known = [field.name for field in fields(AdaptiveRules)]
+    for name in value:
         if name not in known:
             raise invalid_topology("form", f"adapt has no {name!r}; it has: {', '.join(known)}.")
-    return AdaptiveRules(**given)
+    return AdaptiveRules(**value)

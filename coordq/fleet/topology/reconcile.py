@@ -5,6 +5,7 @@ Changes are kept small: members keep their places, and a new one takes that of o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -37,38 +38,49 @@ class ReconcileAction:
 
 
 def reconcile(
-    now: Topology, present: Collection[str], load: float, state: ReconcileState, now_s: float
+    current: Topology, present: Collection[str], load: float, state: ReconcileState, now_s: float
 ) -> ReconcileAction:
-    """Compare an adaptive topology with the fleet.
+    """Compares an adaptive topology with the fleet, and returns how to change it.
 
-    present: online agents. load: the share of used slots, 0 to 1. now_s: a monotonic clock. A new
-    agent becomes a member at once; an offline one stays for `settle_s`, since most return; the last
-    members always stay.
+    A new agent becomes a member at once. An offline one stays for `settle_s`, since most return.
+    The last members always stay.
+
+    Args:
+        present: Online agents.
+        load: The share of used slots, 0 to 1.
+        now_s: A monotonic clock.
     """
-    rules = now.adapt or AdaptiveRules()
-    away = {one: state.offline.get(one, now_s) for one in now.members if one not in present}
-    left = {one for one, since in away.items() if now_s - since >= rules.settle_s}
-    joined = [one for one in sorted(present) if one not in now.members]
-    names = update_members(now.members, left, joined)
+    rules = current.adapt or AdaptiveRules()
+    offline_since = {
+        agent: state.offline.get(agent, now_s) for agent in current.members if agent not in present
+    }
+    left = {agent for agent, since in offline_since.items() if now_s - since >= rules.settle_s}
+    joined = [agent for agent in sorted(present) if agent not in current.members]
+    names = update_members(current.members, left, joined)
     if not names:
-        return ReconcileAction(None, "", ReconcileState(offline=away))
+        return ReconcileAction(None, "", ReconcileState(offline=offline_since))
     size = effective_size(rules, len(names), load)
-    kind, pending = next_kind(rules, now.kind, size, state.pending, now_s)
-    kept = ReconcileState(pending, {one: since for one, since in away.items() if one not in left})
-    if kind == now.kind and not (left or joined):
-        return ReconcileAction(None, "", kept)
+    kind, pending = next_kind(rules, current.kind, size, state.pending, now_s)
+    next_state = ReconcileState(
+        pending, {agent: since for agent, since in offline_since.items() if agent not in left}
+    )
+    if kind == current.kind and not (left or joined):
+        return ReconcileAction(None, "", next_state)
     return ReconcileAction(
-        rearrange(now, kind, names), _reason(now, kind, left, joined, load), kept
+        rearrange(current, kind, names), _reason(current, kind, left, joined, load), next_state
     )
 
 
 def _reason(
-    now: Topology, kind: str, left: Collection[str], joined: Collection[str], load: float
+    current: Topology, kind: str, left: Collection[str], joined: Collection[str], load: float
 ) -> str:
-    words = [f"{len(joined)} joined"] if joined else []
-    words += [f"{len(left)} left"] if left else []
-    if kind != now.kind:
-        size = len(now.members) + len(joined) - len(left)
+    words = []
+    if joined:
+        words.append(f"{len(joined)} joined")
+    if left:
+        words.append(f"{len(left)} left")
+    if kind != current.kind:
+        size = len(current.members) + len(joined) - len(left)
         words.append(f"{size} agents at {load:.0%} load need the kind {kind}")
     return ", ".join(words)
 
@@ -76,40 +88,41 @@ def _reason(
 def update_members(
     members: Sequence[str], left: Collection[str], joined: Sequence[str]
 ) -> list[str]:
-    """The new members: new agents, and then the last ones, replace those that left."""
+    """Returns the new members: new agents, and then the last ones, replace those that left."""
     kept = list(members)
     waiting = list(joined)
-    for at in range(len(kept) - 1, -1, -1):
-        if kept[at] not in left:
+    # Backwards, so that the last member, who fills a place, is never one that has left.
+    for index in reversed(range(len(kept))):
+        if kept[index] not in left:
             continue
         if waiting:
-            kept[at] = waiting.pop(0)
+            kept[index] = waiting.pop(0)
         else:
             last = kept.pop()
-            if at < len(kept):
-                kept[at] = last
+            if index < len(kept):
+                kept[index] = last
     return kept + waiting
 
 
-def rearrange(now: Topology, kind: str, names: Sequence[str]) -> Topology:
-    """Arrange the members in another kind, close to the present one."""
-    rules = now.adapt or AdaptiveRules()
-    hub = now.hub if now.hub in names else names[0]
+def rearrange(current: Topology, kind: str, names: Sequence[str]) -> Topology:
+    """Arranges the members in another kind of topology, with as few changes as possible."""
+    rules = current.adapt or AdaptiveRules()
+    hub = current.hub if current.hub in names else names[0]
     bare = replace(
-        now, kind=kind, members=tuple(names), hub="", reports=(), groups=(), links=(),
+        current, kind=kind, members=tuple(names), hub="", reports=(), groups=(), links=(),
         one_way=False, acyclic=False,
     )  # fmt: skip
     if kind == "star":
         return replace(bare, hub=hub)
     if kind == "tree":
         return replace(bare, reports=tree_reports(names, rules.fanout))
-    before = now.groups if now.kind == "groups" else ()
+    before = current.groups if current.kind == "groups" else ()
     return replace(bare, groups=regroup(before, names, rules.group_size))
 
 
 def tree_reports(names: Sequence[str], fanout: int) -> tuple[Pair, ...]:
-    """The reporting lines of a tree that is filled from the top, with `fanout` reports each."""
-    return tuple((names[at], names[(at - 1) // fanout]) for at in range(1, len(names)))
+    """Returns the reporting lines of a tree, filled from the top with `fanout` reports each."""
+    return tuple((names[index], names[(index - 1) // fanout]) for index in range(1, len(names)))
 
 
 def regroup(
@@ -121,15 +134,16 @@ def regroup(
     smallest are dissolved.
     """
     known = set(names)
-    kept = [[one for one in group if one in known] for group in groups]
+    kept = [[agent for agent in group if agent in known] for group in groups]
     kept = sorted((group for group in kept if group), key=len, reverse=True)
-    needed = -(-len(names) // size)
+    needed = math.ceil(len(names) / size)
     if len(kept) > 2 * needed:
         del kept[needed:]
-    existing = {one for group in kept for one in group}
-    new = [one for one in names if one not in existing]
+    existing = {agent for group in kept for agent in group}
+    new = [agent for agent in names if agent not in existing]
     free = sum(max(0, size - len(group)) for group in kept)
-    kept += [[] for _ in range(-(-max(0, len(new) - free) // size))]
-    for one in new:
-        min(kept, key=len).append(one)
+    without_place = max(0, len(new) - free)
+    kept += [[] for _ in range(math.ceil(without_place / size))]
+    for agent in new:
+        min(kept, key=len).append(agent)
     return tuple(tuple(group) for group in kept)

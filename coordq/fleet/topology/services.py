@@ -38,38 +38,41 @@ class TopologyReconciler(LeaderService):
         self._directory = Directory()
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Read everything anew, also what another leader was about to change."""
-        self._current, self._state, self._directory = None, ReconcileState(), Directory()
+        """Reads everything anew, also what another leader was about to change."""
+        self._current = None
+        self._state = ReconcileState()
+        self._directory = Directory()
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Read the topology, and change it if the fleet has changed."""
+        """Reads the topology, and changes it if the fleet has changed."""
         known = None if self._current is None else self._current.version
-        found = await term.run(get_topology(known))
-        if found is not None:
-            self._current, self._state = found, ReconcileState(offline=self._state.offline)
+        newer = await term.run(get_topology(known))
+        if newer is not None:
+            self._current = newer
+            self._state = ReconcileState(offline=self._state.offline)
         assert self._current is not None
         topology = self._current.topology
         if topology is None or topology.adapt is None:
             return EVERY_S
         agents = await self._present_agents(term)
         names = {agent.name for agent in agents}
-        step = reconcile(topology, names, mean_load(agents), self._state, clock.monotonic())
-        self._state = step.state
+        action = reconcile(topology, names, mean_load(agents), self._state, clock.monotonic())
+        self._state = action.state
         self.counts["looks"] += 1
-        if step.topology is not None:
-            await self.replace(term, self._current.version, step.topology, step.reason)
+        if action.topology is not None:
+            await self.replace(term, self._current.version, action.topology, action.reason)
         return EVERY_S
 
     async def _present_agents(self, term: LeadershipTerm) -> list[AgentView]:
-        """The agents that are there, in workers or outside of them."""
-        news = await term.run(calls.get_agents(self._directory.revision))
-        self._directory.apply(news, clock.monotonic())
+        """Returns the agents that are there, in workers or outside of them."""
+        delta = await term.run(calls.get_agents(self._directory.revision))
+        self._directory.apply(delta, clock.monotonic())
         return self._directory.find(AgentQuery())
 
     async def replace(
         self, term: LeadershipTerm, version: int, topology: Topology, why: str
     ) -> None:
-        """Set a topology in place of a version, unless somebody else has replaced that."""
+        """Sets a topology in place of a version, unless somebody else has replaced that."""
         try:
             await current.set_topology(
                 term.engine,
@@ -87,5 +90,5 @@ class TopologyReconciler(LeaderService):
 
 
 def mean_load(agents: Sequence[AgentView]) -> float:
-    """The average load of agents, 0 to 1; 0 without any."""
+    """Returns the average load of agents, 0 to 1; 0 without any."""
     return sum(agent.load for agent in agents) / len(agents) if agents else 0.0

@@ -35,40 +35,41 @@ class Problem(JSONFields):
 
 
 def check_topology(topology: Topology) -> Topology:
-    """Return the topology if it is valid.
+    """Returns the topology if it is valid.
 
     The error has `rule`, `agents` and `problems`, which are all of them.
     Raises InvalidInput (invalid-topology) with its first problem.
     """
-    found = find_problems(topology)
-    if found:
-        more = f" ({len(found) - 1} more wrong)" if len(found) > 1 else ""
+    problems = find_problems(topology)
+    if problems:
+        more = f" ({len(problems) - 1} more wrong)" if len(problems) > 1 else ""
         raise InvalidInput(
-            found[0].message + more,
+            problems[0].message + more,
             code="invalid-topology",
-            rule=found[0].rule,
-            agents=list(found[0].agents),
-            problems=[one.to_json() for one in found],
+            rule=problems[0].rule,
+            agents=list(problems[0].agents),
+            problems=[problem.to_json() for problem in problems],
         )
     return topology
 
 
 def find_problems(topology: Topology) -> tuple[Problem, ...]:
-    """All problems of a topology; none if it is valid."""
-    found = [*_members(topology), *_names(topology), *_loops(topology)]
-    if not found:  # the graph would only repeat these problems
-        found += _graph_problems(topology)
-    return tuple(found)
+    """Returns all problems of a topology; none if it is valid."""
+    problems = [*_members(topology), *_names(topology), *_loops(topology)]
+    if not problems:  # the graph would only repeat these problems
+        problems += _graph_problems(topology)
+    return tuple(problems)
 
 
-def _problem(rule: str, words: str, agents: Sequence[str]) -> Problem:
-    return Problem(rule, words.format(join_names(agents, NAMED_MAX)), tuple(agents))
+def _problem(rule: str, template: str, agents: Sequence[str]) -> Problem:
+    return Problem(rule, template.format(join_names(agents, NAMED_MAX)), tuple(agents))
 
 
 # -- names -----------------------------------------------------------------------------------------
 
 
 def _members(topology: Topology) -> Iterator[Problem]:
+    """Yields the problems of size, and of agents that are listed twice."""
     if not topology.members:
         yield Problem("size", "A topology needs members: give at least one agent.", ())
     if len(topology.members) > MEMBERS_MAX:
@@ -78,10 +79,10 @@ def _members(topology: Topology) -> Iterator[Problem]:
     twice = _duplicates(topology.members)
     if twice:
         yield _problem("duplicate", "Members that are listed twice: {}.", twice)
-    grouped = _duplicates([one for group in topology.groups for one in group])
+    grouped = _duplicates([agent for group in topology.groups for agent in group])
     if grouped:
         yield _problem("duplicate", "Agents in more than one group, or twice in one: {}.", grouped)
-    managers = _duplicates([low for low, _ in dict.fromkeys(topology.reports)])
+    managers = _duplicates([report for report, _ in dict.fromkeys(topology.reports)])
     if managers:
         yield _problem("two-managers", "Agents that report to more than one: {}.", managers)
 
@@ -91,8 +92,9 @@ def _duplicates(names: Sequence[str]) -> list[str]:
 
 
 def _names(topology: Topology) -> Iterator[Problem]:
+    """Yields the problems of agents that are no members, and of a missing hub."""
     members = set(topology.members)
-    unknown = [one for one in topology.named_agents() if one not in members]
+    unknown = [agent for agent in topology.named_agents() if agent not in members]
     if unknown:
         yield _problem("unknown-agent", "Agents that are not members: {}.", unknown)
     if topology.kind == "star" and not topology.hub and topology.members:
@@ -100,9 +102,9 @@ def _names(topology: Topology) -> Iterator[Problem]:
 
 
 def _loops(topology: Topology) -> Iterator[Problem]:
-    """Agents with a link to themselves. A ring of one is refused by its size."""
+    """Yields a problem for the agents that have a link to themselves."""
     given = (*topology.links, *topology.reports)
-    loops = list(dict.fromkeys(one for one, other in given if one == other))
+    loops = list(dict.fromkeys(agent for agent, other in given if agent == other))
     if loops:
         yield _problem(
             "self-loop", "Agents with a link or reporting line to themselves: {}.", loops
@@ -119,15 +121,16 @@ def _graph_problems(topology: Topology) -> Iterator[Problem]:
     if topology.kind == "tree":
         yield from _roots(topology)
     yield from _reports(topology)
-    orphans = [one for one in graph if not graph[one]] if len(graph) > 1 else []
+    orphans = [agent for agent in graph if not graph[agent]] if len(graph) > 1 else []
     if orphans:
         yield _problem("orphan", "Agents without a link: {}.", orphans)
     parts = sorted(connected_components(graph), key=len)
+    # The largest part counts as the graph, and single agents were reported as orphans.
     apart = [part for part in parts[:-1] if len(part) > 1]
     if apart:
         cut_off = sorted(apart[0])
-        words = f"The graph has {len(parts)} disconnected parts; one is: {{}}."
-        yield _problem("disconnected", words, cut_off)
+        template = f"The graph has {len(parts)} disconnected parts; one is: {{}}."
+        yield _problem("disconnected", template, cut_off)
     if topology.acyclic:
         yield from _cycle(
             topology.all_links(), "The links have a cycle: {}.", one_way=topology.one_way
@@ -135,8 +138,8 @@ def _graph_problems(topology: Topology) -> Iterator[Problem]:
 
 
 def _roots(topology: Topology) -> Iterator[Problem]:
-    below = {low for low, _ in topology.reports}
-    roots = [one for one in topology.members if one not in below]
+    below = {report for report, _ in topology.reports}
+    roots = [agent for agent in topology.members if agent not in below]
     if len(roots) > 1:
         yield _problem(
             "roots", "A tree has one root, but these agents report to nobody: {}.", roots
@@ -144,25 +147,27 @@ def _roots(topology: Topology) -> Iterator[Problem]:
 
 
 def _reports(topology: Topology) -> Iterator[Problem]:
-    """Reporting lines have no cycle, and an agent may send to the one it reports to."""
+    """Yields the problems of reporting lines: a cycle, or no link to the manager."""
     yield from _cycle(topology.reports, "The reporting lines have a cycle: {}.", one_way=True)
     if topology.kind != "graph":
         return
-    links = set(topology.links) | {(b, a) for a, b in topology.links if not topology.one_way}
-    silent = [low for low, high in topology.reports if (low, high) not in links]
+    links = set(topology.links)
+    if not topology.one_way:
+        links |= {(end, start) for start, end in topology.links}
+    silent = [report for report, manager in topology.reports if (report, manager) not in links]
     if silent:
-        words = "Agents without a link to the one they report to: {}."
-        yield _problem("unlinked-report", words, silent)
+        template = "Agents without a link to the one they report to: {}."
+        yield _problem("unlinked-report", template, silent)
 
 
-def _cycle(links: Iterable[tuple[str, str]], words: str, *, one_way: bool) -> Iterator[Problem]:
+def _cycle(links: Iterable[tuple[str, str]], template: str, *, one_way: bool) -> Iterator[Problem]:
     path = find_cycle(make_graph((), links, one_way=one_way), one_way=one_way)
     if not path:
         return
     cycle_text = " - ".join(
         [*path[:NAMED_MAX], "..."] if len(path) > NAMED_MAX else [*path, path[0]]
     )
-    yield Problem("cycle", words.format(cycle_text), tuple(path))
+    yield Problem("cycle", template.format(cycle_text), tuple(path))
 
 
 Graph = Mapping[str, Sequence[str]]
@@ -170,7 +175,7 @@ Graph = Mapping[str, Sequence[str]]
 
 
 def make_graph(nodes: Iterable[str], links: Iterable[tuple[str, str]], *, one_way: bool) -> Graph:
-    """The graph of these nodes and links. Repeated links count once."""
+    """Returns the graph of these nodes and links. Repeated links count once."""
     graph: dict[str, dict[str, None]] = {node: {} for node in nodes}
     for start, end in links:
         graph.setdefault(start, {})[end] = None
@@ -181,31 +186,36 @@ def make_graph(nodes: Iterable[str], links: Iterable[tuple[str, str]], *, one_wa
 
 
 def connected_components(graph: Graph) -> Iterator[set[str]]:
-    """The parts of a two-way graph that have no link to each other."""
+    """Yields the parts of a two-way graph that have no link to each other."""
     seen: set[str] = set()
     for node in graph:
         if node not in seen:
             part = {node}
             queue = [node]
             for reached in queue:
-                queue += (one for one in graph[reached] if one not in part)
+                queue += (neighbor for neighbor in graph[reached] if neighbor not in part)
                 part.update(graph[reached])
             seen |= part
             yield part
 
 
 def find_cycle(graph: Graph, *, one_way: bool) -> list[str]:
-    """The nodes of one cycle in their order; empty if there is none."""
+    """Returns the nodes of one cycle in their order; empty if there is none."""
     finished: set[str] = set()
     for start in graph:
-        path = {} if start in finished else {start: ("", iter(graph[start]))}
+        if start in finished:
+            continue
+        # A depth-first search. For each node on the path: its parent, and its unvisited neighbours.
+        path = {start: ("", iter(graph[start]))}
         while path:
             node = next(reversed(path))
             parent, neighbors = path[node]
             neighbor = next(neighbors, None)
             if neighbor is None:
-                finished.add(path.popitem()[0])
+                del path[node]
+                finished.add(node)
             elif neighbor in path:
+                # The way back along a two-way link is no cycle.
                 if one_way or neighbor != parent:
                     nodes = list(path)
                     return nodes[nodes.index(neighbor) :]

@@ -63,17 +63,20 @@ class CoordqBackend(BaseTaskBackend):
             "run_after": task.run_after and task.run_after.isoformat(),
         }
         options = {"max_attempts": 1, **self.options, "priority": _priority(task.priority)}
-        at = task.run_after and max(task.run_after.timestamp(), 0)
-        handle = get_client().tasks.enqueue(NAME, call, **options, queue=task.queue_name, at=at)
+        run_at = task.run_after and max(task.run_after.timestamp(), 0)
+        handle = get_client().tasks.enqueue(NAME, call, **options, queue=task.queue_name, at=run_at)
         result = _new_result(task, handle.id, call)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> TaskResult[Any, Any]:
         """Reads a result. Raises TaskResultDoesNotExist, also when it has expired."""
+        if not is_id(str(result_id)):
+            raise TaskResultDoesNotExist(result_id)
         tasks = get_client().tasks
         try:
-            if is_id(str(result_id)) and (record := tasks.get(result_id)).name == NAME:
+            record = tasks.get(result_id)
+            if record.name == NAME:
                 return _read_result(record, tasks.steps(result_id))
         except TaskNotFound as error:
             raise TaskResultDoesNotExist(result_id) from error
@@ -82,8 +85,9 @@ class CoordqBackend(BaseTaskBackend):
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Checks the names of the queues and the options."""
         where = f"TASKS[{self.alias!r}]"
-        if own := {"at", "delay", "id", "priority", "queue", "unique"}.intersection(self.options):
-            message = f"{where}: the option {min(own)!r} belongs to a single task. Remove it."
+        forbidden = {"at", "delay", "id", "priority", "queue", "unique"}.intersection(self.options)
+        if forbidden:
+            message = f"{where}: the option {min(forbidden)!r} belongs to a single task. Remove it."
             return [checks.Error(message, id="coordq.E002")]
         try:
             for queue in self.queues or {"default"}:
@@ -94,6 +98,7 @@ class CoordqBackend(BaseTaskBackend):
 
 
 def _priority(number: int) -> str:
+    """Maps Django's numeric priority to one of coordq's four."""
     if number > 0:
         return "critical" if number >= CRITICAL_FROM else "high"
     return "low" if number < 0 else "normal"
@@ -122,6 +127,7 @@ def _new_result(task: Task[Any, Any], task_id: str, call: dict[str, Any]) -> Tas
 
 
 def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any, Any]:
+    """Builds Django's result from a coordq task and its steps. Raises InvalidTask."""
     call = record.args or {}
     task = import_string(call["path"])
     if not isinstance(task, Task):
@@ -132,13 +138,17 @@ def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any,
         run_after=call["run_after"] and datetime.fromisoformat(call["run_after"]),
         backend=call["backend"],
     )
-    notes = sorted((one.result for one in steps), key=lambda one: (one["fence"], "error" in one))
-    starts = [one for one in notes if "worker" in one]
-    errors = [TaskError(**one["error"]) for one in notes if "error" in one]
+    # `_run` stores a note when a run starts, and one when it fails. The fence orders the runs.
+    notes = [step.result for step in steps]
+    notes.sort(key=lambda note: (note["fence"], "error" in note))
+    starts = [note for note in notes if "worker" in note]
+    errors = [TaskError(**note["error"]) for note in notes if "error" in note]
     status = _STATUSES.get(record.state, TaskResultStatus.READY)
-    if status == TaskResultStatus.FAILED and not (notes and "error" in notes[-1]):
+    last_run_has_error = bool(notes) and "error" in notes[-1]
+    if status == TaskResultStatus.FAILED and not last_run_has_error:
         kind = "TaskCancelled" if record.state == "cancelled" else "TaskFailed"
-        text = "{}: {}".format(*map((record.error or {}).get, ("type", "message")))
+        error = record.error or {}
+        text = f"{error.get('type')}: {error.get('message')}"
         errors.append(TaskError(exception_class_path=f"coordq.errors.{kind}", traceback=text))
     result = replace(
         _new_result(task, record.id, call),
@@ -147,13 +157,14 @@ def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any,
         last_attempted_at=_time(starts[-1]["ms"]) if starts else None,
         finished_at=_time(record.since_ms) if record.state.ended else None,
         errors=errors,
-        worker_ids=[one["worker"] for one in starts],
+        worker_ids=[note["worker"] for note in starts],
     )
     object.__setattr__(result, "_return_value", record.result)  # as Django's own backends do
     return result
 
 
 async def _run(ctx: Context, **_call: Any) -> Any:
+    """Runs one Django task, and sends Django's signals. It is the handler of `django.task`."""
     record = await ctx.client.tasks.get(ctx.task_id)
     await _store_as_step(ctx, "start", worker=record.worker, ms=record.since_ms)
     result = await sync_to_async(_read_result)(record, await ctx.client.tasks.steps(ctx.task_id))
@@ -166,10 +177,10 @@ async def _run(ctx: Context, **_call: Any) -> Any:
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         text = "".join(format_exception(error)).encode(errors="replace").decode()
-        found = {"exception_class_path": path, "traceback": text[-TRACEBACK_MAX:]}
-        await _store_as_step(ctx, "error", error=found)
+        error_fields = {"exception_class_path": path, "traceback": text[-TRACEBACK_MAX:]}
+        await _store_as_step(ctx, "error", error=error_fields)
         if ctx.attempt >= ctx.max_attempts:
-            result.errors.append(TaskError(**found))
+            result.errors.append(TaskError(**error_fields))
             await _finish(result, TaskResultStatus.FAILED, None)
         raise
     await _finish(result, TaskResultStatus.SUCCESSFUL, value)
@@ -192,10 +203,10 @@ async def _send(signal: Any, result: TaskResult[Any, Any]) -> None:
 
 
 def backend_agents() -> list[Agent]:
-    """The agent that runs Django's tasks; none if no backend is coordq's."""
-    backends = [one for one in task_backends.all() if isinstance(one, CoordqBackend)]
+    """Returns the agent that runs Django's tasks; none if no backend is coordq's."""
+    backends = [backend for backend in task_backends.all() if isinstance(backend, CoordqBackend)]
     middleware = [import_string(path)() for path in read_settings()["TASKS_MIDDLEWARE"]]
     agent = Agent("django.tasks", middleware=middleware)
     agent.task(name=NAME)(_run)
-    agent.more_queues = tuple(sorted({queue for one in backends for queue in one.queues}))
+    agent.more_queues = tuple(sorted({queue for backend in backends for queue in backend.queues}))
     return [agent] if backends else []

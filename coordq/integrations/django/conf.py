@@ -29,25 +29,30 @@ EXPORTED: Final = ("URL", "NAMESPACE", "CONSENSUS")
 
 
 def read_settings() -> dict[str, Any]:
-    """The setting with its defaults. Raises InvalidOption for an unknown key or a wrong type."""
-    given = getattr(settings, "COORDQ", {})
-    if not isinstance(given, dict):
+    """Returns the setting with its defaults.
+
+    Raises InvalidOption for an unknown key or a wrong type.
+    """
+    configured = getattr(settings, "COORDQ", {})
+    if not isinstance(configured, dict):
         raise InvalidOption('The setting COORDQ must be a dict, such as {"URL": "redis://..."}.')
-    for key, value in given.items():
+    for key, value in configured.items():
         if key not in _KEYS:
             hint = did_you_mean(str(key).upper(), _KEYS) or f"; use {', '.join(_KEYS)}."
             raise InvalidOption(f"The setting COORDQ has no key {key!r}{hint}", option=key)
-        if not isinstance(value, _KEYS[key][1]):
+        _, expected_type, expected = _KEYS[key]
+        if not isinstance(value, expected_type):
             raise InvalidOption(
-                f"COORDQ[{key!r}] must be {_KEYS[key][2]}, not {type(value).__name__}.", option=key
+                f"COORDQ[{key!r}] must be {expected}, not {type(value).__name__}.", option=key
             )
-    if given.get("NAMESPACE") and re.search("[?&]ns=", given.get("URL") or get("URL") or ""):
+    url = configured.get("URL") or get("URL") or ""
+    if configured.get("NAMESPACE") and re.search("[?&]ns=", url):
         raise InvalidOption("COORDQ['NAMESPACE'] and ns= in the URL are both set: remove one.")
-    return {key: given.get(key, default) for key, (default, _, _) in _KEYS.items()}
+    return {key: configured.get(key, default) for key, (default, _, _) in _KEYS.items()}
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
-    """The system check. It does not connect to Redis."""
+    """Returns the system check. It does not connect to Redis."""
     try:
         values = read_settings()
         parse(values["URL"], namespace=values["NAMESPACE"])

@@ -36,8 +36,10 @@ def close_old_connections() -> None:
 
     Raises Refused (open-transaction) if an atomic block was left open.
     """
+    if not settings.configured:
+        return
     left_open = []
-    for connection in connections.all(initialized_only=True) if settings.configured else ():
+    for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         if connection.in_atomic_block:
             left_open.append(connection.alias)
@@ -64,7 +66,8 @@ def close_connections() -> None:
 def refuse_isolation_in_tests(task: str) -> None:
     """Raises Reject during Django's tests, whose databases a new process would not know."""
     # Django has no public way to ask whether `setup_test_environment` is in effect.
-    if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    if hasattr(test_state, "saved_data"):
         raise Reject(
             f'{task} has isolation="process", so it would use your real database instead of '
             "Django's test database. In a test, call it as a function."
@@ -89,8 +92,12 @@ async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
 
 def _forget_connections() -> None:
     """Makes a process that a handler has forked open connections and pools of its own."""
-    for connection in connections.all() if settings.configured else ():
-        if not getattr(connection, "is_in_memory_db", bool)():
+    if not settings.configured:
+        return
+    for connection in connections.all():
+        # SQLite in memory exists only in its connection, so the fork has to keep that.
+        is_in_memory = hasattr(connection, "is_in_memory_db") and connection.is_in_memory_db()
+        if not is_in_memory:
             pools = getattr(connection, "_connection_pools", {})
             _inherited.extend((connection, *pools.values()))
             pools.clear()

@@ -45,11 +45,14 @@ def discover_agents() -> list[Agent]:
     for module in names:
         import_module(module)
     prefixes = tuple(f"{module}." for module in names)
-    modules = [one for name, one in sys.modules.copy().items() if f"{name}.".startswith(prefixes)]
-    found = [value for module in modules for value in vars(module).values()]
+    # These modules, and all their submodules that have been imported.
+    modules = [
+        module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)
+    ]
+    module_globals = [value for module in modules for value in vars(module).values()]
     # isinstance() would evaluate Django's lazy objects
-    agents = [one for one in found if issubclass(type(one), Agent)]
-    agents += [one.handler.agent for one in found if type(one) is TaskFunction]
+    agents = [value for value in module_globals if issubclass(type(value), Agent)]
+    agents += [value.handler.agent for value in module_globals if type(value) is TaskFunction]
     if django.VERSION >= (6,):
         from coordq.integrations.django.backend import backend_agents
 

@@ -38,7 +38,7 @@ Command = tuple[Argument, ...]
 
 
 def check_rq_address(address: RedisURL) -> None:
-    """Raise InvalidSetting unless one script can reach RQ's keys and coordq's at this address."""
+    """Raises InvalidSetting unless one script can reach RQ's keys and coordq's at this address."""
     if address.kind in {"cluster", "fake"}:
         raise InvalidSetting(
             f"RQ's queues cannot be used at {address.shown}: one script takes a job from RQ and "
@@ -60,7 +60,7 @@ class ForkReadyPool(redis.ConnectionPool):
         super().__init__(**options)
         self._spare: Any = super().make_connection()
         self._socket: object = None
-        """That of the spare at the fork."""
+        """The socket that the spare connection had at the fork."""
         self._spare_owner: tuple[int, int] | None = None
         """The process and the thread that may take the spare."""
         self._is_taken = False
@@ -68,7 +68,7 @@ class ForkReadyPool(redis.ConnectionPool):
         self._fresh_until = 0.0
 
     def before_fork(self) -> None:
-        """Open the spare anew, unless it is clean and was used a short time ago."""
+        """Opens the spare anew, unless it is clean and was used a short time ago."""
         if isinstance(self._spare, redis.SSLConnection):
             return  # the state of TLS is in the process
         if not (self._is_clean[0] and clock.monotonic() < self._fresh_until):
@@ -89,7 +89,7 @@ class ForkReadyPool(redis.ConnectionPool):
             self._spare_owner = None
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
-        """The spare if this thread may use it and it is idle; else one of the pool."""
+        """Returns the spare if this thread may use it and it is idle; else one of the pool."""
         if self._spare_owner == (os.getpid(), threading.get_ident()) and not self._is_taken:
             self._is_clean[0] = False
             with suppress(RedisError, OSError):  # the server has closed it
@@ -100,9 +100,10 @@ class ForkReadyPool(redis.ConnectionPool):
         return super().get_connection(*args, **options)
 
     def release(self, connection: Any) -> None:
-        """Take a connection back. redis-py closes one whose reply it has not read."""
+        """Takes a connection back. redis-py closes one whose reply it has not read."""
         if connection is self._spare:
-            self._is_taken, self._is_clean[0] = False, self._has_same_socket()
+            self._is_taken = False
+            self._is_clean[0] = self._has_same_socket()
         else:
             super().release(connection)
 
@@ -111,7 +112,7 @@ class ForkReadyPool(redis.ConnectionPool):
 
 
 class _EvalScript(Script):
-    """Is sent whole, because redis-py loads scripts with SCRIPT, which a service may disable."""
+    """A script that is sent whole with EVAL, since a service may disable SCRIPT LOAD."""
 
     def __call__(self, keys: Any = None, args: Any = None, client: Any = None) -> Any:
         client = self.registered_client if client is None else client
@@ -120,13 +121,15 @@ class _EvalScript(Script):
 
 
 class _EvalClient(Redis):
+    """A redis-py client whose scripts need no SCRIPT command."""
+
     def close(self) -> None:
         """Also closes the pool. `from_pool` would arrange that, but redis-py 5.0.0 lacks it."""
         super().close()
         self.connection_pool.disconnect()
 
     def register_script(self, script: Any) -> Script:
-        """For RQ's scripts: those of its scheduler's lock, of rate limits and of unique jobs."""
+        """Returns a script for RQ's scheduler lock, rate limits or unique jobs."""
         return _EvalScript(self, script)
 
 
@@ -152,17 +155,22 @@ class _MasterPool(SentinelConnectionPool):
     def __init__(self, engine: Engine, **options: Any) -> None:
         super().__init__(engine.address.service, self, **options)
         assert isinstance(engine.locator, SentinelLocator)
-        self._address, self._master = engine.address, engine.locate(0)
+        self._address = engine.address
+        self._master = engine.locate(0)
         self._locators = {os.getpid(): engine.locator}
 
     def _locator(self) -> SentinelLocator:
-        """A fork gets its own, since another thread may have held the locks of the engine's."""
+        """Returns this process's locator of the master.
+
+        A forked child creates its own, since another thread may have held the locks of the
+        inherited one at the moment of the fork.
+        """
         if os.getpid() not in self._locators:
             self._locators[os.getpid()] = SentinelLocator(self._address)
         return self._locators[os.getpid()]
 
     def discover_master(self, _service: str) -> tuple[str, int]:
-        """What redis-py asks its `Sentinel` for each new connection."""
+        """Returns the master's host and port. redis-py calls this for each new connection."""
         try:
             self._master = self._locator().locate(0, refresh=True)
         except (ConnectionLost, CoordqError) as error:
@@ -170,14 +178,17 @@ class _MasterPool(SentinelConnectionPool):
         return self._master.options["host"], self._master.options["port"]
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
-        """A connection to the present master."""
+        """Returns a connection to the present master."""
         if self._locator().replaced(self._master):
             self.get_master_address()  # closes the connections to the old one
         return super().get_connection(*args, **options)
 
 
 def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -> Redis:
-    """A client for RQ's code, on the engine's server. Raises InvalidSetting on a Cluster."""
+    """Returns a client for RQ's code, on the engine's server.
+
+    Raises InvalidSetting on a Cluster.
+    """
     address = engine.address
     check_rq_address(address)
     endpoint = engine.locate(0)
@@ -200,7 +211,7 @@ def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -
 
 
 def check_rq_keys(client: Redis, namespace: str) -> None:
-    """Raise RedisAccessDenied if the client's user may not use RQ's keys."""
+    """Raises RedisAccessDenied if the client's user may not use RQ's keys."""
     try:
         client.exists(f"{rq_key_prefix()}:queues")
     except redis.exceptions.NoPermissionError as error:
@@ -211,7 +222,7 @@ def check_rq_keys(client: Redis, namespace: str) -> None:
 
 
 def check_same_database(client: Redis, rq_url: str, *, shown: str) -> None:
-    """Raise InvalidSetting unless `rq_url` leads to the client's database, which is at `shown`."""
+    """Raises InvalidSetting unless `rq_url` leads to the client's database, which is at `shown`."""
     try:
         with Redis.from_url(rq_url, socket_timeout=CONNECT_TIMEOUT_S) as other:
             why = compare_databases(client, other)
@@ -227,7 +238,11 @@ def check_same_database(client: Redis, rq_url: str, *, shown: str) -> None:
 
 
 def compare_databases(client: Redis, other: Redis) -> str:
-    """What `other` is if it does not lead to the client's database; else "". Raises RedisError."""
+    """Checks whether two clients reach the same database, by writing a key through one.
+
+    Returns:
+        "" if they do, and else words for an error message, such as "another server or database".
+    """
     probe = f"{rq_key_prefix()}:coordq-probe:{os.urandom(8).hex()}"  # a key that --rq allows
     try:
         client.set(probe, 1, ex=60)
@@ -239,7 +254,10 @@ def compare_databases(client: Redis, other: Redis) -> str:
 
 
 def url_of(client: Redis) -> str:
-    """The URL of an application's client. Raises InvalidSetting if no URL can describe it."""
+    """Returns the URL of an application's client.
+
+    Raises InvalidSetting if no URL can describe it.
+    """
     pool: Any = getattr(client, "connection_pool", None)
     if pool is None or pool.connection_kwargs.get("credential_provider"):
         raise InvalidSetting(
@@ -262,14 +280,14 @@ def url_of(client: Redis) -> str:
     if sentinel := getattr(pool, "sentinel_manager", None):
         scheme = f"{scheme}+sentinel"
         service = f"/{quote(pool.service_name, safe='')}"
-        servers = [one.connection_pool.connection_kwargs for one in sentinel.sentinels]
-        theirs = sentinel.sentinel_kwargs
-        query |= {
-            f"sentinel_{one}": theirs[one] for one in ("username", "password") if theirs.get(one)
-        }
-        if scheme.startswith("rediss") and not theirs.get("ssl"):
+        servers = [node.connection_pool.connection_kwargs for node in sentinel.sentinels]
+        sentinel_options = sentinel.sentinel_kwargs
+        for name in ("username", "password"):
+            if sentinel_options.get(name):
+                query[f"sentinel_{name}"] = sentinel_options[name]
+        if scheme.startswith("rediss") and not sentinel_options.get("ssl"):
             query["sentinel_ssl"] = "false"
-    hosts = ((one.get("host", "localhost"), one.get("port", 6379)) for one in servers)
+    hosts = ((server.get("host", "localhost"), server.get("port", 6379)) for server in servers)
     netloc = ",".join(
         f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in hosts
     )
@@ -277,11 +295,12 @@ def url_of(client: Redis) -> str:
 
 
 def _tls_query(options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the query parameters of a URL for the TLS options of a redis-py client."""
     query = {name: value for name, value in options.items() if name.startswith("ssl_") and value}
     required = options.get("ssl_cert_reqs", "required") or 0  # None means no verification
-    query["ssl_cert_reqs"] = (
-        ("none", "optional", "required")[required] if isinstance(required, int) else required
-    )
+    if isinstance(required, int):
+        required = ("none", "optional", "required")[required]  # the values of ssl.VerifyMode
+    query["ssl_cert_reqs"] = required
     if "ssl_check_hostname" in options:
         query["ssl_check_hostname"] = bool(options["ssl_check_hostname"])
     elif not signature(redis.SSLConnection).parameters["ssl_check_hostname"].default:
@@ -290,12 +309,12 @@ def _tls_query(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_outage(error: Exception) -> bool:
-    """Whether an error is about Redis, and not about what one key holds."""
+    """Returns whether an error is about Redis, and not about what one key holds."""
     return isinstance(error, RedisError) and "WRONGTYPE" not in str(error)
 
 
 def watch_and_get(transaction: Pipeline, *keys: str) -> list[bytes | None]:
-    """Read keys now, and let a transaction that is being filled fail if they change."""
+    """Reads keys now, and lets a transaction that is being filled fail if they change."""
     transaction.immediate_execute_command("WATCH", *keys)
     transaction.explicit_transaction = True  # or redis-py sends the next commands one by one
     values: list[bytes | None] = transaction.immediate_execute_command("MGET", *keys)
@@ -303,12 +322,12 @@ def watch_and_get(transaction: Pipeline, *keys: str) -> list[bytes | None]:
 
 
 def wait_for_list(key: str) -> Command:
-    """Blocks until a list has an entry, and leaves the list as it is."""
+    """Returns a command that blocks until a list has an entry, and leaves the list as it is."""
     return ("BLMOVE", key, key, "LEFT", "LEFT", BLOCK_S)
 
 
 def wait_for_markers(keys: Collection[str]) -> Command:
-    """Blocks until one of coordq's wake-up keys has an entry, and takes it."""
+    """Returns a command that blocks until one of coordq's wake-up keys has an entry."""
     return ("BZPOPMIN", *sorted(keys), BLOCK_S)
 
 
@@ -328,7 +347,9 @@ class BlockingCommands:
         self._selector.register(self._wake_read, selectors.EVENT_READ)
 
     def wait(self, commands: Collection[Command], timeout_s: float) -> bool:
-        """Wait for one of the commands, for `wake`, or for the timeout; true for a command.
+        """Waits for one of the commands, for `wake`, or for the timeout.
+
+        Returns True for a command.
 
         A command stays sent until it is answered, so the answer may be old. One that fails only
         lets the time pass.
@@ -337,19 +358,19 @@ class BlockingCommands:
             self._send(command)
         answered = False
         for key, _ in self._selector.select(timeout_s):
-            if key.data is None:
+            if key.data is None:  # the pipe of `wake`; connections have their command as data
                 os.read(self._wake_read, 4096)
                 return answered
             answered |= self._receive(key.data)
         return answered
 
     def wake(self) -> None:
-        """End the present or the next wait. Any thread may call this."""
+        """Ends the present or the next wait. Any thread may call this."""
         with suppress(BlockingIOError):
             os.write(self._wake_write, b"1")
 
     def close(self) -> None:
-        """Close the connections."""
+        """Closes the connections."""
         for command in list(self._connections):
             self._drop(command)
         self._selector.close()
@@ -380,5 +401,6 @@ class BlockingCommands:
         for key in list(self._selector.get_map().values()):
             if key.data == command:
                 self._selector.unregister(key.fd)
-        if (connection := self._connections.pop(command, None)) is not None:
+        connection = self._connections.pop(command, None)
+        if connection is not None:
             connection.close()

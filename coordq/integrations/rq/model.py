@@ -54,30 +54,33 @@ class RQJob(JSONFields):
 
 
 def queue_of_tasks(rq_queue: str) -> str:
-    """The queue in coordq for one of RQ's queues."""
+    """Returns the queue in coordq for one of RQ's queues."""
     return task_queue(rq_queue, settings.rq_key_prefix())
 
 
 def job_id_of(task: Task) -> str:
     """RQ's id of the job of a task; "" if it is an ordinary task."""
     is_job = task.spec.name == TASK_NAME  # not `task.name`, which `name_jobs` replaces
-    found = task.args.get("job") if is_job and isinstance(task.args, dict) else ""
-    return found if isinstance(found, str) else ""
+    if not is_job or not isinstance(task.args, dict):
+        return ""
+    job_id = task.args.get("job")
+    return job_id if isinstance(job_id, str) else ""
 
 
 def is_continued(task: Task) -> bool:
-    """Whether a task was cancelled only because its job went on in RQ."""
+    """Returns whether a task was cancelled only because its job went on in RQ."""
     return task.state == "cancelled" and str(task.reason) in CONTINUED
 
 
 def read_time(text: bytes | None) -> int:
     """Reads one of RQ's times, as milliseconds since 1970; 0 if it is none."""
     with suppress(*READ_ERRORS):
-        return read_ms(int(datetime.fromisoformat((text or b"").decode()).timestamp() * 1000))
+        moment = datetime.fromisoformat((text or b"").decode())
+        return read_ms(int(moment.timestamp() * 1000))
     return 0
 
 
 def function_in_description(description: str) -> str:
-    """The function in RQ's default description, `jobs.add(1, 2)`; else "rq.job"."""
+    """Returns the function in RQ's default description, `jobs.add(1, 2)`; else "rq.job"."""
     name, bracket, _ = description.partition("(")
     return name if bracket and FUNCTION_NAME.fullmatch(name) else TASK_NAME

@@ -17,13 +17,13 @@ from coordq.work.worker.settings import WorkerSettings
 
 
 def check_settings(settings: WorkerSettings) -> None:
-    """Raise InvalidSetting without a fitting rq, or for a server that RQ cannot use."""
+    """Raises InvalidSetting without a fitting rq, or for a server that RQ cannot use."""
     check_rq_installed()
     check_rq_address(parse(settings.url))
 
 
 def ask_project(rq: RQSettings, given_url: str | None, namespace: str | None) -> str | None:
-    """The URL of the Redis that has the queues of a Django or Flask project; see `find_url`.
+    """Returns the URL of the Redis with a Django or Flask project's queues; see `find_url`.
 
     Another process loads the project. Raises InvalidSetting, RedisUnreachable.
     """
@@ -31,22 +31,23 @@ def ask_project(rq: RQSettings, given_url: str | None, namespace: str | None) ->
     check_rq_installed()
     command = [sys.executable, "-P", "-m", "coordq.integrations.rq.worker.find_redis"]
     request = json.dumps({"rq": asdict(rq), "where": [given_url, namespace]})
-    done = subprocess.run(command, input=request, stdout=subprocess.PIPE, text=True, check=False)
-    if not done.stdout:
+    process = subprocess.run(command, input=request, stdout=subprocess.PIPE, text=True, check=False)
+    if not process.stdout:
         raise InvalidSetting(
             f"The process that loads {rq.django or rq.flask} has ended with code "
-            f"{done.returncode}. See its output above."
+            f"{process.returncode}. See its output above."
         )
-    answer = json.loads(done.stdout)
+    answer = json.loads(process.stdout)
     if "message" in answer:
-        is_away = answer["code"] == RedisUnreachable.code
-        raise (RedisUnreachable if is_away else InvalidSetting)(answer["message"])
+        if answer["code"] == RedisUnreachable.code:
+            raise RedisUnreachable(answer["message"])
+        raise InvalidSetting(answer["message"])
     url: str | None = answer["url"]
     return url
 
 
 def check_rq_installed() -> None:
-    """Raise InvalidSetting unless rq>=2.12,<4 is installed, and follows RQ_KEY_PREFIX."""
+    """Raises InvalidSetting unless rq>=2.12,<4 is installed, and follows RQ_KEY_PREFIX."""
     try:
         version = metadata.version("rq")
     except metadata.PackageNotFoundError:
@@ -59,7 +60,10 @@ def check_rq_installed() -> None:
 
 
 def _check_key_prefix(version: str) -> None:
-    """`coordq why`, `list` and `top` have no rq to ask, so the variable must be true."""
+    """Raises InvalidSetting unless the installed rq uses the prefix in RQ_KEY_PREFIX.
+
+    `coordq why`, `list` and `top` do not import rq, and so rely on that variable.
+    """
     try:
         used = getattr(import_module("rq.defaults"), "RQ_KEY_PREFIX", "rq")
     except ValueError as error:

@@ -13,7 +13,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.struct_pb2 import Value
 
 from coordq.base.content_hash import digest
-from coordq.fleet.agents.directory import OUTSIDE, AgentView
+from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.model import Task, TaskState
 
@@ -39,7 +39,7 @@ _STATES: Final = {
 
 def skills_of(agent: AgentView) -> list[str]:
     """The agent's tasks. An external agent that names none claims tasks of any name."""
-    names = sorted(agent.tasks) or ([agent.name] if agent.state == OUTSIDE else [])
+    names = sorted(agent.tasks) or ([agent.name] if agent.state == EXTERNAL else [])
     return [name for name in names if not name.startswith(RESERVED)]
 
 

@@ -65,61 +65,69 @@ Rate = tuple[float, float]
 """How many, in how many seconds."""
 
 
-def _check_period(field: str, given: object, shown_value: object) -> float:
-    if isinstance(given, timedelta):
-        given = given.total_seconds()
-    if not is_number(given):
+def _check_period(field: str, value: object, shown_value: object) -> float:
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if not is_number(value):
         raise _invalid(
             field, f"{field}={shown_value!r}: the period must be seconds or a timedelta."
         )
-    if not PERIOD_MIN_S <= given <= PERIOD_MAX_S:
+    if not PERIOD_MIN_S <= value <= PERIOD_MAX_S:
         raise _invalid(
             field, f"{field}={shown_value!r}: the period must lie between a millisecond and a year."
         )
-    return float(given)
+    return float(value)
 
 
-def read_rate(field: str, given: object) -> Rate:
-    """Read a rate or quota: text such as "100/min", or (amount, seconds).
+def read_rate(field: str, value: object) -> Rate:
+    """Reads a rate or quota: text such as "100/min", or (amount, seconds).
 
     Raises InvalidInput (invalid-limit).
     """
-    if isinstance(given, str):
-        return _read_rate_text(field, given)
-    if isinstance(given, tuple | list) and len(given) == 2:  # noqa: PLR2004 - amount and period
-        return _check_amount(field, given[0], given), _check_period(field, given[1], given)
-    raise _invalid(field, f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).")
+    if isinstance(value, str):
+        return _read_rate_text(field, value)
+    if isinstance(value, tuple | list) and len(value) == 2:  # noqa: PLR2004 - amount and period
+        amount, period = value
+        return _check_amount(field, amount, value), _check_period(field, period, value)
+    raise _invalid(field, f"{field}={value!r}: give text {_EXAMPLES}, or (amount, seconds).")
 
 
 def _read_rate_text(field: str, text: str) -> Rate:
+    """Parses `<amount>/<count><unit>`, such as "30/10s". Count or unit may be left out."""
     match = _RATE.fullmatch(text.strip())
-    if match is None or not (match[2] or match[3]):
+    amount_text, count_text, unit_text = match.groups() if match else ("", "", "")
+    if not count_text and not unit_text:
         raise _invalid(field, f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.")
-    unit = match[3].lower()
-    unit_s = _UNITS.get(unit) or _UNITS.get(unit.removesuffix("s")) or (0 if unit else 1)
+    unit = unit_text.lower() or "s"
+    unit_s = _UNITS.get(unit) or _UNITS.get(unit.removesuffix("s"))
     if not unit_s:
         units = ", ".join(word for word in _UNITS if len(word) > 1)
-        raise _invalid(field, f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.")
+        raise _invalid(
+            field, f"{field}={text!r}: {unit_text!r} is not a unit of time; use {units}."
+        )
     try:
-        amount, count = float(match[1]), float(match[2] or 1)
+        amount = float(amount_text)
+        count = float(count_text or 1)
     except ValueError as error:
-        raise _invalid(field, f"{field}={text!r}: {match[1].strip()!r} is not a number.") from error
+        raise _invalid(
+            field, f"{field}={text!r}: {amount_text.strip()!r} is not a number."
+        ) from error
     return _check_amount(field, amount, text), _check_period(field, count * unit_s, text)
 
 
-def _check_amount(field: str, given: object, shown_value: object) -> float:
-    if not is_number(given):
-        raise _invalid(field, f"{field}={shown_value!r}: {given!r} is not a number.")
-    if not 0 < given <= AMOUNT_MAX:
+def _check_amount(field: str, value: object, shown_value: object) -> float:
+    if not is_number(value):
+        raise _invalid(field, f"{field}={shown_value!r}: {value!r} is not a number.")
+    if not 0 < value <= AMOUNT_MAX:
         raise _invalid(
             field,
             f"{field}={shown_value!r}: the amount must be above 0 and at most {AMOUNT_MAX:,}.",
         )
-    if field == "rate" and given != int(given):
+    if field == "rate" and value != int(value):
         raise _invalid(
             field, f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s."
         )
-    return float(given)
+    return float(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,13 +154,19 @@ class Limit(JSONFields):
         _check_limit(self)
 
     def non_default_settings(self) -> dict[str, Any]:
-        """The settings that differ from their defaults."""
-        given = ((at.name, getattr(self, at.name)) for at in fields(self)[1:])
-        usual = {at.name: at.default for at in fields(self)}
-        return {name: value for name, value in given if value != usual[name]}
+        """Returns the settings that differ from their defaults."""
+        return {
+            field.name: getattr(self, field.name)
+            for field in fields(self)
+            if field.name != "name" and getattr(self, field.name) != field.default
+        }
 
     def to_redis(self, shards: int = 1) -> str:
-        """Its value in HASH limits, on each of so many shards."""
+        """Returns the limit's value in HASH limits, which every shard has.
+
+        Eight fields for the scripts are followed by the settings as JSON, for `read_limit`. A
+        capital letter for the window tells the scripts that several shards share the limit.
+        """
         rate, period_s = self.rate or (0, 0)
         quota, quota_s = self.quota or (0, 0)
         settings = self.non_default_settings()
@@ -172,23 +186,27 @@ class Limit(JSONFields):
         return " ".join(map(str, parts))
 
     def describe(self) -> str:
-        """A description, such as `100 in 60 s; 4 at once`."""
+        """Returns a description, such as `100 in 60 s; 4 at once`."""
         parts = []
         if self.rate:
             how = " in any" if self.window == "sliding" else " in"
             burst = f" (up to {self.burst} at once)" if self.burst > 1 else ""
-            parts.append(f"{self.rate[0]:g}{how} {self.rate[1]:g} s{burst}")
+            starts, period_s = self.rate
+            parts.append(f"{starts:g}{how} {period_s:g} s{burst}")
         if self.concurrency:
             policy = f", else {self.on_conflict}" if self.on_conflict != "queue" else ""
             parts.append(f"{self.concurrency} at once{policy}")
         if self.quota:
-            parts.append(f"{format_decimal(self.quota[0])} units in {self.quota[1]:g} s")
+            units, period_s = self.quota
+            parts.append(f"{format_decimal(units)} units in {period_s:g} s")
         return "; ".join(parts)
 
 
-def _check_whole(field: str, value: object, most: int) -> None:
-    if not is_whole(value, 0, most):
-        raise _invalid(field, f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.")
+def _check_whole(field: str, value: object, maximum: int) -> None:
+    if not is_whole(value, 0, maximum):
+        raise _invalid(
+            field, f"{field}={value!r}: give a whole number up to {maximum:,}, 0 for none."
+        )
 
 
 def _check_choice(field: str, value: object, known: dict[str, str]) -> None:
@@ -227,30 +245,30 @@ def _check_limit(limit: Limit) -> None:
         )
 
 
-def make_limit(name: object, **given: Any) -> Limit:
-    """Make a limit; for the settings see `Limit`. Rate and quota may be text.
+def make_limit(name: object, **settings: Any) -> Limit:
+    """Makes a limit; for the settings see `Limit`. Rate and quota may be text.
 
     Raises InvalidInput (invalid-limit, invalid-name).
     """
     known = [field.name for field in fields(Limit)][1:]
-    for field in given:
+    for field in settings:
         if field not in known:
             hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
             raise _invalid(field, f"A limit has no setting {field!r}{hint}")
     for field in ("rate", "quota"):
-        if given.get(field) is not None:
-            given[field] = read_rate(field, given[field])
+        if settings.get(field) is not None:
+            settings[field] = read_rate(field, settings[field])
     slot = encode_limit_name(name)
     if slot.partition(":")[0] == UNIQUE_KEY_LIMIT:
         raise _invalid(
             "name",
             f"The name {name!r} is reserved, since coordq's own limit has it: use another one.",
         )
-    return Limit(slot, **given)
+    return Limit(slot, **settings)
 
 
 def encode_limit_name(text: object) -> str:
-    """Encode `limit` or `limit:key` for Redis.
+    """Encodes `limit` or `limit:key` for Redis.
 
     Raises InvalidInput (invalid-limit, invalid-name).
     """
@@ -276,7 +294,7 @@ def encode_limit_name(text: object) -> str:
 
 
 def check_limits(limits: object, cost: object) -> None:
-    """Check a task's options `limits` and `cost`.
+    """Checks a task's options `limits` and `cost`.
 
     Raises InvalidInput (invalid-limit, invalid-name).
     """
@@ -286,7 +304,8 @@ def check_limits(limits: object, cost: object) -> None:
         )
     for limit in limits:
         name = encode_limit_name(limit).partition(":")[0]
-        if name in (implicit := (*IMPLICIT_LIMITS, UNIQUE_KEY_LIMIT)):
+        implicit = (*IMPLICIT_LIMITS, UNIQUE_KEY_LIMIT)
+        if name in implicit:
             raise _invalid(
                 "limits",
                 f"limits={limit!r}: tasks count against {', '.join(implicit)} without naming them.",
@@ -297,24 +316,25 @@ def check_limits(limits: object, cost: object) -> None:
 
 
 def check_units(field: str, value: object) -> float:
-    """Return `value` as a number of units. Raises InvalidInput (invalid-limit)."""
+    """Returns `value` as a number of units. Raises InvalidInput (invalid-limit)."""
     if not is_number(value, 0, AMOUNT_MAX):
         raise _invalid(field, f"{field}={value!r}: give an int or float, from 0 to {AMOUNT_MAX:,}.")
     return float(value)
 
 
 def read_limit(slot: str, text: bytes | None) -> Limit | None:
-    """Read a value of HASH limits; None when coordq did not write it."""
+    """Reads a value of HASH limits. Returns None when coordq did not write it."""
     if text is None:
         return None
     try:
-        given = read_json(text.split(b" ", 8)[8])
-        if _STORED_QUOTA in check_shape(given, dict):
-            given["quota"] = given.pop(_STORED_QUOTA)
+        # The JSON follows the eight fields that the scripts read, see `Limit.to_redis`.
+        settings = read_json(text.split(b" ", 8)[8])
+        if _STORED_QUOTA in check_shape(settings, dict):
+            settings["quota"] = settings.pop(_STORED_QUOTA)
         for field in ("rate", "quota"):
-            if field in given:
-                given[field] = tuple(check_shape(given[field], [float]))
-        return Limit(slot, **given)
+            if field in settings:
+                settings[field] = tuple(check_shape(settings[field], [float]))
+        return Limit(slot, **settings)
     except READ_ERRORS:
         return None
 

@@ -116,7 +116,7 @@ async def messages(run: ScenarioRun) -> None:
         await bus.delivery(sent.id)
         held = await inbox.receive_many(500)
         await held[0].extend_visibility()
-        await run.call(receive.start_deliveries(0, run.name, [one.entry.given for one in held]))
+        await run.call(receive.start_deliveries(0, run.name, [one.entry.received for one in held]))
         await run.call(receive.extend_consumer(0, run.name, keep_s=60))
         await run_concurrently(one.reject("wrong") for one in held)
     dead = [one.id for one in await bus.dead_letters.list(group=run.name, limit=1000)]

@@ -50,10 +50,10 @@ class BreakerSnapshot:
         if cache_invalidation.BREAKERS.changed_since(self._cleared_s):
             self._read_s = {}
             self._cleared_s = now
-        kept_off = [name for name, state in self.states.copy().items() if state != CLOSED]
+        not_closed = [name for name, state in self.states.copy().items() if state != CLOSED]
         return [
             name
-            for name in dict.fromkeys((*chosen, *kept_off))
+            for name in dict.fromkeys((*chosen, *not_closed))
             if now - self._read_s.get(name, float("-inf")) >= CACHED_S
         ]
 
@@ -63,14 +63,17 @@ class BreakerSnapshot:
 
         names = list(agents)[:AGENTS_MAX]
         began_s = monotonic()
-        found = read_states(self._engine, [breaker_subject(n) for n in names])
-        now = float("-inf") if cache_invalidation.BREAKERS.changed_since(began_s) else monotonic()
+        states = read_states(self._engine, [breaker_subject(name) for name in names])
+        # If this process has changed a breaker during the read, the states are stale at once.
+        read_s = (
+            float("-inf") if cache_invalidation.BREAKERS.changed_since(began_s) else monotonic()
+        )
         if len(self.states) > 2 * AGENTS_MAX:
             self.states = {}
             self._read_s = {}
         for name in names:
-            self.states[name] = found.get(breaker_subject(name), CLOSED)
-            self._read_s[name] = now
+            self.states[name] = states.get(breaker_subject(name), CLOSED)
+            self._read_s[name] = read_s
 
 
 class CandidatePool:
@@ -88,19 +91,19 @@ class CandidatePool:
         self.balancer = balancer
         self._directory = directory
         self._breakers = breakers
-        self._asked = query
+        self._query = query
         self._views: dict[str, AgentView] = {}
         self._seen_s = float("-inf")
 
     def pick(self) -> AgentView:
         """Picks an agent. Raises AgentNotFound when there is none."""
         now_s = monotonic()
-        if now_s - self._seen_s >= CACHED_S or cache_invalidation.AGENTS.changed_since(
-            self._seen_s
-        ):
+        is_old = now_s - self._seen_s >= CACHED_S
+        if is_old or cache_invalidation.AGENTS.changed_since(self._seen_s):
             update_directory(self._engine, self._directory)
-            self._views = {view.name: view for view in self._directory.find_all(self._asked)}
+            self._views = {view.name: view for view in self._directory.find_all(self._query)}
             self._seen_s = now_s
+        # Pick by the cached breaker states, then verify the pick, and repeat if needed.
         while True:
             views = self._views
             states = self._breakers.states
@@ -134,13 +137,14 @@ def _candidate(view: AgentView, states: Mapping[str, str]) -> BalancerCandidate:
 def update_directory(engine: Engine, directory: Directory, *, afresh: bool = False) -> None:
     """Updates the local copy of the registry.
 
-    afresh: also the heartbeats, however recent they are.
+    Args:
+        afresh: Also the heartbeats, however recent they are.
     """
     began_s = monotonic()
     is_changed = cache_invalidation.AGENTS.changed_since(directory.read_s)
     live = afresh or is_changed or directory.is_stale(began_s)
-    news = engine.run(calls.get_agents(directory.revision, live=live))
-    directory.apply(news, began_s)
+    delta = engine.run(calls.get_agents(directory.revision, live=live))
+    directory.apply(delta, began_s)
 
 
 def ping_agents(engine: Engine, timeout: float) -> tuple[AgentPing, ...]:

@@ -31,7 +31,8 @@ class AsyncBalancedCall:
     async def __aenter__(self) -> AgentView:
         """Picks an agent. Raises AgentNotFound when none fits, or all breakers are open."""
         agent = await self._pick()
-        self._agent, self._began_s = agent.name, monotonic()
+        self._agent = agent.name
+        self._began_s = monotonic()
         return agent
 
     async def __aexit__(

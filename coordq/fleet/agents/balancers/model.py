@@ -60,8 +60,10 @@ class AgentObservation:
 class Balancer:
     """Picks one of several agents; a subclass decides how. Thread-safe.
 
-    warm_up_s: how long new agents get a smaller share; 0: not at all. clock: monotonic seconds.
-    rng: the source of random choices.
+    Args:
+        warm_up_s: How long new agents get a smaller share; 0: not at all.
+        clock: Monotonic seconds.
+        rng: The source of random choices.
     """
 
     name: ClassVar[str]
@@ -86,80 +88,87 @@ class Balancer:
         self._begin()
 
     def _begin(self) -> None:
-        """Initialize the state of the subclass."""
+        """Initializes the state of the subclass."""
 
     def pick(self, candidates: Sequence[BalancerCandidate]) -> str | None:
-        """Pick a candidate, which counts as busy until `done`; None when none is available."""
+        """Picks a candidate, which counts as busy until `record_call`; None without one."""
         with self._lock:
             now = self._clock()
-            self._add_candidate(candidates, now)
+            self._track_candidates(candidates, now)
             chosen = self._choose(candidates, now)
             if chosen is None:
                 return None
             self._picks += 1
-            seen = self._seen[chosen.name]
-            seen.in_flight += 1
-            seen.picked = self._picks
+            observation = self._seen[chosen.name]
+            observation.in_flight += 1
+            observation.picked = self._picks
             return chosen.name
 
     def cancel_pick(self, name: str) -> None:
-        """Take a pick back, for which no call was made; nothing is learnt from it."""
+        """Takes a pick back, for which no call was made; nothing is learnt from it."""
         with self._lock:
-            if (seen := self._seen.get(name)) is not None:
-                seen.in_flight = max(0, seen.in_flight - 1)
+            observation = self._seen.get(name)
+            if observation is not None:
+                observation.in_flight = max(0, observation.in_flight - 1)
 
     def record_call(self, name: str, *, ms: float, ok: bool = True) -> None:
-        """Report the end of a call. Agents that are not remembered are ignored."""
+        """Reports the end of a call. Agents that are not remembered are ignored."""
         with self._lock:
-            seen = self._seen.get(name)
-            if seen is None:
+            observation = self._seen.get(name)
+            if observation is None:
                 return
-            seen.in_flight = max(0, seen.in_flight - 1)
-            seen.trust = min(1.0, seen.trust + 0.1) if ok else max(TRUST_MIN, seen.trust / 2)
-            self._learn(name, max(0.0, ms) if ok else max(ms, FAILED_MS), self._clock())
+            observation.in_flight = max(0, observation.in_flight - 1)
+            if ok:
+                observation.trust = min(1.0, observation.trust + 0.1)
+                counted_ms = max(0.0, ms)
+            else:
+                observation.trust = max(TRUST_MIN, observation.trust / 2)
+                counted_ms = max(ms, FAILED_MS)
+            self._learn(name, counted_ms, self._clock())
 
     def _choose(
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
-        """Choose one of the candidates that are available."""
+        """Chooses one of the candidates that are available."""
         raise NotImplementedError
 
     def _learn(self, name: str, ms: float, now: float) -> None:
-        """Learn from the duration of a call; a failure counts as at least FAILED_MS."""
+        """Learns from the duration of a call. A failure counts as at least FAILED_MS."""
 
     def _forget(self, name: str) -> None:
-        """Delete the state of an agent that is no candidate any more."""
+        """Deletes the state of an agent that is no candidate any more."""
 
     def _is_available(self, candidate: BalancerCandidate) -> bool:
-        """Whether the circuit breaker allows a call."""
+        """Returns whether the circuit breaker allows a call."""
         if candidate.breaker == "closed":
             return True
         return candidate.breaker == "half-open" and not self._seen[candidate.name].in_flight
 
     def _share(self, candidate: BalancerCandidate, now: float) -> float:
-        """Its present share: weight x warm-up x trust."""
-        seen = self._seen[candidate.name]
+        """Returns a candidate's present share: weight x warm-up x trust."""
+        observation = self._seen[candidate.name]
         warmth = 1.0
-        if (age_s := now - seen.since_s) < self._warm_up_s:
+        age_s = now - observation.since_s
+        if age_s < self._warm_up_s:
             warmth = COLD + (1 - COLD) * age_s / self._warm_up_s
-        return max(WEIGHT_MIN, candidate.weight * warmth * seen.trust)
+        return max(WEIGHT_MIN, candidate.weight * warmth * observation.trust)
 
     def _busy(self, candidate: BalancerCandidate) -> int:
-        """Its calls in progress: as it reports, or our own if there are more."""
+        """Returns a candidate's calls in progress: as it reports, or ours if they are more."""
         return max(candidate.running, self._seen[candidate.name].in_flight)
 
-    def _add_candidate(self, candidates: Sequence[BalancerCandidate], now: float) -> None:
-        """Add new candidates, and delete some that are gone."""
+    def _track_candidates(self, candidates: Sequence[BalancerCandidate], now: float) -> None:
+        """Adds new candidates, and deletes some that are gone."""
         is_first_pick = not self._seen
-        for one in candidates:
-            if one.name not in self._seen:
+        for candidate in candidates:
+            if candidate.name not in self._seen:
                 # candidates of the first pick are new to us, but warmed up
-                self._seen[one.name] = AgentObservation(
+                self._seen[candidate.name] = AgentObservation(
                     now - self._warm_up_s if is_first_pick else now
                 )
         if len(self._seen) > 2 * len(candidates) + SPARE:
-            present = {one.name for one in candidates}
-            for name in [name for name, seen in self._seen.items() if not seen.in_flight]:
-                if name not in present:
+            present = {candidate.name for candidate in candidates}
+            for name, observation in list(self._seen.items()):
+                if name not in present and not observation.in_flight:
                     del self._seen[name]
                     self._forget(name)

@@ -50,24 +50,26 @@ class RoundRobin(Balancer):
     def _choose(
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
-        return self._next_in_turn([one for one in candidates if self._is_available(one)], now)
+        return self._next_in_turn(
+            [candidate for candidate in candidates if self._is_available(candidate)], now
+        )
 
     def _next_in_turn(
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
-        """The next of these candidates."""
+        """Returns the next of these candidates."""
         best = None
-        most = 0.0
+        best_credit = 0.0
         total = 0.0
-        for one in candidates:
-            share = self._share(one, now)
+        for candidate in candidates:
+            share = self._share(candidate, now)
             total += share
-            credit = self._credit[one.name] = self._credit.get(one.name, 0.0) + share
-            if best is None or credit > most:
-                best = one
-                most = credit
+            credit = self._credit[candidate.name] = self._credit.get(candidate.name, 0.0) + share
+            if best is None or credit > best_credit:
+                best = candidate
+                best_credit = credit
         if best is not None:
-            self._credit[best.name] = most - total
+            self._credit[best.name] = best_credit - total
         return best
 
     def _forget(self, name: str) -> None:
@@ -88,60 +90,63 @@ class LeastConnections(RoundRobin):
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
         ranked = [
-            (self._busy(one) / self._share(one, now), one)
-            for one in candidates
-            if self._is_available(one)
+            (self._busy(candidate) / self._share(candidate, now), candidate)
+            for candidate in candidates
+            if self._is_available(candidate)
         ]
         least = min((rank for rank, _ in ranked), default=0.0)
-        return self._next_in_turn([one for rank, one in ranked if rank <= least], now)
+        return self._next_in_turn([candidate for rank, candidate in ranked if rank <= least], now)
 
 
 class ResponseTime(Balancer):
     """Picks the shortest expected time: a quantile of the last minute, times the calls in progress.
 
-    quantile: "p50", "p95" (the default: rare slow answers count) or "p99".
+    Args:
+        quantile: "p50", "p95" (the default: rare slow answers count) or "p99".
     """
 
     name: ClassVar[str] = "response-time"
 
     def __init__(self, *, quantile: str = "p95", **options: Any) -> None:
-        self._share_of = QUANTILES[check_choice("quantile", quantile, QUANTILES)]
+        self._quantile = QUANTILES[check_choice("quantile", quantile, QUANTILES)]
         self._histograms: dict[str, LatencyHistogram] = {}
         super().__init__(**options)
 
     def quantiles(self, name: str) -> dict[str, float] | None:
-        """p50, p95 and p99 of an agent in the last minute, in ms; None when it had no calls."""
+        """Returns p50, p95 and p99 of an agent's last minute, in ms; None without calls."""
         with self._lock:
             histogram = self._histograms.get(name)
+            if histogram is None:
+                return None
             now = self._clock()
-            found = {
-                key: ms
-                for key, share in QUANTILES.items()
-                if histogram is not None and (ms := histogram.quantile(share, now)) is not None
-            }
-            return found or None
+            durations = {key: histogram.quantile(share, now) for key, share in QUANTILES.items()}
+            return {key: ms for key, ms in durations.items() if ms is not None} or None
 
     def _choose(
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
-        available = [one for one in candidates if self._is_available(one)]
+        available = [candidate for candidate in candidates if self._is_available(candidate)]
         if not available:
             return None
         if (self._picks + 1) % EXPLORE_EVERY == 0:
-            return min(available, key=lambda one: self._seen[one.name].picked)
-        times = {one.name: self._time(one.name, now) for one in available}
+            return min(available, key=lambda candidate: self._seen[candidate.name].picked)
+        times = {candidate.name: self._time(candidate.name, now) for candidate in available}
         known = [ms for ms in times.values() if ms is not None]
         # an agent without durations counts as fast as the fastest, so that it gets calls
         guess = min(known, default=1.0)
-        return min(available, key=lambda one: self._cost(one, times[one.name] or guess, now))
+        return min(
+            available,
+            key=lambda candidate: self._cost(candidate, times[candidate.name] or guess, now),
+        )
 
-    def _cost(self, one: BalancerCandidate, ms: float, now: float) -> tuple[float, int]:
-        waits = self._busy(one) + 1
-        return ms * waits / self._share(one, now), self._seen[one.name].picked
+    def _cost(self, candidate: BalancerCandidate, ms: float, now: float) -> tuple[float, int]:
+        """Returns the expected time of a call, and the number of the last pick to break ties."""
+        waits = self._busy(candidate) + 1
+        return ms * waits / self._share(candidate, now), self._seen[candidate.name].picked
 
     def _time(self, name: str, now: float) -> float | None:
         histogram = self._histograms.get(name)
-        return None if histogram is None else histogram.quantile(self._share_of, now)
+        return None if histogram is None else histogram.quantile(self._quantile, now)
 
     def _learn(self, name: str, ms: float, now: float) -> None:
         histogram = self._histograms.get(name)
@@ -166,9 +171,11 @@ class TwoChoices(Balancer):
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
         pair = self._random_pair(candidates)
-        if not all(self._is_available(one) for one in pair):
-            pair = self._random_pair([one for one in candidates if self._is_available(one)])
-        return min(pair, key=lambda one: self._cost(one, now), default=None)
+        if not all(self._is_available(candidate) for candidate in pair):
+            pair = self._random_pair(
+                [candidate for candidate in candidates if self._is_available(candidate)]
+            )
+        return min(pair, key=lambda candidate: self._cost(candidate, now), default=None)
 
     def _random_pair(self, candidates: Sequence[BalancerCandidate]) -> Sequence[BalancerCandidate]:
         amount = len(candidates)
@@ -176,23 +183,29 @@ class TwoChoices(Balancer):
             return candidates
         first = self._rng.randrange(amount)
         second = self._rng.randrange(amount - 1)
-        return candidates[first], candidates[second + (second >= first)]
+        if second >= first:
+            second += 1  # skips `first`, so that the two differ
+        return candidates[first], candidates[second]
 
-    def _cost(self, one: BalancerCandidate, now: float) -> tuple[float, int]:
-        busy = self._busy(one)
-        seen = self._seen[one.name]
-        ms = self._time(one.name, now)
+    def _cost(self, candidate: BalancerCandidate, now: float) -> tuple[float, int]:
+        """Returns the expected time of a call, and the number of the last pick to break ties."""
+        busy = self._busy(candidate)
+        seen = self._seen[candidate.name]
+        ms = self._time(candidate.name, now)
         if ms is None:
             ms = UNKNOWN_MS if seen.in_flight else 0.0
-        return ms * (busy + 1) / self._share(one, now), seen.picked
+        return ms * (busy + 1) / self._share(candidate, now), seen.picked
 
     def _time(self, name: str, now: float) -> float | None:
-        known = self._times.get(name)
-        return None if known is None else known[0] * math.exp((known[1] - now) / DECAY_S)
+        """Returns an agent's average duration in ms, decayed since its last call, if any."""
+        if name not in self._times:
+            return None
+        mean_ms, updated_s = self._times[name]
+        return mean_ms * math.exp((updated_s - now) / DECAY_S)
 
     def _learn(self, name: str, ms: float, now: float) -> None:
-        mean, at = self._times.get(name, (ms, now))
-        kept = math.exp((at - now) / DECAY_S)
+        mean, updated_s = self._times.get(name, (ms, now))
+        kept = math.exp((updated_s - now) / DECAY_S)
         self._times[name] = (max(ms, mean * kept + ms * (1 - kept)), now)
 
     def _forget(self, name: str) -> None:
@@ -204,17 +217,20 @@ KINDS: Final[dict[str, type[Balancer]]] = {
 }
 
 
-def make_balancer(kind: str, **given: Any) -> Balancer:
-    """Make a balancer: round-robin, least-connections, response-time or two-choices.
+def make_balancer(kind: str, **options: Any) -> Balancer:
+    """Makes a balancer: round-robin, least-connections, response-time or two-choices.
 
-    given: warm_up_s, clock, rng; quantile for response-time. Raises InvalidOption.
+    Raises InvalidOption.
+
+    Args:
+        options: warm_up_s, clock, rng; quantile for response-time.
     """
     if kind not in KINDS:
         raise InvalidOption(
             f"There is no balancer {kind!r}; there are: {', '.join(KINDS)}.", option="kind"
         )
     try:
-        return KINDS[kind](**given)
+        return KINDS[kind](**options)
     except TypeError as error:
         known = "warm_up_s, clock, rng, and quantile of response-time"
         raise InvalidOption(f"A balancer has {known}: {error}.", option="kind") from error
@@ -223,29 +239,33 @@ def make_balancer(kind: str, **given: Any) -> Balancer:
 class LatencyHistogram:
     """Durations in milliseconds. Not thread-safe: the owner holds a lock."""
 
-    __slots__ = ("_before", "_cached", "_now", "_since_s", "_window_s")
+    __slots__ = ("_cached", "_current", "_previous", "_since_s", "_window_s")
 
     def __init__(self, now_s: float, *, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._since_s = now_s
-        self._now: dict[int, int] = {}
-        self._before: dict[int, int] = {}
+        self._current: dict[int, int] = {}
+        self._previous: dict[int, int] = {}
         self._cached: dict[float, float] = {}
 
     def add(self, ms: float, now_s: float) -> None:
-        """Add a duration."""
+        """Adds a duration."""
         self._rotate(now_s)
         bucket = math.ceil(math.log(max(ms, SMALLEST_MS) / SMALLEST_MS) / _LOG)
-        self._now[bucket] = self._now.get(bucket, 0) + 1
+        self._current[bucket] = self._current.get(bucket, 0) + 1
         self._cached.clear()
 
     def quantile(self, share: float, now_s: float) -> float | None:
-        """The longest duration in this share of the cases, 0 to 1; None when it is empty."""
+        """Returns the longest duration in this share of the cases, 0 to 1.
+
+        Returns None when it is empty.
+        """
         self._rotate(now_s)
-        if (known := self._cached.get(share)) is not None:
+        known = self._cached.get(share)
+        if known is not None:
             return known
-        counts = dict(self._before)
-        for bucket, amount in self._now.items():
+        counts = dict(self._previous)
+        for bucket, amount in self._current.items():
             counts[bucket] = counts.get(bucket, 0) + amount
         if not counts:
             return None
@@ -260,10 +280,11 @@ class LatencyHistogram:
         return self._cached[share]
 
     def _rotate(self, now_s: float) -> None:
+        """Starts a new window if the current one is over, and forgets what is too old."""
         age_s = now_s - self._since_s
         if age_s < self._window_s:
             return
-        self._before = self._now if age_s < 2 * self._window_s else {}
-        self._now = {}
+        self._previous = self._current if age_s < 2 * self._window_s else {}
+        self._current = {}
         self._since_s = now_s
         self._cached.clear()

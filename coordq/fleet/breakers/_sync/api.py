@@ -1,5 +1,10 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""`client.breakers`: circuit breakers."""
+"""`client.breakers`: circuit breakers.
+
+A *closed* breaker allows calls, and an *open* one refuses them. A *half-open* one allows a few
+*probes*, each with a *token* under which its result is reported. Redis holds the state;
+`local_state.py` caches it.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +79,7 @@ class BreakersAPI(APIBase):
             ignore: Exceptions that do not count.
 
         Raises:
-            InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid
+            InvalidInput: `ignore` is not valid (`invalid-breaker`), or a name is not valid
                 (`invalid-name`).
             BreakerOpen: On entering the block, the breaker is open. See its `retry_after`.
         """
@@ -94,8 +99,8 @@ class BreakersAPI(APIBase):
         """
         (view,) = self._engine.run(calls.get_breakers(subject))
         if not view.known:
-            found = self.list()
-            names = ", ".join(one.subject for one in found[:20]) or "none yet"
+            views = self.list()
+            names = ", ".join(other.subject for other in views[:20]) or "none yet"
             raise NotFound(
                 f"There is no breaker for {subject!r}; there are: {names}.",
                 code="breaker-not-found",
@@ -123,11 +128,13 @@ class BreakersAPI(APIBase):
         """
         return self._set_thresholds(subject, thresholds)
 
-    def _set_thresholds(self, subject: str, given: dict[str, Any] | None) -> BreakerView:
+    def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
         """Gives a breaker its own thresholds, or with None the default ones."""
         with cache_invalidation.BREAKERS.changing():
             self._engine.run(
-                calls.set_thresholds(subject, None if given is None else make_thresholds(**given))
+                calls.set_thresholds(
+                    subject, None if options is None else make_thresholds(**options)
+                )
             )
         (view,) = self._engine.run(calls.get_breakers(subject))
         return view
@@ -140,12 +147,12 @@ class BreakersAPI(APIBase):
         """Opens a breaker until `reset`. This process follows at once, others within a second."""
         return self._force(subject, "open", by=by, reason=reason)
 
-    def _force(self, subject: str, what: str, *, by: str, reason: str) -> BreakerView:
+    def _force(self, subject: str, action: str, *, by: str, reason: str) -> BreakerView:
         """Opens or closes a breaker, or lets it follow its calls again."""
-        if what == "reset":
+        if action == "reset":
             self.get(subject)
         with cache_invalidation.BREAKERS.changing():
-            self._engine.run(calls.override(subject, what, by=by, reason=reason))
+            self._engine.run(calls.override(subject, action, by=by, reason=reason))
         (view,) = self._engine.run(calls.get_breakers(subject))
         return view
 
@@ -186,16 +193,22 @@ class BreakersAPI(APIBase):
         failed: bool | None,  # noqa: FBT001
         token: str,
     ) -> None:
-        """Counts a call that has ended. failed: None if that says nothing about the subject."""
+        """Counts a call that has ended.
+
+        Args:
+            failed: None if that says nothing about the subject.
+        """
         state = self.cache.state(subject)
         with self.cache.lock:
-            now = False
+            report_is_due = False
             if failed is not None:
-                now = state.count_call(failed=failed, now_s=monotonic())
-            if not (now or token):
+                report_is_due = state.count_call(failed=failed, now_s=monotonic())
+            if not (report_is_due or token):
                 return
-            outcome = "none" if failed is None else "bad" if failed else "good"
-            report = state.take_report(token, outcome if token else "none")
+            outcome = "none"
+            if token and failed is not None:
+                outcome = "bad" if failed else "good"
+            report = state.take_report(token, outcome)
         self._report(state, report)
 
     def needs_refresh(self, subject: str) -> bool:
@@ -227,7 +240,10 @@ class BreakersAPI(APIBase):
     def _report(
         self, state: LocalBreakerState, report: CallReport, *, ask: bool = False
     ) -> BreakerReply | None:
-        """Caches the reply. Returns None when Redis does not answer: calls go on without it."""
+        """Sends a report, and caches the reply. With `ask`, also requests a call.
+
+        Returns None when Redis does not answer, since calls go on without it.
+        """
         began_s = monotonic()
         try:
             with time_limit(REPORT_TIMEOUT_S):
@@ -250,11 +266,14 @@ def read_states(engine: Engine, subjects: Sequence[str]) -> dict[str, str]:
     """
     if not subjects:
         return {}
-    found = engine.run(calls.get_breakers(*subjects))
-    return {one.subject: one.forced or _as_of_now(one).state for one in found}
+    views = engine.run(calls.get_breakers(*subjects))
+    return {view.subject: view.forced or _as_of_now(view).state for view in views}
 
 
 def _as_of_now(view: BreakerView) -> BreakerView:
-    """Redis changes an open breaker to half-open only at its next call, which may never come."""
+    """Returns the view as half-open if the breaker has been open for long enough.
+
+    Redis makes that change only at the breaker's next call, which may never come.
+    """
     is_due = view.state == "open" and not view.wait_ms and not view.forced
     return replace(view, state="half-open") if is_due else view

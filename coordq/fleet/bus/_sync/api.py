@@ -77,6 +77,7 @@ class BusAPI(APIBase):
         self._batcher = per_loop(lambda: Batcher(engine, publishing.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: ReplyWaiter(engine))
         self._subscriptions: WeakKeyDictionary[Subscription, int] = WeakKeyDictionary()
+        """Each open subscription, with the id of the process that opened it."""
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
@@ -116,7 +117,7 @@ class BusAPI(APIBase):
                 five minutes. Make the id with `derive_id` or coordq.new_id().
             causal: This message depends on all that the context has sent or received. Subscriptions
                 with order="causal" receive it after those.
-            **envelope: The fields below.
+            **envelope: The fields above.
 
         Raises:
             InvalidInput: A topic or pattern is not valid (`invalid-topic`), or the message is not
@@ -133,12 +134,13 @@ class BusAPI(APIBase):
             policy = publishing.publish_once(policy, once, envelope.get("id"))
         if topology_check.needs_topology_check(topic, envelope):
             envelope = topology_check.allowed(self._topology(), topic, envelope)
-        with tracing.sending("publish", topic) as note:
+        with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, envelope)
-            note([message])
+            add_to_span([message])
             if policy.once or causal is not None:
                 return (self._publish([message], policy, causal))[0]
             reply = self._batcher.get().add((message, policy.mode))
+            # A shared call does not wait for room, since that would hold up other messages.
             if reply.full and policy.mode == "wait":
                 return (self._publish([message], policy, None))[0]
             return publishing.results([message], [reply], policy)[0]
@@ -163,9 +165,9 @@ class BusAPI(APIBase):
         items = list(items)
         if topology_check.any_needs_check(items, envelope):
             items = topology_check.all_allowed(self._topology(), items, envelope)
-        with tracing.sending("publish", None) as note:
+        with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, envelope)
-            note(messages)
+            add_to_span(messages)
             return self._publish(messages, policy, causal)
 
     def _publish(
@@ -174,6 +176,7 @@ class BusAPI(APIBase):
         policy: OverflowPolicy,
         causal: CausalContext | None,
     ) -> list[PublishResult]:
+        """Publishes encoded messages at once, without the batcher, in causal order if asked."""
         if causal is None:
             return publish_messages(self._engine, messages, policy)
         check_context(causal, once=policy.once)
@@ -262,15 +265,18 @@ class BusAPI(APIBase):
         """
         if not isinstance(message_id, str) or not is_id(message_id):
             raise invalid_message(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
-        for offset in range(self._shards):  # an id that the publisher chose may name another shard
+        # An id that the publisher chose may name another shard than that of its channel.
+        for offset in range(self._shards):
             shard = (shard_of(message_id) + offset) % self._shards
             lines = self._read_delivery_log(shard, message_id)
             while lines:
                 states = self._group_deliveries(shard, lines)
                 # A group that has given it up meanwhile looks as if it had acknowledged it.
-                before, lines = lines, self._read_delivery_log(shard, message_id)
-                if lines == before:
-                    return DeliveryReport(message_id, lines[-1].place[1:], states)
+                lines_before = lines
+                lines = self._read_delivery_log(shard, message_id)
+                if lines == lines_before:
+                    channel = lines[-1].place[1:]  # a place begins with the letter of its priority
+                    return DeliveryReport(message_id, channel, states)
         raise NotFound(
             f"There is no record of message {message_id}. Check the id: a shard remembers about "
             "its last 50,000 messages for a day, but no turns of sessions, and none without "
@@ -292,11 +298,11 @@ class BusAPI(APIBase):
                 }
                 continue
             states |= {name: GroupDelivery(name, "acknowledged") for name in names}
-            for some in chunks(names, 100):
-                found = self._engine.run(
-                    get_open_deliveries(shard, line.place, line.entry_id, some)
+            for page in chunks(names, 100):
+                open_deliveries = self._engine.run(
+                    get_open_deliveries(shard, line.place, line.entry_id, page)
                 )
-                states |= {each.group: each for each in found}
+                states |= {delivery.group: delivery for delivery in open_deliveries}
         return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
 
     def _read_delivery_log(self, shard: int, message_id: str) -> list[DeliveryLogLine]:
@@ -395,6 +401,7 @@ class BusAPI(APIBase):
     def _ask(
         self, to: str, body: Any, timeout: float, options: dict[str, Any], *, parts: bool
     ) -> Iterator[Reply]:
+        """Publishes a question and yields its replies: all parts, or only the last one."""
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publishing.new_message_id(channel, self._shards))
@@ -404,10 +411,10 @@ class BusAPI(APIBase):
             published = self.publish(channel, body, **envelope)
             request_reply.check_received(to, published.receivers)
             collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
-            # Of several groups, another one may answer.
-            needs = (
-                (published.id, channel, order_resource(channel)) if published.receivers == 1 else ()
-            )
+            needs: tuple[str, ...] = ()
+            # With several groups there is no certain cycle, since another one may answer.
+            if published.receivers == 1:
+                needs = (published.id, channel, order_resource(channel))
             while not collector.ended:
                 deadline = monotonic() + limit_s
                 with waiting():
@@ -477,16 +484,15 @@ class BusAPI(APIBase):
             "ordered": ordered,
             "abandon": idle_timeout,
         }
-        made = consumer_group(patterns, group, **settings)
+        requested_group = consumer_group(patterns, group, **settings)
         options = causal_options(order, causal_timeout, causal_buffer_size, causal, ordered=ordered)
         name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
-        member = GroupMember(self._engine, made, name, explicit_settings(settings))
-        subscription = Subscription(
-            self._engine,
-            PrefetchBuffer(self._engine, member, prefetch)
-            if options is None
-            else causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options),
-        )
+        member = GroupMember(self._engine, requested_group, name, explicit_settings(settings))
+        if options is None:
+            buffer = PrefetchBuffer(self._engine, member, prefetch)
+        else:
+            buffer = causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options)
+        subscription = Subscription(self._engine, buffer)
         self._subscriptions[subscription] = os.getpid()
         return subscription
 
@@ -519,19 +525,20 @@ class BusAPI(APIBase):
     def channels(self, *, limit: int = 100) -> list[ChannelView]:
         """Returns topics and mailboxes that hold messages, the most recently used first."""
         whole("limit", limit)
-        found: list[ChannelView] = []
+        page_size = min(500, limit)
+        channels: list[ChannelView] = []
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
                 page = self._engine.run(
-                    queries.list_channels(shard, offset=offset, limit=min(500, limit))
+                    queries.list_channels(shard, offset=offset, limit=page_size)
                 )
-                found += page
+                channels += page
                 offset += len(page)
-                if len(page) < min(500, limit):
+                if len(page) < page_size:
                     break
-        found.sort(key=lambda view: (-view.used_ms, view.name))
-        return found[:limit]
+        channels.sort(key=lambda view: (-view.used_ms, view.name))
+        return channels[:limit]
 
     def channel(self, name: str) -> ChannelView:
         """Returns one topic or mailbox.
@@ -541,13 +548,13 @@ class BusAPI(APIBase):
             InvalidInput: A topic or pattern is not valid (`invalid-topic`).
         """
         shard = shard_of_channel(check_channel(name), self._shards)
-        found = self._engine.run(queries.list_channels(shard, name))
-        if not found:
+        channels = self._engine.run(queries.list_channels(shard, name))
+        if not channels:
             raise NotFound(
                 f"Channel {name!r} has no messages and had none lately: see `coordq bus list`.",
                 code="channel-not-found",
             )
-        return found[0]
+        return channels[0]
 
     def set_channel_capacity(self, channel: str, *, max_entries: int, max_bytes: int) -> None:
         """Limits how much a channel holds that is not acknowledged.

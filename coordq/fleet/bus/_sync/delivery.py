@@ -55,7 +55,7 @@ class Delivery:
     @property
     def group(self) -> str:
         """The consumer group that received it."""
-        return self.entry.given.group
+        return self.entry.received.group
 
     @property
     def missing(self) -> tuple[MissingMessage, ...]:
@@ -79,15 +79,16 @@ class Delivery:
             reason: Stored with the message when this was its last delivery, and it is a dead
                 letter.
         """
-        ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
+        delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
         self._buffer.returned(self._prefetched)
-        self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
+        self._settle("n", delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     def reject(self, reason: str) -> None:
         """Makes the message a dead letter of this group."""
         self._settle("d", reason=" ".join(reason.split()))
 
     def _settle(self, action: str, **more: Any) -> None:
+        """Tells Redis what became of the entry, unless it was settled before."""
         if self.entry.finish():
             try:
                 self._buffer.settle(settlements(action, [self.entry], **more))
@@ -117,10 +118,13 @@ class Delivery:
         self._reply({"code": code, "message": message}, "error", sender)
         self.ack()
 
-    def _reply(self, body: Any, how: str, sender: str) -> None:
+    def _reply(self, body: Any, kind: str, sender: str) -> None:
+        """Sends the next reply of this delivery, of the kind "part", "last" or "error"."""
         self._replies += 1
         self._nonce = self._nonce or uuid4().hex
-        self._buffer.reply(self.message, body, self._replies, how, sender=sender, nonce=self._nonce)
+        self._buffer.reply(
+            self.message, body, self._replies, kind, sender=sender, nonce=self._nonce
+        )
 
     def __repr__(self) -> str:
         return f"Delivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

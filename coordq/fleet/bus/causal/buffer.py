@@ -5,6 +5,10 @@ message watches one missing predecessor at a time, so that an arrival concerns o
 that wait for it. A predecessor that does not come is given up when the caller knows that it is lost
 (`give_up_missing`), after a time (`release_expired`), or when too many messages wait.
 Callers pass the time.
+
+A *stream* here is the sequence of one publisher's messages in one channel, and not a Redis stream.
+A message is *released* when it may be delivered. `CausalPrefetchBuffer` in `order.py` is the only
+caller.
 """
 
 from __future__ import annotations
@@ -48,11 +52,14 @@ class LostPredecessor(NamedTuple, Generic[T]):
 
 @dataclass(slots=True, eq=False)
 class _WaitingMessage(Generic[T]):
+    """A message in the buffer."""
+
     item: T
     channel: str
     clock: CausalClock
     since_s: float
     watched: Stream | None = None
+    """The stream of the one missing predecessor that it waits for now."""
 
     @property
     def stream(self) -> Stream:
@@ -72,8 +79,10 @@ class _SkippedRange:
 class CausalBuffer(Generic[T]):
     """Messages of one consumer that wait for their predecessors.
 
-    is_subscribed: whether the consumer receives a channel. max_size: how many messages may wait.
-    timeout_s: how long each may wait. Beyond these limits, missing predecessors are given up.
+    Args:
+        is_subscribed: Whether the consumer receives a channel.
+        max_size: How many messages may wait.
+        timeout_s: How long each may wait. Beyond these limits, missing predecessors are given up.
     """
 
     def __init__(
@@ -85,13 +94,17 @@ class CausalBuffer(Generic[T]):
         self._max_size = max_size
         self._timeout_s = timeout_s
         self._delivered: dict[Stream, int] = {}
+        """By stream: the highest number that was released or given up, least recent first."""
         self._started: set[Stream] = set()
         """Streams with a released message. Others may have messages older than this consumer."""
         self._returned: dict[Stream, set[int]] = {}
+        """By stream: the numbers that were released, but given back, and so will come again."""
         self._lost: dict[MissingMessage, None] = {}
+        """The predecessors that were given up, as a set in the order of their loss."""
         self._skipped: dict[Stream, list[_SkippedRange]] = {}
         self._waiting: dict[_WaitingMessage[T], None] = {}  # in order of arrival
         self._buffered: dict[Stream, dict[int, _WaitingMessage[T]]] = {}
+        """The messages of `_waiting`, by their own stream and number."""
         self._waiting_for: dict[Stream, list[tuple[int, int, _WaitingMessage[T]]]] = {}
         """For each stream a heap of awaited number, tie-breaker and waiting message."""
         self._order = count()
@@ -108,7 +121,7 @@ class CausalBuffer(Generic[T]):
     def add(
         self, item: T, channel: str, clock: CausalClock | None, now_s: float
     ) -> list[ReleasedMessage[T]]:
-        """Add a message that arrived; returns the messages that can be delivered now, in order.
+        """Adds a message that arrived. Returns the messages that can be delivered now, in order.
 
         A message that is redelivered while it waits replaces the earlier delivery.
         """
@@ -130,12 +143,12 @@ class CausalBuffer(Generic[T]):
         return self._take_released()
 
     def wait_for_redelivery(self, channel: str, clock: CausalClock | None) -> None:
-        """Wait again for a message that was released and not handled, since it will come again."""
+        """Waits again for a message that was released and not handled, since it will come again."""
         if clock is not None:
             self._returned.setdefault((channel, clock.publisher), set()).add(clock.number)
 
     def release_expired(self, now_s: float) -> list[ReleasedMessage[T]]:
-        """Release messages that waited too long."""
+        """Releases messages that waited too long."""
         while self._waiting:
             oldest = next(iter(self._waiting))
             if now_s - oldest.since_s < self._timeout_s:
@@ -144,62 +157,82 @@ class CausalBuffer(Generic[T]):
         return self._take_released()
 
     def next_expiry_s(self) -> float | None:
-        """When the next message will have waited too long; None if none waits."""
+        """Returns when the next message will have waited too long; None if none waits."""
         for oldest in self._waiting:
             return oldest.since_s + self._timeout_s
         return None
 
     def incomplete_channels(self) -> set[str]:
-        """The channels of missing predecessors."""
-        return {stream[0] for stream in list(self._waiting_for) if self._first_waiting(stream)}
+        """Returns the channels of missing predecessors."""
+        return {channel for (channel, _), _ in self._all_first_waiting()}
 
     def give_up_missing(self, channels: Collection[str]) -> list[ReleasedMessage[T]]:
-        """Give up missing predecessors in these channels, because no earlier message will come.
+        """Gives up missing predecessors in these channels, because no earlier message will come.
 
         They were lost; or they are older than this consumer, if none of their stream was released.
         """
-        while missing := [one for one in self._all_first_waiting() if one[0][0] in channels]:
-            for stream, message in missing:
+        # Releasing a message may reveal another missing predecessor, so repeat until none is left.
+        while True:
+            blocked = [
+                ((channel, publisher), message)
+                for (channel, publisher), message in self._all_first_waiting()
+                if channel in channels
+            ]
+            if not blocked:
+                return self._take_released()
+            for stream, message in blocked:
                 number = message.clock.after[stream]
-                waits = message in self._waiting and self._is_missing(stream, number)
-                if waits and stream in self._started:
+                still_waits = message in self._waiting and self._is_missing(stream, number)
+                if still_waits and stream in self._started:
                     self._record_loss(stream, number, message, "lost")
                 self._skip(stream, number)
-        return self._take_released()
 
     # -- internals -----------------------------------------------------------------------------
 
     def _take_released(self) -> list[ReleasedMessage[T]]:
-        released, self._released = self._released, []
+        released = self._released
+        self._released = []
         return released
 
     def _is_missing(self, stream: Stream, number: int) -> bool:
-        if not self._is_subscribed(stream[0]):
+        """Returns whether a successor of this message still has to wait for it."""
+        channel, _ = stream
+        if not self._is_subscribed(channel):
             return False
-        back = self._returned.get(stream)
-        return self._delivered.get(stream, 0) < number or (back is not None and min(back) <= number)
+        if self._delivered.get(stream, 0) < number:
+            return True
+        returned_numbers = self._returned.get(stream)
+        return returned_numbers is not None and min(returned_numbers) <= number
 
     def _missing_predecessors(self, message: _WaitingMessage[T]) -> Iterator[tuple[Stream, int]]:
-        return (one for one in message.clock.after.items() if self._is_missing(*one))
+        for stream, number in message.clock.after.items():
+            if self._is_missing(stream, number):
+                yield stream, number
 
     def _first_waiting(self, stream: Stream) -> _WaitingMessage[T] | None:
-        """The message that waits for the smallest number, unless that is in the buffer itself."""
-        queue = self._waiting_for[stream]
-        while queue and (queue[0][2] not in self._waiting or queue[0][2].watched != stream):
-            heappop(queue)  # it was released early
-        if not queue:
-            del self._waiting_for[stream]
-            return None
-        number, _, message = queue[0]
-        buffered = self._buffered.get(stream)
-        return None if buffered is not None and min(buffered) <= number else message
+        """Returns the message that waits for the smallest number of a stream.
+
+        Returns None if no message waits, or if that predecessor or an earlier message of the stream
+        is in the buffer. The real gap is then elsewhere.
+        """
+        heap = self._waiting_for[stream]
+        while heap:
+            number, _, message = heap[0]
+            if message in self._waiting and message.watched == stream:
+                buffered = self._buffered.get(stream)
+                has_arrived = buffered is not None and min(buffered) <= number
+                return None if has_arrived else message
+            heappop(heap)  # it was released early
+        del self._waiting_for[stream]
+        return None
 
     def _all_first_waiting(self) -> list[tuple[Stream, _WaitingMessage[T]]]:
-        found = ((stream, self._first_waiting(stream)) for stream in list(self._waiting_for))
-        return [(stream, message) for stream, message in found if message is not None]
+        """Returns each stream that has a gap, with the first message that waits for it."""
+        heads = ((stream, self._first_waiting(stream)) for stream in list(self._waiting_for))
+        return [(stream, message) for stream, message in heads if message is not None]
 
     def _is_ready(self, message: _WaitingMessage[T]) -> bool:
-        """Whether no predecessor is missing. Otherwise the message watches one of them."""
+        """Returns whether no predecessor is missing. Otherwise the message watches one of them."""
         for stream, number in self._missing_predecessors(message):
             message.watched = stream
             heappush(self._waiting_for.setdefault(stream, []), (number, next(self._order), message))
@@ -208,12 +241,13 @@ class CausalBuffer(Generic[T]):
         return True
 
     def _newly_ready(self, stream: Stream) -> list[_WaitingMessage[T]]:
-        """The messages whose last missing predecessor was in this stream."""
+        """Returns the messages whose last missing predecessor was in this stream."""
         queue = self._waiting_for.get(stream, [])
         last = self._delivered[stream]
         candidates = []
         while queue and queue[0][0] <= last:
-            candidates.append(heappop(queue)[2])
+            _, _, message = heappop(queue)
+            candidates.append(message)
         if not queue:
             self._waiting_for.pop(stream, None)
         return [
@@ -223,34 +257,46 @@ class CausalBuffer(Generic[T]):
         ]
 
     def _release(self, *ready: _WaitingMessage[T]) -> None:
-        todo = deque(ready)
-        while todo:
-            message = todo.popleft()
+        """Releases messages, and then all those that were waiting only for them."""
+        pending = deque(ready)
+        while pending:
+            message = pending.popleft()
             self._remove(message)
             self._released.append(ReleasedMessage(message.item, self._lost_predecessors(message)))
             self._started.add(message.stream)
             for skipped in self._skipped.get(message.stream, ()):
                 if skipped.after < message.clock.number <= skipped.last:
                     skipped.arrived.add(message.clock.number)
-            back = self._returned.get(message.stream, set())
-            back.discard(message.clock.number)
-            if not back:
+            returned_numbers = self._returned.get(message.stream, set())
+            returned_numbers.discard(message.clock.number)
+            if not returned_numbers:
                 self._returned.pop(message.stream, None)
             self._advance(message.stream, message.clock.number)
-            todo += self._newly_ready(message.stream)
+            pending += self._newly_ready(message.stream)
 
     def _lost_predecessors(self, message: _WaitingMessage[T]) -> tuple[MissingMessage, ...]:
+        """Returns the direct predecessors of a message that were given up."""
         if not self._lost and not self._skipped:
             return ()
-        after = (MissingMessage(*stream, number) for stream, number in message.clock.after.items())
-        return tuple(one for one in after if one in self._lost or self._was_skipped(one))
+        predecessors = (
+            MissingMessage(*stream, number) for stream, number in message.clock.after.items()
+        )
+        return tuple(
+            predecessor
+            for predecessor in predecessors
+            if predecessor in self._lost or self._was_skipped(predecessor)
+        )
 
     def _was_skipped(self, predecessor: MissingMessage) -> bool:
+        """Returns whether a message was given up along with a later one, and has not come."""
         if not self._is_subscribed(predecessor.channel):
             return False
         ranges = self._skipped.get((predecessor.channel, predecessor.publisher), ())
         number = predecessor.number
-        return any(one.after < number <= one.last and number not in one.arrived for one in ranges)
+        return any(
+            skipped.after < number <= skipped.last and number not in skipped.arrived
+            for skipped in ranges
+        )
 
     def _remove(self, message: _WaitingMessage[T]) -> None:
         del self._waiting[message]
@@ -260,6 +306,7 @@ class CausalBuffer(Generic[T]):
             del self._buffered[message.stream]
 
     def _advance(self, stream: Stream, number: int) -> None:
+        """Moves a stream's position up to `number`, and forgets the oldest of too many streams."""
         self._delivered[stream] = max(number, self._delivered.pop(stream, 0))
         if len(self._delivered) > STREAMS_MAX:
             oldest = next(iter(self._delivered))
@@ -268,30 +315,35 @@ class CausalBuffer(Generic[T]):
             self._returned.pop(oldest, None)
 
     def _skip(self, stream: Stream, number: int) -> None:
-        """Give up a number of a stream, and all smaller ones."""
-        back = {one for one in self._returned.pop(stream, ()) if one > number}
-        if back:
-            self._returned[stream] = back
+        """Gives up a number of a stream, and all smaller ones."""
+        returned_numbers = {
+            returned for returned in self._returned.pop(stream, ()) if returned > number
+        }
+        if returned_numbers:
+            self._returned[stream] = returned_numbers
         self._advance(stream, number)
         self._release(*self._newly_ready(stream))
 
     def _record_loss(
-        self, stream: Stream, number: int, message: _WaitingMessage[T], why: str
+        self, stream: Stream, number: int, message: _WaitingMessage[T], reason: str
     ) -> None:
+        """Remembers that a predecessor was given up, with the earlier numbers that it skips."""
         missing = MissingMessage(*stream, number)
-        self.losses.append(LostPredecessor(missing, message.item, why))
+        self.losses.append(LostPredecessor(missing, message.item, reason))
         self._lost[missing] = None
         if len(self._lost) > LOST_MAX:
             del self._lost[next(iter(self._lost))]
         last = self._delivered.get(stream, 0)
         if last < number:
             ranges = self._skipped.pop(stream, [])
-            self._skipped[stream] = [*ranges[1 - SKIPPED_MAX :], _SkippedRange(last, number, set())]
+            ranges.append(_SkippedRange(after=last, last=number, arrived=set()))
+            self._skipped[stream] = ranges[-SKIPPED_MAX:]
             if len(self._skipped) > LOST_MAX:
                 del self._skipped[next(iter(self._skipped))]
 
-    def _release_early(self, message: _WaitingMessage[T], why: str) -> None:
-        """Release a message after its predecessors in the buffer, and give up the missing ones."""
+    def _release_early(self, message: _WaitingMessage[T], reason: str) -> None:
+        """Releases a message after its buffered predecessors, and gives up the missing ones."""
+        # A depth-first walk through the predecessors. The dict is a stack with a quick `in`.
         path = {message: None}
         while message in self._waiting:
             current = next(reversed(path))
@@ -304,7 +356,7 @@ class CausalBuffer(Generic[T]):
                 continue
             missing = list(self._missing_predecessors(current))
             for stream, number in missing:
-                self._record_loss(stream, number, current, why)
+                self._record_loss(stream, number, current, reason)
             for stream, number in missing:
                 self._skip(stream, number)
             if current in self._waiting:  # a cycle of clocks, which only a faulty publisher creates
@@ -313,9 +365,12 @@ class CausalBuffer(Generic[T]):
     def _first_buffered(
         self, current: _WaitingMessage[T], path: Collection[_WaitingMessage[T]]
     ) -> _WaitingMessage[T] | None:
+        """Returns a buffered message that must go before `current` and is not in `path`."""
         for stream, number in self._missing_predecessors(current):
             buffered = self._buffered.get(stream)
-            first = buffered and buffered[min(buffered)]
-            if first and first.clock.number <= number and first not in path:
+            if not buffered:
+                continue
+            first = buffered[min(buffered)]
+            if first.clock.number <= number and first not in path:
                 return first
         return None

@@ -41,7 +41,7 @@ READ_MAX: Final = 1024
 """Predecessors in a clock that is read."""
 NAME_MAX: Final = 40
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_:-]{0,39}\Z")
-_AROUND: Final = 24
+_ENTRY_OVERHEAD_BYTES: Final = 24
 """The most bytes of an entry besides its names: a number, quotes, colons, braces."""
 
 _log = logging.getLogger("coordq.causal")
@@ -88,7 +88,7 @@ class VectorClock(NamedTuple):
     """The greatest time of an entry that was dropped; 0: none was."""
 
     def merged(self, other: VectorClock) -> VectorClock:
-        """What both know, of the latest 128 publishers."""
+        """Returns what both know, of the latest 128 publishers."""
         times = dict(self.times)
         for publisher, time in other.times.items():
             if time > times.get(publisher, 0):
@@ -100,12 +100,12 @@ class VectorClock(NamedTuple):
         return VectorClock(times, dropped)
 
     def advanced(self, publisher: str) -> VectorClock:
-        """The clock of the publisher's next message."""
+        """Returns the clock of the publisher's next message."""
         time = max(max(self.times.values(), default=0) + 1, now_ms())
         return self.merged(VectorClock({publisher: time}))
 
     def __str__(self) -> str:
-        return " ".join(f"{who}={time}" for who, time in sorted(self.times.items()))
+        return " ".join(f"{publisher}={time}" for publisher, time in sorted(self.times.items()))
 
 
 _UNKNOWN_PAST: Final = VectorClock({}, TIME_MAX)
@@ -123,57 +123,66 @@ class CausalClock(NamedTuple):
     vector: VectorClock | None = None
 
     def compare(self, other: CausalClock) -> CausalRelation:
-        """What the message of this clock is to that of the other one."""
+        """Returns what the message of this clock is to that of the other one."""
         if self.publisher == other.publisher:
             if self.number == other.number:
                 return CausalRelation.SAME
             return CausalRelation.BEFORE if self.number < other.number else CausalRelation.AFTER
         is_before = _precedes(self, other)
         is_after = _precedes(other, self)
-        if is_before or is_after:
-            return CausalRelation.BEFORE if is_before else CausalRelation.AFTER
-        is_open = is_before is None or is_after is None
-        return CausalRelation.UNKNOWN if is_open else CausalRelation.CONCURRENT
+        if is_before:
+            return CausalRelation.BEFORE
+        if is_after:
+            return CausalRelation.AFTER
+        is_undecided = is_before is None or is_after is None
+        return CausalRelation.UNKNOWN if is_undecided else CausalRelation.CONCURRENT
 
     def __str__(self) -> str:
         return f"{self.publisher}#{self.number} [{self.vector or ''}]"
 
     def text(self, channel: str) -> bytes:
-        """The clock as JSON, for a message in `channel`: `[publisher, number, after, *vector]`.
+        """Encodes the clock of a message in `channel`: `[publisher, number, after, *vector]`.
 
         after is `{channel: {publisher: number}}`, where "" is the message's own channel or
         publisher.
         """
         after: dict[str, dict[str, int]] = {}
-        for (where, who), number in self.after.items():
-            here = after.setdefault("" if where == channel else where, {})
-            here["" if who == self.publisher else who] = number
+        for (their_channel, publisher), number in self.after.items():
+            numbers = after.setdefault("" if their_channel == channel else their_channel, {})
+            numbers["" if publisher == self.publisher else publisher] = number
         fields = [self.publisher, self.number, after, *(self.vector or ())]
         return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def _precedes(first: CausalClock, second: CausalClock) -> bool | None:
-    """Whether the first message happened before the second; None if the clocks cannot tell."""
+    """Returns whether the first message happened before the second.
+
+    Returns None if the clocks cannot tell.
+    """
     if first.vector is None or second.vector is None:
         return None
     time = first.vector.times[first.publisher]
     if second.vector.times.get(first.publisher, 0) >= time:
         return True
-    return None if time <= second.vector.dropped_up_to else False
+    if time <= second.vector.dropped_up_to:
+        return None  # the second clock may have dropped the entry that would prove it
+    return False
 
 
 def _read_vector(publisher: str, times: Any, dropped: Any) -> VectorClock | None:
     if type(times) is not dict or publisher not in times or len(times) > READ_MAX:
         raise ValueError("a vector clock is an object that names its publisher")
     numbers = [dropped, *times.values()]
-    if set(map(type, numbers)) != {int} or min(numbers) < 0 or max(map(len, times)) > 2 * NAME_MAX:
+    are_counts = set(map(type, numbers)) == {int} and min(numbers) >= 0
+    longest_name = max(map(len, times))
+    if not are_counts or longest_name > 2 * NAME_MAX:
         raise ValueError("a vector clock has names of publishers, and whole numbers")
     # Not an error: whoever has read the greatest time writes a greater one, and must be delivered.
     return VectorClock(times, dropped) if max(numbers) <= TIME_MAX else None
 
 
 def read_clock(fields: Any, channel: str) -> CausalClock:
-    """Parse the JSON of `CausalClock.text`. Raises ValueError if coordq did not write it."""
+    """Parses the JSON of `CausalClock.text`. Raises ValueError if coordq did not write it."""
     if type(fields) is not list or len(fields) not in {2, 3, 5}:
         raise ValueError("a clock is a publisher, a number and what it comes after")
     publisher, number, *rest = fields
@@ -182,17 +191,18 @@ def read_clock(fields: Any, channel: str) -> CausalClock:
     after: dict[Stream, int] = {}
     predecessors = rest[0] if rest else {}
     if type(predecessors) is not dict or not all(
-        type(each) is dict for each in predecessors.values()
+        type(counts) is dict for counts in predecessors.values()
     ):
         raise ValueError("what a clock comes after is an object of objects")
-    for where, counts in predecessors.items():
-        for who, count in counts.items():
+    for their_channel, counts in predecessors.items():
+        for their_publisher, count in counts.items():
             if type(count) is not int or count < 1:
                 raise ValueError(f"{count!r} is not a message number")
-            after[where or channel, who or publisher] = count
+            after[their_channel or channel, their_publisher or publisher] = count
     if len(after) > READ_MAX:
         raise ValueError(f"a clock names {len(after):,} messages")
-    vector = _read_vector(publisher, *rest[1:]) if rest[1:] else None
+    vector_fields = rest[1:]
+    vector = _read_vector(publisher, *vector_fields) if vector_fields else None
     return CausalClock(publisher, number, after, vector)
 
 
@@ -263,7 +273,7 @@ class CausalContext:
             return dict(self._after)
 
     def saw(self, *messages: HasCausalClock) -> None:
-        """Note that these messages were read: later messages come after them.
+        """Notes that these messages were read: later messages come after them.
 
         Messages that were published without a clock are in no causal order, and change nothing.
 
@@ -285,31 +295,36 @@ class CausalContext:
                 _log.debug("%s saw in %s: %s", self.publisher, message.channel, message.clock)
 
     def _merge(self, channel: str, clock: CausalClock) -> None:
+        """Adds a message that was read, and its predecessors, to what the next one follows."""
         for stream, number in clock.after.items():
-            if stream[0] != channel:
+            their_channel, their_publisher = stream
+            if their_channel != channel:
                 self._note(stream, number)
-            elif stream[1] != self.publisher and self._after.get(stream, 0) <= number:
+            elif their_publisher != self.publisher and self._after.get(stream, 0) <= number:
                 # a consumer that waits for this message has waited for that one; only our own
                 # messages there are named each time, so that one number stands for all smaller ones
                 self._after.pop(stream, None)
         self._note((channel, clock.publisher), clock.number)
 
     def _note(self, stream: Stream, number: int) -> None:
+        """Raises the latest known number of a stream, and makes the stream the most recent."""
         known = self._after.get(stream, 0)
         if number > known:
             self._after.pop(stream, None)
             self._after[stream] = number
 
     def _trim(self) -> None:
+        """Drops the oldest predecessors until a clock fits its limits of entries and bytes."""
         size = sum(map(_bytes_of, self._after))
-        while len(self._after) > ENTRIES_MAX or size > BYTES_MAX - _AROUND * 4 - NAME_MAX:
+        size_max = BYTES_MAX - _ENTRY_OVERHEAD_BYTES * 4 - NAME_MAX
+        while len(self._after) > ENTRIES_MAX or size > size_max:
             oldest = next(iter(self._after))
             size -= _bytes_of(oldest)
             del self._after[oldest]
             self.forgotten += 1
 
     def draw(self, channel: str, amount: int = 1) -> ClockReservation:
-        """Reserve clocks for messages to one channel, each after the one before.
+        """Reserves clocks for messages to one channel, each after the one before.
 
         They count as sent; `undo` takes that back. Hold `turn` from here until the reply.
         """
@@ -317,13 +332,18 @@ class CausalContext:
             if self._pid != os.getpid():
                 self._start_as_new_publisher()  # or it would use its parent's numbers
             own_stream = channel, self.publisher
-            before = {stream: n for stream, n in self._after.items() if stream[0] == channel}
-            others = {stream: n for stream, n in self._after.items() if stream[0] != channel}
+            before = {
+                stream: number for stream, number in self._after.items() if stream[0] == channel
+            }
+            others = {
+                stream: number for stream, number in self._after.items() if stream[0] != channel
+            }
             first = self._number + 1
             self._number += amount
             clocks = []
             for number in range(first, self._number + 1):
-                after = others | (before if number == first else {own_stream: number - 1})
+                in_this_channel = before if number == first else {own_stream: number - 1}
+                after = others | in_this_channel
                 if self._vector is not None:
                     self._vector = self._vector.advanced(self.publisher)
                 clocks.append(CausalClock(self.publisher, number, after, self._vector))
@@ -331,16 +351,16 @@ class CausalContext:
             self._trim()
             return ClockReservation(channel, clocks, before)
 
-    def undo(self, draw: ClockReservation, sent: int = 0) -> None:
-        """Release clocks: only the first `sent` of them were published."""
+    def undo(self, reservation: ClockReservation, sent: int = 0) -> None:
+        """Releases clocks: only the first `sent` of them were published."""
         with self._lock:
-            own_stream = draw.channel, draw.clocks[0].publisher
-            if self._after.get(own_stream) == draw.clocks[-1].number:
+            own_stream = reservation.channel, reservation.clocks[0].publisher
+            if self._after.get(own_stream) == reservation.clocks[-1].number:
                 del self._after[own_stream]
             if sent:
-                self._note(own_stream, draw.clocks[sent - 1].number)
+                self._note(own_stream, reservation.clocks[sent - 1].number)
                 return
-            for stream, number in draw.before.items():
+            for stream, number in reservation.before.items():
                 self._note(stream, number)
 
     def __repr__(self) -> str:
@@ -348,4 +368,5 @@ class CausalContext:
 
 
 def _bytes_of(stream: Stream) -> int:
-    return len(stream[0]) + len(stream[1]) + _AROUND
+    channel, publisher = stream
+    return len(channel) + len(publisher) + _ENTRY_OVERHEAD_BYTES

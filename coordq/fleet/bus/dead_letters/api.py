@@ -23,7 +23,7 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
     ) -> builtins.list[DeadMessage]:
         """Returns dead letters, newest first, optionally of one group or channel."""
         whole("limit", limit)
-        found: list[DeadMessage] = []
+        letters: list[DeadMessage] = []
         for shard in range(self._shards):
             before = "+"
             kept = 0
@@ -31,35 +31,36 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
                 page = await self._engine.run(
                     calls.list_dead_letters(shard, before, limit=calls.PAGE_MAX)
                 )
-                fit = [
+                matching = [
                     letter
                     for letter in page
                     if group in {"", letter.group} and channel in {"", letter.channel}
                 ]
-                found += fit
-                kept += len(fit)
+                letters += matching
+                kept += len(matching)
                 if len(page) < calls.PAGE_MAX:
                     break
-                before = page[-1].id.partition("/")[2]
-        found.sort(key=lambda letter: -letter.at_ms)
-        return found[:limit]
+                _, _, before = page[-1].id.partition("/")  # the id is `<shard>/<entry>`
+        letters.sort(key=lambda letter: -letter.at_ms)
+        return letters[:limit]
 
     async def requeue(self, *ids: str) -> int:
         """Delivers dead letters again, each to the group that gave it up. Returns their number."""
-        return await self._all_of(
+        return await self._run_in_pages(
             ids,
             lambda shard, page: calls.requeue_dead_letters(shard, page, nonce=uuid4().hex),
         )
 
     async def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns their number."""
-        return await self._all_of(ids, calls.purge_dead_letters)
+        return await self._run_in_pages(ids, calls.purge_dead_letters)
 
-    async def _all_of(
-        self, ids: Sequence[str], make: Callable[[int, Sequence[str]], Call[int]]
+    async def _run_in_pages(
+        self, ids: Sequence[str], make_call: Callable[[int, Sequence[str]], Call[int]]
     ) -> int:
-        done = 0
+        """Runs a call for each page of ids on its shard, and returns the sum of the replies."""
+        total = 0
         for shard, entries in calls.by_shard(ids, self._shards).items():
             for page in chunks(entries):
-                done += await self._engine.run(make(shard, page))
-        return done
+                total += await self._engine.run(make_call(shard, page))
+        return total

@@ -7,11 +7,16 @@ the last handler left it as it was: not cancelled, and without new context varia
 the event loop talks to Redis.
 
 A child takes what it can start now, and a little more only for listeners that have proved quick.
+
+A *child* is a process of a worker, and a *slot* its capacity for one running handler. A *suspect*
+is a message that crashed processes have held. It runs alone, so that another crash can be blamed on
+it. `MessageConsumer` adds the messages, and provides the function that handles them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -45,35 +50,37 @@ Handle = Callable[["ShardConsumer", "MessageClaim"], Coroutine[Any, Any, bool]]
 
 
 def _prefetch_size(slots: int, mean_s: float) -> int:
-    """How many messages to prefetch; none while they are slow, or their pace is unknown."""
-    return min(AHEAD_MAX, int(slots * AHEAD_S / mean_s)) if 0 < mean_s < AHEAD_S else 0
+    """Returns how many messages to prefetch; none while they are slow, or their pace is unknown."""
+    if not 0 < mean_s < AHEAD_S:
+        return 0
+    return min(AHEAD_MAX, int(slots * AHEAD_S / mean_s))
 
 
 class _ListenerQueue:
     """The waiting messages of one listener, and how many are being handled."""
 
     __slots__ = (
-        "alone",
         "blocked",
         "in_predecessors",
         "is_ready",
+        "max_running",
         "mean_s",
-        "most",
         "running",
+        "running_suspect",
         "slots",
         "waiting",
     )
 
     def __init__(self, listener: Listener, slots: int) -> None:
-        self.most = listener.concurrency or slots + BLOCKED_MAX
-        self.slots = min(slots, self.most)
+        self.max_running = listener.concurrency or slots + BLOCKED_MAX
+        self.slots = min(slots, self.max_running)
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
         self.in_predecessors = 0
         """How many of the running ones are in older children which this one replaces."""
         self.blocked = 0
         """How many of the running ones wait for room or for an answer, and so hold no slot."""
-        self.alone: MessageClaim | None = None
+        self.running_suspect: MessageClaim | None = None
         """The suspect that is running."""
         self.mean_s = 0.0
         """How long a message takes, as a moving average; 0 before the first."""
@@ -82,40 +89,47 @@ class _ListenerQueue:
 
     @property
     def suspect_is_next(self) -> bool:
-        return bool(self.waiting) and self.waiting[0][1].entry.received.suspicion == SUSPECT
+        if not self.waiting:
+            return False
+        _, claim = self.waiting[0]
+        return claim.entry.received.suspicion == SUSPECT
 
     @property
     def may_start(self) -> bool:
-        if not self.waiting or self.running >= self.most or self.alone is not None:
+        """Whether the first waiting message may start, given a free slot."""
+        if not self.waiting or self.running >= self.max_running:
             return False
-        return (
-            self.running == self.blocked or self.waiting[0][1].entry.received.suspicion != SUSPECT
-        )
+        if self.running_suspect is not None:
+            return False
+        none_is_active = self.running == self.blocked
+        return none_is_active or not self.suspect_is_next
 
     @property
     def wanted_slots(self) -> int:
         """How many messages wait for nothing but a slot, or a short time for their listener."""
         if not self.may_start:
             return 0
-        return min(
-            len(self.waiting), self.most - self.running + _prefetch_size(self.slots, self.mean_s)
-        )
+        startable = self.max_running - self.running
+        return min(len(self.waiting), startable + _prefetch_size(self.slots, self.mean_s))
 
     def room(self) -> int:
+        """Returns how many more messages this listener may be given."""
         if not self.running and not self.waiting:  # most are idle, and every call asks them all
             return self.slots + _prefetch_size(self.slots, self.mean_s)
-        if self.alone is not None or self.suspect_is_next or self.blocked >= BLOCKED_MAX:
+        if self.running_suspect is not None or self.suspect_is_next or self.blocked >= BLOCKED_MAX:
             return 0
-        free = min(self.most, self.slots + self.blocked) - self.running
+        free = min(self.max_running, self.slots + self.blocked) - self.running
         return max(0, free + _prefetch_size(self.slots, self.mean_s) - len(self.waiting))
 
 
 class MessageDispatcher:
     """Starts the handlers of messages, one listener after the other.
 
-    handle: called with a message; false if its asyncio task must not be used again. on_room: called
-    when more messages may be taken. slots: how many messages are handled at once. suspect_lock:
-    shared with the tasks of the child.
+    Args:
+        handle: Called with a message; false if its asyncio task must not be used again.
+        on_room: Called when more messages may be taken.
+        slots: How many messages are handled at once.
+        suspect_lock: Shared with the tasks of the child.
     """
 
     def __init__(
@@ -128,8 +142,8 @@ class MessageDispatcher:
         suspect_lock: asyncio.Lock | None = None,
     ) -> None:
         self.running: dict[str, ShardConsumer] = {}
-        """By member: who received the message that is being handled."""
-        self._queues = {one.name: _ListenerQueue(one, slots) for one in listeners}
+        """By the key of a claim: who received the message that is being handled."""
+        self._queues = {listener.name: _ListenerQueue(listener, slots) for listener in listeners}
         self._handle = handle
         self._on_room = on_room
         self._slots = self._free_slots = slots
@@ -159,25 +173,28 @@ class MessageDispatcher:
         return bool(self.running) or self._waiting > 0
 
     def room(self) -> int:
-        """How many messages the next call may take: a part of the free slots, and some ahead."""
+        """Returns how many messages to fetch next: a part of the free slots, and some ahead."""
         queues = self._queues.values()
         free = self._free_slots - sum(queue.wanted_slots for queue in queues if queue.waiting)
-        room = min(free, -(-self._slots // CHUNKS)) + _prefetch_size(self._slots, self._mean_s)
-        return room if room > 0 and any(queue.room() for queue in queues) else 0
+        chunk = math.ceil(self._slots / CHUNKS)
+        room = min(free, chunk) + _prefetch_size(self._slots, self._mean_s)
+        if room > 0 and any(queue.room() for queue in queues):
+            return room
+        return 0
 
     def room_of(self, listener: Listener) -> int:
-        """How many more messages a listener may get, if the child has room for them."""
+        """Returns how many more messages a listener may get, if the child has room for them."""
         return self._queues[listener.name].room()
 
     def slots_in_use(self) -> dict[str, int]:
-        """How many slots each listener takes in this process."""
+        """Returns how many slots each listener takes in this process."""
         return {
             name: queue.running - queue.blocked - queue.in_predecessors
             for name, queue in self._queues.items()
         }
 
     def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
-        """Count the `slots_in_use` of older children as if their messages ran here."""
+        """Counts the `slots_in_use` of older children as if their messages ran here."""
         for name, queue in self._queues.items():
             change = slots.get(name, 0) - queue.in_predecessors
             queue.in_predecessors += change
@@ -186,30 +203,34 @@ class MessageDispatcher:
             self._update_ready(queue)
         self.start_ready()
 
-    def add(self, consumer: ShardConsumer, one: MessageClaim) -> None:
-        """Queue a message, a critical one before the others. Call `start_ready` after the last."""
-        queue = self._queues[one.listener.name]
+    def add(self, consumer: ShardConsumer, claim: MessageClaim) -> None:
+        """Queues a message, a critical one before the others. Call `start_ready` after the last."""
+        queue = self._queues[claim.listener.name]
         self._waiting += 1
-        if one.message.priority != "critical":
-            queue.waiting.append((consumer, one))
+        if claim.message.priority != "critical":
+            queue.waiting.append((consumer, claim))
         else:
-            at = len(queue.waiting)
-            while at and queue.waiting[at - 1][1].message.priority != "critical":
-                at -= 1
-            queue.waiting.insert(at, (consumer, one))
+            position = len(queue.waiting)
+            for _, earlier in reversed(queue.waiting):
+                if earlier.message.priority == "critical":
+                    break
+                position -= 1
+            queue.waiting.insert(position, (consumer, claim))
         self._update_ready(queue)
 
     def _count_wait(self, claim: MessageClaim, change: int, _queue: str) -> None:
+        """Counts a wait of a handler that begins (`change` is 1) or ends (-1)."""
         claim.waits += change
         self.set_waiting(claim, waiting=claim.waits > 0)
 
     def set_waiting(self, claim: MessageClaim, *, waiting: bool) -> None:
-        """Note that a handler waits for room or for an answer, and holds no slot, or goes on.
+        """Notes that a handler waits for room or for an answer, and holds no slot, or goes on.
 
         It still counts for the `concurrency` of its listener. It goes on at once, also without a
         free slot. A suspect that has waited does not run alone any more.
         """
-        if claim.key not in self.running or waiting == (claim in self._blocked):
+        was_waiting = claim in self._blocked
+        if claim.key not in self.running or waiting == was_waiting:
             return
         queue = self._queues[claim.listener.name]
         if not waiting:
@@ -220,8 +241,8 @@ class MessageDispatcher:
         self._blocked.add(claim)
         queue.blocked += 1
         self._free_slots += 1
-        if queue.alone is claim:
-            queue.alone = None
+        if queue.running_suspect is claim:
+            queue.running_suspect = None
             self._release_suspect(claim)
         self._update_ready(queue)
         self.start_ready()
@@ -229,55 +250,70 @@ class MessageDispatcher:
 
     @asynccontextmanager
     async def lock_for_suspect(
-        self, one: MessageClaim, on_end: Callable[[], None]
+        self, claim: MessageClaim, on_end: Callable[[], None]
     ) -> AsyncIterator[None]:
-        """Wait until no other suspect runs in the worker. on_end: called when others may again."""
+        """Waits until no other suspect runs in the worker.
+
+        Args:
+            on_end: Called when others may again.
+        """
         await self._suspect_lock.acquire()
-        self._suspect = one, on_end
+        self._suspect = claim, on_end
         try:
             yield
         finally:
-            self._release_suspect(one)
+            self._release_suspect(claim)
 
-    def _release_suspect(self, one: MessageClaim) -> None:
-        if self._suspect is not None and self._suspect[0] is one:
-            self._suspect[1]()
+    def _release_suspect(self, claim: MessageClaim) -> None:
+        """Releases the lock for suspects, if this message holds it."""
+        if self._suspect is None:
+            return
+        holder, on_end = self._suspect
+        if holder is claim:
+            on_end()
             self._suspect = None
             self._suspect_lock.release()
 
     def remove_stale_prefetch(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
-        """Remove and yield the waiting messages of listeners that are slower than expected.
+        """Removes and yields the waiting messages of listeners that are slower than expected.
 
         A suspect that is next stays. So do events, several of which are settled as one.
         """
         now = clock.monotonic()
         for queue in self._queues.values():
-            if not queue.waiting or now - queue.waiting[0][1].entry.taken_s < STALE_PREFETCH_S:
+            if not queue.waiting:
                 continue
-            kept = deque([queue.waiting.popleft()] if queue.suspect_is_next else [])
-            for consumer, one in queue.waiting:
-                if one.entry.received.place[0] == EVENTS:
-                    kept.append((consumer, one))
+            _, first = queue.waiting[0]
+            if now - first.entry.taken_s < STALE_PREFETCH_S:
+                continue
+            kept: deque[tuple[ShardConsumer, MessageClaim]] = deque()
+            if queue.suspect_is_next:
+                kept.append(queue.waiting.popleft())
+            for consumer, claim in queue.waiting:
+                if claim.entry.received.place[0] == EVENTS:
+                    kept.append((consumer, claim))
                 else:
+                    # A mean above AHEAD_S stops prefetching until handlers prove quick again.
                     queue.mean_s = self._mean_s = STALE_PREFETCH_S
                     self._waiting -= 1
-                    yield consumer, one
+                    yield consumer, claim
             queue.waiting = kept
 
     def _update_ready(self, queue: _ListenerQueue) -> None:
+        """Puts a listener in line for a slot, if it may start a message."""
         if not queue.is_ready and queue.may_start:
             queue.is_ready = True
             self._ready.append(queue)
 
     def clear(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
-        """Remove and yield all messages that have not been started."""
+        """Removes and yields all messages that have not been started."""
         for queue in self._queues.values():
             while queue.waiting:
                 self._waiting -= 1
                 yield queue.waiting.popleft()
 
     def start_ready(self) -> None:
-        """Start what may start, in the next iteration of the event loop."""
+        """Starts what may start, in the next iteration of the event loop."""
         if not self._launch_scheduled and self._ready and self._free_slots > 0:
             self._launch_scheduled = True
             asyncio.get_running_loop().call_soon(self._launch)
@@ -289,25 +325,29 @@ class MessageDispatcher:
             self.start_ready()  # runs after that task's first step: takes over if it has to wait
 
     async def _work(self) -> None:
-        """Handle one message after the other, as long as that is quick."""
+        """Handles one message after the other, as long as that is quick."""
         task = asyncio.current_task()
         assert task is not None
         began = now = clock.monotonic()
-        again = True
-        while again and now - began < TURN_S and (started := self._start_next()) is not None:
-            queue, consumer, one = started
+        is_reusable = True
+        while is_reusable and now - began < TURN_S:
+            started = self._start_next()
+            if started is None:
+                break
+            queue, consumer, claim = started
             try:
-                again = await self._handle(consumer, one) and self._is_clean(task)
+                is_reusable = await self._handle(consumer, claim) and self._is_clean(task)
             finally:
                 if queue.blocked:
-                    self.set_waiting(one, waiting=False)
-                if queue.alone is one:
-                    queue.alone = None
+                    self.set_waiting(claim, waiting=False)
+                if queue.running_suspect is claim:
+                    queue.running_suspect = None
                 queue.running -= 1
                 self._free_slots += 1
-                del self.running[one.key]
+                del self.running[claim.key]
                 self._update_ready(queue)
-            before, now = now, clock.monotonic()
+            before = now
+            now = clock.monotonic()
             took_s = now - before
             self._mean_s = took_s if not self._mean_s else 0.9 * self._mean_s + 0.1 * took_s
             queue.mean_s = took_s if not queue.mean_s else 0.9 * queue.mean_s + 0.1 * took_s
@@ -315,32 +355,32 @@ class MessageDispatcher:
         self._on_room()
 
     def _start_next(self) -> tuple[_ListenerQueue, ShardConsumer, MessageClaim] | None:
-        """Give a slot to the first message of the queue whose turn it is."""
+        """Gives a slot to the first message of the queue whose turn it is."""
         if self._free_slots <= 0:
             return None
         while self._ready:
             queue = self._ready.popleft()
             queue.is_ready = False
             if queue.may_start:
-                consumer, one = queue.waiting.popleft()
+                consumer, claim = queue.waiting.popleft()
                 self._waiting -= 1
                 self._free_slots -= 1
                 queue.running += 1
-                if one.entry.received.suspicion == SUSPECT:
-                    queue.alone = one
+                if claim.entry.received.suspicion == SUSPECT:
+                    queue.running_suspect = claim
                 self._update_ready(queue)
-                self.running[one.key] = consumer
-                return queue, consumer, one
+                self.running[claim.key] = consumer
+                return queue, consumer, claim
         return None
 
     def _is_clean(self, task: asyncio.Task[Any]) -> bool:
-        """Whether a handler has left its task as it was, so that another message can use it."""
+        """Returns whether a handler has left its asyncio task fit for another message."""
         try:
             return copy_context() == self._context and not task.cancelling()
         except Exception:  # noqa: BLE001 - the user's variables may not be comparable
             return False
 
     async def wait_until_idle(self) -> None:
-        """Wait until all handlers that have begun have ended."""
+        """Waits until all handlers that have begun have ended."""
         while self._tasks:
             await self._tasks.wait()

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import count
-from typing import Final
+from typing import Final, Literal
 
 from coordq.base import clock
 from coordq.engine.async_engine import AsyncEngine
@@ -54,17 +54,17 @@ class ListenerHeartbeat:
         """By shard: what children have joined, and the worker has not left."""
 
     def add_child(self, child: ChildProcess, ready: Message) -> None:
-        """Take note of the groups that a child has joined."""
-        self._versions[child.index] = {GroupVersion(*one) for one in ready["groups"]}
+        """Takes note of the groups that a child has joined."""
+        self._versions[child.index] = {GroupVersion(*fields) for fields in ready["groups"]}
         for joined in self._joined:
             joined.update(self._versions[child.index])
 
     async def renew(self, shard: int) -> None:
-        """Renew the memberships on a shard, for ever. The task heartbeat reports outages."""
+        """Renews the memberships on a shard, for ever. The task heartbeat reports outages."""
         pause_s = RENEW_S
         for number in count(1):
             await asyncio.sleep(pause_s)
-            pause_s = RETRY_S
+            pause_s = RETRY_S  # stays so if the renewal fails
             with suppress(CoordqError, TimeoutError):
                 async with asyncio.timeout(RENEW_S):
                     await self._leave_unused(shard)
@@ -72,24 +72,24 @@ class ListenerHeartbeat:
                 pause_s = RENEW_S
 
     async def _renew(self, shard: int, *, full: bool) -> None:
+        """Renews the memberships on a shard. With `full`, registers every group anew."""
         versions = sorted(self._joined[shard])
         if versions and not full:
-            others = await self._engine.run(renew_listeners(shard, self._worker, versions))
-            versions = [one for one in versions if one.group in others]
+            unregistered = await self._engine.run(renew_listeners(shard, self._worker, versions))
+            versions = [version for version in versions if version.group in unregistered]
         for version in versions:
             await self._engine.run(register_listeners(shard, self._worker, version, "renew"))
 
     async def _leave_unused(self, shard: int) -> None:
-        for version in self._joined[shard].difference(*self._versions.values()):
+        """Leaves the versions of groups that no child has any more."""
+        action: Literal["leave", "quit"] = "leave" if self._may_restart else "quit"
+        unused = self._joined[shard].difference(*self._versions.values())
+        for version in unused:
             self._joined[shard].discard(version)  # if the call fails, its lease expires
-            await self._engine.run(
-                register_listeners(
-                    shard, self._worker, version, "leave" if self._may_restart else "quit"
-                )
-            )
+            await self._engine.run(register_listeners(shard, self._worker, version, action))
 
     async def leave(self) -> None:
-        """Leave all groups, if Redis answers."""
+        """Leaves all groups, if Redis answers."""
 
         async def leave_all() -> None:
             for shard in range(self._engine.shards):
@@ -99,7 +99,7 @@ class ListenerHeartbeat:
         await last_call(leave_all(), "the worker could not leave its consumer groups", log=_log)
 
     async def extend(self, child: ChildProcess, shard: int, visibilities_s: list[float]) -> None:
-        """Extend the messages of a child on a shard whenever it is late, until it has exited."""
+        """Extends the messages of a child on a shard whenever it is late, until it has exited."""
         late_s = min(LATE_MAX_S, min(visibilities_s) / 2)
         call = extend_consumer(
             shard,
@@ -108,11 +108,11 @@ class ListenerHeartbeat:
             hold_ms=round(min(visibilities_s) * 1000),
         )
         while child in self._child_pool.children:
-            began = clock.monotonic()
-            if began - child.claim_table.extended_s(shard) > late_s:
+            now_s = clock.monotonic()
+            if now_s - child.claim_table.extended_s(shard) > late_s:
                 with suppress(CoordqError, TimeoutError):
                     async with asyncio.timeout(max(RETRY_S, late_s / 2)):
                         await self._engine.run(call)
                     if child.phase is not ChildPhase.EXITED:
-                        child.claim_table.mark_extended(shard, began)
+                        child.claim_table.mark_extended(shard, now_s)
             await asyncio.sleep(late_s / CHECKS)

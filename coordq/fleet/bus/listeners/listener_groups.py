@@ -2,11 +2,15 @@
 
 A message that no listener of this child takes, or can read, may be meant for another version of
 the code. The listeners of all recent versions are registered in Redis.
+
+A *route* is a hash that is equal for listeners which take the same messages and read them alike, in
+whichever worker they run. A message that is deferred to a route goes to such a listener.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
@@ -37,7 +41,11 @@ L = TypeVar("L", Listener, RegisteredListener)
 
 
 class ListenerGroups:
-    """The groups of one child. process: its name, which is the same after a restart."""
+    """The groups of one child.
+
+    Args:
+        process: Its name, which is the same after a restart.
+    """
 
     def __init__(self, engine: AsyncEngine, listeners: Iterable[Listener], *, process: str) -> None:
         self._engine = engine
@@ -45,11 +53,11 @@ class ListenerGroups:
         """By group."""
         self.routes: dict[str, str] = {}
         """By the name of a listener."""
-        for one in listeners:
-            self.listeners.setdefault(_group_name(one, process), []).append(one)
-            self.routes[one.name] = listener_route(one)
+        for listener in listeners:
+            self.listeners.setdefault(_group_name(listener, process), []).append(listener)
+            self.routes[listener.name] = listener_route(listener)
         self.settings = [_group(name, members) for name, members in self.listeners.items()]
-        self.versions = [self._version(one) for one in self.settings]
+        self.versions = [self._version(group) for group in self.settings]
         self.max_deliveries: dict[str, int] = {}
         """By group: what was set for it when this child joined; 0: those of its listeners count."""
         self.own_listener = lru_cache(maxsize=4096)(self._own_listener)
@@ -59,75 +67,86 @@ class ListenerGroups:
 
     def _version(self, group: ConsumerGroup) -> GroupVersion:
         registered = [
-            RegisteredListener(self.routes[one.name], one.kind, one.patterns)
-            for one in self.listeners[group.name]
+            RegisteredListener(self.routes[listener.name], listener.kind, listener.patterns)
+            for listener in self.listeners[group.name]
         ]
-        return group_version(group, registered, explicit_settings(self._named(group.name)))
+        return group_version(
+            group, registered, explicit_settings(self._explicit_settings(group.name))
+        )
 
-    def _named(self, group: str) -> dict[str, object]:
-        return dict(item for one in self.listeners[group] for item in one.explicit_settings.items())
+    def _explicit_settings(self, group: str) -> dict[str, object]:
+        """Returns the settings that the listeners of a group have given explicitly."""
+        settings: dict[str, object] = {}
+        for listener in self.listeners[group]:
+            settings.update(listener.explicit_settings)
+        return settings
 
     def adopt_max_deliveries(self, group: str, amount: int) -> None:
-        """Use what was set for a group, unless one of its listeners names its own."""
-        if "max_deliveries" not in self._named(group):
+        """Uses what was set for a group, unless one of its listeners names its own."""
+        if "max_deliveries" not in self._explicit_settings(group):
             self.max_deliveries[group] = amount
 
     def _own_listener(self, group: str, channel: str, kind: str) -> Listener | None:
-        """The listener of this child that takes a message of a group."""
+        """Returns the listener of this child that takes a message of a group."""
         return _listener_for(self.listeners[group], group, channel, kind)
 
     async def other_route(
         self, shard: int, group: str, message: Message, *, tried: Collection[str]
     ) -> str:
-        """The route of a live listener that takes a message and was not tried; "" without one.
+        """Returns the route of a live listener that takes a message and was not tried.
+
+        Returns "" without one.
 
         A message also waits for a version that may be restarting; a question does not, since its
         sender can be told. Calls at the same time share one request. Raises CoordqError.
         """
-        asked = clock.monotonic()
+        asked_s = clock.monotonic()
         can_wait = not message.reply_to
         key = shard, group, can_wait
         async with self._locks[shard]:
-            if key not in self._live or self._live[key][0] <= asked:
-                began = clock.monotonic()
-                self._live[key] = (
-                    began,
-                    await self._engine.run(get_listeners(shard, group, restarting=can_wait)),
-                )
-        found = (
-            _listener_for(one, group, message.channel, message.kind) for one in self._live[key][1]
-        )
-        return next((one.route for one in found if one and one.route not in tried), "")
+            requested_s, versions = self._live.get(key, (-math.inf, []))
+            # Only a request that began after this call is fresh enough to be shared.
+            if requested_s <= asked_s:
+                requested_s = clock.monotonic()
+                versions = await self._engine.run(get_listeners(shard, group, restarting=can_wait))
+                self._live[key] = requested_s, versions
+        for listeners in versions:
+            listener = _listener_for(listeners, group, message.channel, message.kind)
+            if listener and listener.route not in tried:
+                return listener.route
+        return ""
 
 
 def _listener_for(listeners: Sequence[L], group: str, channel: str, kind: str) -> L | None:
+    """Returns the listener for a message: by its kind in a mailbox, else by its topic."""
     if group[0] == "@":
         return find_listener(listeners, kind)
-    for one in listeners:
-        for pattern in one.patterns:
+    for listener in listeners:
+        for pattern in listener.patterns:
             if matches(pattern, channel):
-                return one
+                return listener
     return listeners[0] if listeners and channel == GAP_TOPIC else None
 
 
-def _group_name(one: Listener, process: str) -> str:
-    if not one.fanout:
-        return one.group
-    own = "".join(letter if letter.isalnum() else "-" for letter in process)
-    name = f"{one.group}{PROCESS_GROUP}{own}"
+def _group_name(listener: Listener, process: str) -> str:
+    """Returns the name of a listener's group. A fan-out listener has one for each process."""
+    if not listener.fanout:
+        return listener.group
+    process_part = "".join(letter if letter.isalnum() else "-" for letter in process)
+    name = f"{listener.group}{PROCESS_GROUP}{process_part}"
     if len(name) <= GROUP_NAME_MAX:
         return name
-    end = PROCESS_GROUP + sha256(name.encode()).hexdigest()[:16]
-    return name[: GROUP_NAME_MAX - len(end)] + end
+    suffix = PROCESS_GROUP + sha256(name.encode()).hexdigest()[:16]
+    return name[: GROUP_NAME_MAX - len(suffix)] + suffix
 
 
 def _group(name: str, members: Sequence[Listener]) -> ConsumerGroup:
-    """The group of some listeners, with settings that suit all of them."""
+    """Returns the group of some listeners, with settings that suit all of them."""
     return ConsumerGroup(
         name,
-        tuple(dict.fromkeys(pattern for one in members for pattern in one.patterns)),
-        visibility_s=max(one.visibility_s for one in members),
-        max_deliveries=max(one.max_deliveries for one in members),
-        ordered=any(one.ordered for one in members),
-        ephemeral=any(one.fanout for one in members),
+        tuple(dict.fromkeys(pattern for listener in members for pattern in listener.patterns)),
+        visibility_s=max(listener.visibility_s for listener in members),
+        max_deliveries=max(listener.max_deliveries for listener in members),
+        ordered=any(listener.ordered for listener in members),
+        ephemeral=any(listener.fanout for listener in members),
     )

@@ -29,7 +29,9 @@ CHECK_S: Final = 2.0
 class StandInTracker:
     """Follows stand-ins and the topology, if the child has mailboxes.
 
-    mailboxes: those of its own agents. on_change: called with the others that it reads as well.
+    Args:
+        mailboxes: Those of its own agents.
+        on_change: Called with the others that it reads as well.
     """
 
     def __init__(
@@ -50,26 +52,27 @@ class StandInTracker:
         self._tasks = BackgroundTasks()
 
     async def update_topology(self) -> None:
-        """Read the topology, if it has changed."""
+        """Reads the topology, if it has changed."""
         if self._mailboxes:
             await self._topology.compare(clock.monotonic())
 
     def start(self) -> None:
-        """Start to follow changes."""
+        """Starts to follow changes."""
         if self._mailboxes:
             self._tasks.keep_running(self._watch)
 
     async def close(self) -> None:
-        """Stop to follow changes."""
+        """Stops following changes."""
         await self._tasks.close()
 
     def own_group(self, group: str) -> str:
-        """The group of ours that reads for this one."""
+        """Returns the stand-in's mailbox for an absent agent's, and else `group` itself."""
         return self._ever_replaced.get(group, group)
 
     def rejection_reason(self, group: str, message: Message) -> str:
-        """Why the topology forbids this message for this group; "" if it does not."""
-        if not message.sender or message.channel[0] not in "@*" or group[0] != "@":
+        """Returns why the topology forbids this message for this group; "" if it does not."""
+        is_for_an_agent = message.channel[0] in "@*" and group[0] == "@"
+        if not message.sender or not is_for_an_agent:
             return ""
         view = self._topology.view
         if message.topology_version > view.version:
@@ -84,17 +87,18 @@ class StandInTracker:
             await asyncio.sleep(CHECK_S * random.uniform(0.9, 1.1))
 
     async def _update(self) -> None:
+        """Reads the topology and the stand-ins, and calls `on_change` if ours have changed."""
         root = keys.root(self._engine.namespace, 0)
         stand_ins = agent_keys.stand_ins(root)
-        some = await self._engine.execute(0, "EXISTS", stand_ins, keys.topology(root))
-        if not some and not self._replaced and not self._topology.view.version:
+        keys_exist = await self._engine.execute(0, "EXISTS", stand_ins, keys.topology(root))
+        if not keys_exist and not self._replaced and not self._topology.view.version:
             return  # as in most fleets: one command is enough to see it
         await self.update_topology()
         known = read_stand_ins(await self._engine.execute(0, "HGETALL", stand_ins))
         replaced = {
-            mailbox(name): mailbox(by)
-            for name, by in resolve_stand_ins(known).items()
-            if mailbox(by) in self._mailboxes and mailbox(name) not in self._mailboxes
+            mailbox(name): mailbox(stand_in)
+            for name, stand_in in resolve_stand_ins(known).items()
+            if mailbox(stand_in) in self._mailboxes and mailbox(name) not in self._mailboxes
         }
         if replaced != self._replaced:
             self._replaced = replaced

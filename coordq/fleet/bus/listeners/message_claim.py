@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_ACTIONS_BY_SEVERITY: Final = "axdprn"
-"""The worst comes last: acknowledged, dropped, dead letter, deferred, released, to be retried."""
+_SEVERITY: Final = {"a": 0, "x": 1, "d": 2, "p": 3, "r": 4, "n": 5}
+"""Ranks the actions of settlements. One that delivers the entry again beats one that ends it."""
 
 
 @lru_cache(maxsize=_SPECS)
@@ -46,11 +46,12 @@ class ReceivedEntryState:
     reason: str = ""
 
     def end_message(self, action: str, *, delay_ms: int = 0, reason: str = "") -> bool:
-        """Add the action on one message; true if it was the last. The worst action counts."""
+        """Counts a message that has ended, and returns whether it was the entry's last.
+
+        The entry is settled with the most severe action of any of its messages.
+        """
         self.left -= 1
-        if action != self.action and _ACTIONS_BY_SEVERITY.index(
-            action
-        ) > _ACTIONS_BY_SEVERITY.index(self.action):
+        if action != self.action and _SEVERITY[action] > _SEVERITY[self.action]:
             self.action = action
             self.delay_ms = delay_ms
             self.reason = reason
@@ -82,6 +83,7 @@ class MessageClaim:
     """The final reply was sent."""
     _speaker: SessionSpeaker | None = None
     _reply_nonce: str = ""
+    # The executor reads these of any claim. A message always has the defaults.
     crashes: int = 0
     version: int = 0
     has_checkpoint: bool = False
@@ -91,17 +93,20 @@ class MessageClaim:
     def session_speaker(self) -> SessionSpeaker | None:
         """The handler's side of the session that the message belongs to; None without a session."""
         if self._speaker is None and self.message.turn:
-            name = self.entry.received.group[1:]
-            session_id = self.message.channel[1:]
+            name = self.entry.received.group[1:]  # of `@<agent>`
+            session_id = self.message.channel[1:]  # of `~<id>`
             self._speaker = SessionSpeaker(
                 session_id, name, key=self.id, acting=self.listener.agent.name, handles=self.message
             )
         return self._speaker
 
-    def reply(self, body: Any, how: str) -> Call[Any]:
-        """Make a reply. how: part, last or error.
+    def reply(self, body: Any, kind: str) -> Call[Any]:
+        """Makes a reply.
 
         Raises InvalidInput (invalid-message), PayloadTooLarge.
+
+        Args:
+            kind: part, last or error.
         """
         self._reply_nonce = self._reply_nonce or uuid4().hex
         call = reply_to(
@@ -109,12 +114,12 @@ class MessageClaim:
             body,
             self.entry.received.group,
             number=self.replies + 1,
-            kind=how,
+            kind=kind,
             sender=self.listener.agent.name,
             nonce=self._reply_nonce,
         )
         self.replies += 1
-        self.answered = how != "part"
+        self.answered = kind != "part"
         return call
 
     @property
@@ -123,25 +128,29 @@ class MessageClaim:
         return f"={digest(self.handled_by, self.id)}"
 
     def note_published(self, message_id: str) -> str:
-        """Note a message that the handler publishes. Returns `nonce_owner`; "" after its end."""
+        """Notes a message that the handler publishes. Returns `nonce_owner`; "" after its end."""
         self.published_shards |= {shard_of(message_id)}
         return self.nonce_owner if self.entry.left else ""
 
     def holds(self) -> list[HeldResource]:
-        """The resources that this handler holds while it runs, for finding cycles of questions."""
+        """Returns the resources that this handler holds, for finding cycles of questions."""
         listener = self.listener
         message = self.message
         group = self.entry.received.group
-        members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
+        group_listeners = [
+            member for member in listener.agent.listeners.values() if member.group == listener.group
+        ]
         holds = [HeldResource(message.id)] if self.needs_reply else []
         if message.turn:
             holds.append(HeldResource(turn_resource(message.channel[1:], group[1:])))
-        elif any(one.ordered for one in members):
+        elif any(member.ordered for member in group_listeners):
             holds.append(HeldResource(order_resource(message.channel)))
         if listener.concurrency:
             channel = group if listener.reads_mailbox else message.channel
-            others = tuple(one.kind for one in members if one.kind != listener.kind)
-            holds.append(HeldResource(channel, listener.concurrency, listener.kind, others))
+            other_kinds = tuple(
+                member.kind for member in group_listeners if member.kind != listener.kind
+            )
+            holds.append(HeldResource(channel, listener.concurrency, listener.kind, other_kinds))
         return holds
 
     @property
@@ -191,10 +200,14 @@ class MessageClaim:
 def message_claim(
     message: Message, listener: Listener, entry: ReceivedEntryState, *, nth: int, shard: int = 0
 ) -> MessageClaim:
-    """Make the claim of a message. nth: its number within the entry."""
+    """Makes the claim of a message.
+
+    Args:
+        nth: Its number within the entry.
+    """
     received = entry.received
-    plain = received.place[0] != EVENTS and not received.body.startswith(PACKED)
-    body = received.body if plain else json.dumps(message.body).encode()
+    is_plain_json = received.place[0] != EVENTS and not received.body.startswith(PACKED)
+    body = received.body if is_plain_json else json.dumps(message.body).encode()
     # a handler that ran past the visibility may be running when the message is delivered again
-    member = f"{received.group}|{received.place}|{received.entry_id}|{id(entry)}|{nth}"
-    return MessageClaim(message, listener, entry, body, member, shard)
+    key = f"{received.group}|{received.place}|{received.entry_id}|{id(entry)}|{nth}"
+    return MessageClaim(message, listener, entry, body, key, shard)

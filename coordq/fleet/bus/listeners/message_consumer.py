@@ -2,6 +2,16 @@
 
 The executor runs a message like a task, with the agent's middleware, dependencies and timeouts.
 Only the end means something else: acknowledged, released for another try, or a dead letter.
+
+The way of a message:
+
+1. A `ShardConsumer` receives a stream *entry*, which holds one message or several events.
+2. `_dispatch_message` finds the listener, and queues a `MessageClaim` in the dispatcher.
+3. The dispatcher calls `_handle` when a slot is free, and the executor runs the listener.
+4. `_settle` turns the outcome into a *settlement*, which the `ShardConsumer` sends to Redis.
+
+A message is *deferred* when it goes back to Redis for the listeners of one route (see
+`listener_groups.py`), because its listener here is busy or cannot read it.
 """
 
 from __future__ import annotations
@@ -57,17 +67,19 @@ class MessageExecutorProtocol(Protocol):
     """The part of an executor that a message consumer uses."""
 
     async def run(self, claim: Any, /) -> TaskOutcome | None:
-        """Run a listener for a message; None releases it as if it had not begun."""
+        """Runs a listener for a message; None releases it as if it had not begun."""
 
-    def cancel(self, member: str, reason: Any, /) -> Any:
-        """Tell the listener to stop: shutdown or lost."""
+    def cancel(self, key: str, reason: Any, /) -> Any:
+        """Tells the listener to stop: shutdown or lost."""
 
 
 class MessageConsumer:
     """Consumes messages on all shards, for one child.
 
-    name: `<worker>/<index>`, the same after a restart. slots: how many messages are handled at
-    once. suspect_lock: shared with the tasks of the child.
+    Args:
+        name: `<worker>/<index>`, the same after a restart.
+        slots: How many messages are handled at once.
+        suspect_lock: Shared with the tasks of the child.
     """
 
     def __init__(
@@ -85,7 +97,7 @@ class MessageConsumer:
         self._executor = executor
         self._claim_table = claim_table
         self._deadlines_ns: dict[str, int] = {}
-        """By member, for listeners with a timeout: when the parent may kill a blocked child."""
+        """By claim key, for listeners with a timeout: when the parent may kill a blocked child."""
         self._open = True
         listeners = tuple(listeners)
         self._dispatcher = MessageDispatcher(
@@ -103,7 +115,8 @@ class MessageConsumer:
         )
         self._refusals = BackgroundTasks()
         """Tasks that pass on or give up the messages that no listener gets."""
-        self._nonces, self._loops = NonceExpiry(engine), BackgroundTasks()
+        self._nonces = NonceExpiry(engine)
+        self._loops = BackgroundTasks()
         self._consumers = [
             ShardConsumer(
                 shard,
@@ -121,53 +134,53 @@ class MessageConsumer:
     # -- start and end -------------------------------------------------------------------------
 
     async def subscribe(self) -> None:
-        """Create all groups: what is published from now on is received, sooner or later."""
+        """Creates all groups: what is published from now on is received, sooner or later."""
         for consumer in self._consumers:
             await consumer.subscribe()
         await self._stand_ins.update_topology()
 
     async def start(self) -> None:
-        """Start to receive."""
+        """Starts to receive."""
         for consumer in self._consumers:
             await consumer.start()
         self._stand_ins.start()
         self._loops.keep_running(self._nonces.run)
 
     def drain(self) -> None:
-        """Take nothing more, and release what has not been started."""
+        """Takes nothing more, and releases what has not been started."""
         self._open = False
         for consumer in self._consumers:
             consumer.drain()
-        for consumer, one in self._dispatcher.clear():
-            self._end_message(consumer, one.entry, "r")
+        for consumer, claim in self._dispatcher.clear():
+            self._end_message(consumer, claim.entry, "r")
 
     async def wait_until_empty(self) -> None:
-        """Wait, after `drain`, until all handlers have ended and everything is settled."""
+        """Waits, after `drain`, until all handlers have ended and everything is settled."""
         await self._dispatcher.wait_until_idle()
         for consumer in self._consumers:
             await consumer.held.wait_until_empty()
         await self._refusals.wait()
 
     def cancel_all(self, reason: str) -> None:
-        """Tell all handlers to stop: shutdown or lost."""
-        for member in list(self._dispatcher.running):
-            self._executor.cancel(member, reason)
+        """Tells all handlers to stop: shutdown or lost."""
+        for key in list(self._dispatcher.running):
+            self._executor.cancel(key, reason)
 
     def cancel_expired(self) -> None:
-        """Stop handlers whose message others may have received, as Redis was silent for so long."""
+        """Stops the handlers whose messages may have gone to others while Redis was silent."""
         for consumer in self._consumers:
             if consumer.held.expired:
-                for member, owner in list(self._dispatcher.running.items()):
+                for key, owner in list(self._dispatcher.running.items()):
                     if owner is consumer:
-                        self._executor.cancel(member, "lost")
+                        self._executor.cancel(key, "lost")
 
     def return_stale_prefetch(self) -> None:
-        """Give back prefetched messages that have not started in time: others may be idle."""
-        for consumer, one in self._dispatcher.remove_stale_prefetch():
-            self._defer(consumer, one.entry, one.listener)
+        """Gives back prefetched messages that have not started in time: others may be idle."""
+        for consumer, claim in self._dispatcher.remove_stale_prefetch():
+            self._defer(consumer, claim.entry, claim.listener)
 
     async def close(self) -> None:
-        """Stop to receive, and close the connections."""
+        """Stops receiving, and closes the connections."""
         await self._stand_ins.close()
         await self._refusals.close()
         await self._loops.close()
@@ -186,22 +199,22 @@ class MessageConsumer:
         return self._dispatcher.running.keys()
 
     def slots_in_use(self) -> dict[str, int]:
-        """How many slots each listener takes in this process."""
+        """Returns how many slots each listener takes in this process."""
         return self._dispatcher.slots_in_use()
 
     def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
-        """Leave the slots unused that listeners still take in older children."""
+        """Leaves the slots unused that listeners still take in older children."""
         self._dispatcher.set_held_by_predecessors(slots)
         for consumer in self._consumers:
             consumer.schedule_fetch()  # no wake-up announces the retry of a predecessor's message
 
     def withhold_settlements(self) -> None:
-        """Settle no more messages, but keep their settlements for `withheld_calls`."""
+        """Settles no more messages, but keeps their settlements for `withheld_calls`."""
         for consumer in self._consumers:
             consumer.withholds_settlements = True
 
     def withheld_calls(self) -> list[Call[Any]]:
-        """The calls that settle the messages which have ended since `withhold_settlements`."""
+        """Returns the calls that send the settlements kept since `withhold_settlements`."""
         return [call for consumer in self._consumers for call in consumer.withheld_calls()]
 
     def _read_mailboxes_of_others(self, names: Iterable[str]) -> None:
@@ -210,11 +223,15 @@ class MessageConsumer:
             consumer.read_mailboxes_of_others(names)
 
     def _room_of(self, group: str) -> dict[str, int]:
+        """Returns how many more messages each listener of a group may get, by route."""
         listeners = self._groups[self._stand_ins.own_group(group)]
-        return {self.groups.routes[one.name]: self._dispatcher.room_of(one) for one in listeners}
+        return {
+            self.groups.routes[listener.name]: self._dispatcher.room_of(listener)
+            for listener in listeners
+        }
 
     def _wake_all(self) -> None:
-        """Look for messages on every shard, because there is room for more."""
+        """Looks for messages on every shard, because there is room for more."""
         if self._open:
             for consumer in self._consumers:
                 consumer.wake()
@@ -222,6 +239,7 @@ class MessageConsumer:
     # -- from a message to its settlement ------------------------------------------------------
 
     def _begin(self, consumer: ShardConsumer, taken: Sequence[ReceivedEntry]) -> None:
+        """Dispatches the entries that were just received, or returns them after `drain`."""
         now = clock.monotonic()
         for received in taken:
             if self._open:
@@ -231,7 +249,7 @@ class MessageConsumer:
         self._dispatcher.start_ready()
 
     def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
-        """Queue an entry's messages for their listener, or leave them to another consumer."""
+        """Queues an entry's messages for their listener, or leaves them to another consumer."""
         messages = _messages_in(consumer.shard, received)
         if not messages:
             consumer.settle("d", received, reason=UNREADABLE)
@@ -246,15 +264,22 @@ class MessageConsumer:
     def _dispatch_message(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, nth: int
     ) -> None:
+        """Queues one message for its listener, unless it is dropped, refused or passed on."""
         received = entry.received
         group = self._stand_ins.own_group(received.group)
         listener = self.groups.own_listener(group, message.channel, message.kind)
         if group != received.group and self._is_duplicate_broadcast(received.group, message):
-            why = f"the agent is away, and its stand-in {group} gets the broadcast itself"
-            self._end_message(consumer, entry, "x", reason=why)
-        elif (message.sender or received.suspicion) and (why := self._refusal(received, message)):
-            self._refusals.start(self._give_up(consumer, entry, message, why))
-        elif message.turn and message.kind in SYSTEM and not (listener and listener.kind):
+            reason = f"the agent is away, and its stand-in {group} gets the broadcast itself"
+            self._end_message(consumer, entry, "x", reason=reason)
+            return
+        # Most messages have neither, and save the call.
+        if message.sender or received.suspicion:
+            reason = self._refusal(received, message)
+            if reason:
+                self._refusals.start(self._give_up(consumer, entry, message, reason))
+                return
+        is_session_notice = message.turn and message.kind in SYSTEM
+        if is_session_notice and not (listener and listener.kind):
             # joins and leaves are only for those who listen to them
             self._end_message(consumer, entry, "a")
         elif listener is None:
@@ -264,23 +289,24 @@ class MessageConsumer:
             claim.max_deliveries = self.groups.max_deliveries.get(group, 0)
             self._queue_or_defer(consumer, claim)
 
-    def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
-        received = one.entry.received
+    def _queue_or_defer(self, consumer: ShardConsumer, claim: MessageClaim) -> None:
+        """Queues a message if its listener has room left in this fetch, and else defers it."""
+        received = claim.entry.received
         limits = consumer.limits[received.group]
-        route = self.groups.routes[one.listener.name]
+        route = self.groups.routes[claim.listener.name]
         if route not in limits:  # the mailbox got another stand-in during the call
-            limits[route] = self._dispatcher.room_of(one.listener)
-        if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
-            self._defer(consumer, one.entry, one.listener)
+            limits[route] = self._dispatcher.room_of(claim.listener)
+        if limits[route] <= 0 and claim.message.channel != GAP_TOPIC:
+            self._defer(consumer, claim.entry, claim.listener)
             return
         if received.place[0] != EVENTS:  # the events of an entry stay together
             limits[route] -= 1
-        self._dispatcher.add(consumer, one)
+        self._dispatcher.add(consumer, claim)
 
     def _defer(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener
     ) -> None:
-        """Leave a message in Redis until its listener has room, in this process or in another."""
+        """Leaves a message in Redis until its listener has room, in this process or in another."""
         received = entry.received
         route = self.groups.routes[listener.name]
         if received.group in consumer.limits:
@@ -289,13 +315,13 @@ class MessageConsumer:
         self._end_message(consumer, entry, "p", delay_ms=DEFERRED_MS, reason=target)
 
     def _refusal(self, received: ReceivedEntry, message: Message) -> str:
-        """Why no listener may get a message, as `<code>: <text>`; "" if one may."""
+        """Returns why no listener may get a message, as `<code>: <text>`; "" if one may."""
         if received.suspicion == CRASHED:
             return "crashed: its process ended or stopped answering again, when it ran alone"
         return self._stand_ins.rejection_reason(received.group, message)
 
     def _is_duplicate_broadcast(self, group: str, message: Message) -> bool:
-        """Whether this broadcast was read from another's mailbox, and is in our own as well."""
+        """Returns whether a broadcast from another's mailbox is in our own mailbox too."""
         if message.channel != BROADCAST or group in self._groups:
             return False
         return not self._stand_ins.rejection_reason(self._stand_ins.own_group(group), message)
@@ -303,29 +329,30 @@ class MessageConsumer:
     async def _pass_on(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message
     ) -> None:
-        """Leave a message without a listener to a version that has one, or give it up."""
+        """Leaves a message without a listener to a version that has one, or gives it up."""
         received = entry.received
         outcome = await self._reroute(consumer.shard, received, message, received.tried)
         if outcome is not None:
             self._settle(consumer, entry, outcome)
             return
-        what = (
+        subject = (
             f"kind {message.kind!r}" if received.group[0] == "@" else f"topic {message.channel!r}"
         )
-        why = f"unhandled: no listener for {what}"
+        reason = f"unhandled: no listener for {subject}"
         if received.tried:
-            why = f"invalid-arguments: no listener for {what} can read it"
-        await self._give_up(consumer, entry, message, why)
+            reason = f"invalid-arguments: no listener for {subject} can read it"
+        await self._give_up(consumer, entry, message, reason)
 
-    async def reroute(self, one: MessageClaim) -> TaskOutcome | None:
-        """Leave a message that its listener cannot read to another version; None without one."""
-        received = one.entry.received
-        tried = {*received.tried, self.groups.routes[one.name]}
-        return await self._reroute(one.shard, received, one.message, tried)
+    async def reroute(self, claim: MessageClaim) -> TaskOutcome | None:
+        """Leaves a message that its listener cannot read to another version; None without one."""
+        received = claim.entry.received
+        tried = {*received.tried, self.groups.routes[claim.name]}
+        return await self._reroute(claim.shard, received, claim.message, tried)
 
     async def _reroute(
         self, shard: int, received: ReceivedEntry, message: Message, tried: Collection[str]
     ) -> TaskOutcome | None:
+        """Returns the outcome that defers a message to an untried route; None without one."""
         group = self._stand_ins.own_group(received.group)
         try:
             route = await self.groups.other_route(shard, group, message, tried=tried)
@@ -338,17 +365,19 @@ class MessageConsumer:
         return TaskOutcome("reroute", message.id, message.attempt, target, DEFERRED_MS)
 
     async def _give_up(
-        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, why: str
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, reason: str
     ) -> None:
-        """Make a dead letter of a message that no listener gets, and tell a sender who waits."""
-        why = why[:REASON_MAX]
+        """Makes a dead letter of a message that no listener gets, and tells a sender who waits."""
+        reason = reason[:REASON_MAX]
         group = entry.received.group
-        _log.error("message %s of %s becomes a dead letter: %s", printable(message.id), group, why)
-        self._end_message(consumer, entry, "d", reason=why)
+        _log.error(
+            "message %s of %s becomes a dead letter: %s", printable(message.id), group, reason
+        )
+        self._end_message(consumer, entry, "d", reason=reason)
         if not message.reply_to:
             return
         await consumer.flush()  # so that the sender finds the dead letter when it has the error
-        body = {"code": why.partition(":")[0], "message": why}
+        body = {"code": reason.partition(":")[0], "message": reason}
         try:
             await self._engine.run(
                 reply_to(message, body, group, number=1, kind="error", sender="", nonce=uuid4().hex)
@@ -356,83 +385,91 @@ class MessageConsumer:
         except CoordqError as error:
             _log.warning("message %s could not be answered: %s", message.id, error)
 
-    def _handle(self, consumer: ShardConsumer, one: MessageClaim) -> Coroutine[Any, Any, bool]:
-        if one.entry.received.suspicion == SUSPECT:
-            return self._run_suspect(consumer, one)
-        return self._run(consumer, one)
+    def _handle(self, consumer: ShardConsumer, claim: MessageClaim) -> Coroutine[Any, Any, bool]:
+        """Returns the coroutine that handles a message for the dispatcher."""
+        if claim.entry.received.suspicion == SUSPECT:
+            return self._run_suspect(consumer, claim)
+        return self._run(consumer, claim)
 
-    async def _run_suspect(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
-        """Run a message alone. Redis knows its start and end, so a crash between is its own."""
-        mark = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
-        async with self._dispatcher.lock_for_suspect(one, on_end=partial(mark, 0)):
+    async def _run_suspect(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
+        """Runs a message alone. Redis knows its start and end, so a crash between is its own."""
+        mark_suspect_running = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
+        async with self._dispatcher.lock_for_suspect(
+            claim, on_end=partial(mark_suspect_running, 0)
+        ):
             if self._open:
-                consumer.settle("s", one.entry.received)
+                consumer.settle("s", claim.entry.received)
                 await consumer.flush()
             if not self._open:
-                return self._settle(consumer, one.entry, None)
-            mark(1)
-            succeeded = await self._run(consumer, one)
+                return self._settle(consumer, claim.entry, None)
+            mark_suspect_running(1)
+            succeeded = await self._run(consumer, claim)
             await consumer.flush()
             return succeeded
 
-    async def _run_with_deadline(self, one: MessageClaim) -> TaskOutcome | None:
-        """Run a listener with a timeout, which only the parent can enforce on a blocked loop."""
+    async def _run_with_deadline(self, claim: MessageClaim) -> TaskOutcome | None:
+        """Runs a listener with a timeout, which only the parent can enforce on a blocked loop."""
         deadlines = self._deadlines_ns
-        deadline_s = clock.monotonic() + one.listener.timeout_ms / 1000 + KILL_GRACE_S
-        deadlines[one.key] = int(deadline_s * 1e9)
+        deadline_s = clock.monotonic() + claim.listener.timeout_ms / 1000 + KILL_GRACE_S
+        deadlines[claim.key] = int(deadline_s * 1e9)
         self._claim_table.put(CounterField.LISTENER_DEADLINE, min(deadlines.values()))
         try:
-            return await self._executor.run(one)
+            return await self._executor.run(claim)
         finally:
-            del deadlines[one.key]
+            del deadlines[claim.key]
             self._claim_table.put(
                 CounterField.LISTENER_DEADLINE, min(deadlines.values(), default=0)
             )
 
-    async def _run(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
-        """Run a listener for a message, and settle it; true if it succeeded."""
+    async def _run(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
+        """Runs a listener for a message, and settles it. Returns True if it succeeded."""
         try:
-            run = self._run_with_deadline if one.listener.timeout_ms else self._executor.run
-            outcome = await (_timed(one, run(one)) if metrics.records_runs else run(one))
-            if outcome and one.needs_reply and (why := await self._answer(one, outcome)):
-                self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
-                return False
+            run = self._run_with_deadline if claim.listener.timeout_ms else self._executor.run
+            running = run(claim)
+            if metrics.records_runs:
+                running = _timed(claim, running)
+            outcome = await running
+            if outcome and claim.needs_reply:
+                problem = await self._answer(claim, outcome)
+                if problem:
+                    self._end_message(consumer, claim.entry, "n", delay_ms=RETRY_MS, reason=problem)
+                    return False
             if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
-                self._nonces.add(one)
-            return self._settle(consumer, one.entry, outcome)
+                self._nonces.add(claim)
+            return self._settle(consumer, claim.entry, outcome)
         except (GeneratorExit, asyncio.CancelledError) as error:
             # The listener has closed or cancelled its asyncio task; the message must not stay held.
             self._end_message(
-                consumer, one.entry, "n", delay_ms=RETRY_MS, reason=type(error).__name__
+                consumer, claim.entry, "n", delay_ms=RETRY_MS, reason=type(error).__name__
             )
             raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
-            _log.exception("message %s (%s) could not be handled", one.id, one.name)
-            self._retry_after_internal_error(consumer, one.entry, error)
+            _log.exception("message %s (%s) could not be handled", claim.id, claim.name)
+            self._retry_after_internal_error(consumer, claim.entry, error)
             return False
 
     def _retry_after_internal_error(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, error: Exception
     ) -> None:
-        why = f"internal: {error}"[:REASON_MAX]
-        self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
+        reason = f"internal: {error}"[:REASON_MAX]
+        self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=reason)
 
-    async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> str:
-        """Reply with the handler's result, or with the error if it is not tried again.
+    async def _answer(self, claim: MessageClaim, outcome: TaskOutcome) -> str:
+        """Replies with the handler's result, or with the error if it is not tried again.
 
         Returns why the question must be delivered again, if Redis cannot store the result now.
         """
         try:
             if outcome.kind == "succeeded":
-                await self._engine.run(one.reply(read_json(outcome.body), "last"))
+                await self._engine.run(claim.reply(read_json(outcome.body), "last"))
             elif outcome.kind == "failed":
                 error = {"code": "failed", "message": _reason(outcome)}
                 cause = read_json(outcome.body)
                 if cause["reason"] in PROPAGATED_ERRORS:
                     error = {"code": cause["reason"], "message": cause["message"]}
-                await self._engine.run(one.reply(error, "error"))
+                await self._engine.run(claim.reply(error, "error"))
         except CoordqError as error:
-            _log.warning("message %s (%s) could not be answered: %s", one.id, one.name, error)
+            _log.warning("message %s (%s) could not be answered: %s", claim.id, claim.name, error)
             is_temporary = isinstance(error, RedisFull | RedisUnreachable | ReadOnly)
             if is_temporary and outcome.kind == "succeeded":
                 return f"{error.code}: its answer could not be stored"
@@ -441,7 +478,7 @@ class MessageConsumer:
     def _settle(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, outcome: TaskOutcome | None
     ) -> bool:
-        """Settle an entry by the outcome of its message; true if it succeeded."""
+        """Settles an entry by the outcome of its message. Returns True if it succeeded."""
         kind = "lost" if outcome is None else outcome.kind
         if kind == "succeeded":
             self._end_message(consumer, entry, "a")
@@ -454,8 +491,8 @@ class MessageConsumer:
         elif kind in {"failed", "cancelled"}:
             self._end_message(consumer, entry, "d", reason=_reason_and_traceback(outcome))
         else:
-            why = _reason_and_traceback(outcome) if kind == "retry" else kind
-            self._end_message(consumer, entry, "n", delay_ms=outcome.delay_ms, reason=why)
+            reason = _reason_and_traceback(outcome) if kind == "retry" else kind
+            self._end_message(consumer, entry, "n", delay_ms=outcome.delay_ms, reason=reason)
         return False
 
     def _end_message(
@@ -467,6 +504,7 @@ class MessageConsumer:
         delay_ms: int = 0,
         reason: str = "",
     ) -> None:
+        """Ends one message of an entry, and settles the entry after its last message."""
         if entry.end_message(action, delay_ms=delay_ms, reason=reason):
             consumer.settle(
                 entry.action, entry.received, delay_ms=entry.delay_ms, reason=entry.reason
@@ -474,16 +512,17 @@ class MessageConsumer:
 
 
 def _messages_in(shard: int, received: ReceivedEntry) -> Sequence[Message]:
-    """The message or the events of an entry; none if it is unreadable."""
+    """Returns the message or the events of an entry; none if it is unreadable."""
     try:
-        plain = received.place[0] != EVENTS
-        return (received.message(),) if plain else tuple(read_messages(shard, received))
+        if received.place[0] == EVENTS:
+            return tuple(read_messages(shard, received))
+        return (received.message(),)
     except READ_ERRORS:
         return ()
 
 
 def _reason(outcome: TaskOutcome) -> str:
-    """The reason of an outcome on one line: `<reason>: <type>: <message>`."""
+    """Returns the reason of an outcome on one line: `<reason>: <type>: <message>`."""
     try:
         error: Mapping[str, Any] = read_json(outcome.body)
         summary = f"{error['reason']}: {error['type']}: {error['message']}"
@@ -493,7 +532,7 @@ def _reason(outcome: TaskOutcome) -> str:
 
 
 def _reason_and_traceback(outcome: TaskOutcome) -> str:
-    """The reason of an outcome as a settlement takes it for a dead letter."""
+    """Returns the reason of an outcome as a settlement takes it for a dead letter."""
     try:
         return f"{_reason(outcome)}{TRACEBACK_SEPARATOR}{read_json(outcome.body)['traceback']}"
     except READ_ERRORS:
@@ -501,17 +540,19 @@ def _reason_and_traceback(outcome: TaskOutcome) -> str:
 
 
 def _target(route: str, tried: Iterable[str]) -> str:
-    """Where a message is deferred, and who could not read it, as a settlement takes it."""
+    """Returns where a message is deferred, and who could not read it, as a settlement takes it."""
     return f"{route} {','.join(sorted(tried))}"
 
 
-async def _timed(one: MessageClaim, run: Awaitable[TaskOutcome | None]) -> TaskOutcome | None:
-    """Record how long a message has waited for its first delivery, and how long its run takes."""
-    if one.attempt == 1 and not one.message.turn:  # the id of a turn is its number, not a time
-        stored_ms = int(one.entry.received.entry_id.partition("-")[0])
+async def _timed(claim: MessageClaim, run: Awaitable[TaskOutcome | None]) -> TaskOutcome | None:
+    """Records how long a message has waited for its first delivery, and how long its run takes."""
+    if claim.attempt == 1 and not claim.message.turn:  # the id of a turn is its number, not a time
+        stored_ms = int(claim.entry.received.entry_id.partition("-")[0])
         if stored_ms:  # 0 for the notice of a gap
             metrics.MESSAGE_WAIT.observe(max(0, clock.redis_now_ms() - stored_ms) / 1000)
     began = clock.monotonic()
     outcome = await run
-    metrics.record_run(one.name, outcome.kind if outcome else "release", clock.monotonic() - began)
+    metrics.record_run(
+        claim.name, outcome.kind if outcome else "release", clock.monotonic() - began
+    )
     return outcome

@@ -1,4 +1,9 @@
-"""Lets the nonces of what a listener has published expire once its own message has ended."""
+"""Lets the nonces of what a listener has published expire once its own message has ended.
+
+A *nonce* is how Redis recognizes a message that was published before, so that a listener which runs
+again sends nothing twice. Nonces are stored under an *owner*, which stands for the message that the
+listener handles (`MessageClaim.nonce_owner`).
+"""
 
 from __future__ import annotations
 
@@ -20,16 +25,19 @@ class NonceExpiry:
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine
         self._owners: list[list[str]] = [[] for _ in range(engine.shards)]
+        """By shard: the owners whose nonces are to expire."""
         self._wanted = asyncio.Event()
 
-    def add(self, one: MessageClaim) -> None:
-        """Note a message that is not delivered again. Earlier runs may have used any shard."""
-        for shard in one.published_shards if one.attempt == 1 else range(len(self._owners)):
-            self._owners[shard].append(one.nonce_owner)
+    def add(self, claim: MessageClaim) -> None:
+        """Notes a message that is not delivered again. Earlier runs may have used any shard."""
+        all_shards = range(len(self._owners))
+        shards = claim.published_shards if claim.attempt == 1 else all_shards
+        for shard in shards:
+            self._owners[shard].append(claim.nonce_owner)
             self._wanted.set()
 
     async def run(self) -> None:
-        """Send what was noted, for ever."""
+        """Sends what was noted, for ever."""
         while True:
             await self._wanted.wait()
             await asyncio.sleep(PAUSE_S)
@@ -37,7 +45,7 @@ class NonceExpiry:
             await self.flush()
 
     async def flush(self) -> None:
-        """Send what was noted; what fails is sent with the next."""
+        """Sends what was noted; what fails is sent with the next."""
         for shard, owners in enumerate(self._owners):
             with suppress(CoordqError):
                 while page := owners[:BATCH_MAX]:
@@ -45,7 +53,7 @@ class NonceExpiry:
                     del owners[: len(page)]
 
     async def close(self) -> None:
-        """Send the rest after `run` has ended, if Redis answers soon."""
+        """Sends the rest after `run` has ended, if Redis answers soon."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PAUSE_S):
                 await self.flush()

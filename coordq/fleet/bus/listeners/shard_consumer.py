@@ -3,6 +3,10 @@
 One connection settles what was handled and takes what is next, in one round trip. Meanwhile
 settlements collect, and the next call takes all of them: immediate when little happens, batched
 under load. While there is nothing to take, another connection waits for wake-ups.
+
+A *settlement* tells Redis what became of an entry, for example that it is acknowledged. Until then
+the consumer *holds* the entry, and must extend its *visibility* timeout, or another consumer gets
+it. `MessageConsumer` has one `ShardConsumer` for each shard.
 """
 
 from __future__ import annotations
@@ -47,11 +51,17 @@ EXTEND_MAX_S: Final = 10.0
 """The longest time between two extensions, which also serve as heartbeats."""
 
 
+_EndedEntry = tuple[str, ReceivedEntry, int, str]
+"""The arguments of `settle`: action, entry, delay in ms and reason. A plain tuple for speed."""
+
+
 class ShardConsumer:
     """The consumer of one shard. `start` it, `drain` it, `close` it.
 
-    on_received: called with what was taken. room: how many more messages may be taken. room_of:
-    the same for each listener of a group, by route.
+    Args:
+        on_received: Called with what was taken.
+        room: How many more messages may be taken.
+        room_of: The same for each listener of a group, by route.
     """
 
     def __init__(
@@ -88,10 +98,10 @@ class ShardConsumer:
         self._joined = False
         self._refusals = RefusalBackoff(_log)
         self._nonces = _nonces()
-        self._unsent: list[tuple[str, ReceivedEntry, int, str]] = []
+        self._unsent: list[_EndedEntry] = []
         self.withholds_settlements = False
         """New settlements are not sent, but kept for `withheld_calls`."""
-        self._withheld: list[tuple[str, ReceivedEntry, int, str]] = []
+        self._withheld: list[_EndedEntry] = []
         self._fetch_wanted = True
         """There may be messages to take."""
         self._wakeup = asyncio.Event()
@@ -113,27 +123,27 @@ class ShardConsumer:
     # -- start and end -------------------------------------------------------------------------
 
     async def subscribe(self, names: Iterable[str] | None = None) -> None:
-        """Join all groups, or those of these names: from now on they miss no message."""
+        """Joins all groups, or those of these names: from now on they miss no message."""
         worker = self._name.rpartition("/")[0]
         for name in self._groups if names is None else names:
             join = register_listeners(self.shard, worker, self._groups[name], "join")
             self._adopt_max_deliveries(name, await self._engine.run(join))
 
     async def start(self) -> None:
-        """Start to receive."""
+        """Starts to receive."""
         self._connection = await self._engine.dedicated(self.shard)
         self._tasks.keep_running(partial(self._work, self._connection))
         self._tasks.keep_running(partial(self.held.extend, self._engine, self._name))
         await self._wakeup_waiter.open()
 
     def drain(self) -> None:
-        """Take nothing more; what was taken can still be settled."""
+        """Takes nothing more; what was taken can still be settled."""
         self._open = False
         self._wakeup_waiter.stop()
         self._wakeup.set()
 
     async def close(self) -> None:
-        """Close the connections. What is not settled goes to others when its visibility ends."""
+        """Closes the connections. What is not settled goes to others when its visibility ends."""
         self.drain()
         if self._due is not None:
             self._due.cancel()
@@ -147,7 +157,7 @@ class ShardConsumer:
     def settle(
         self, action: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
     ) -> None:
-        """Queue the action on an entry, see `Settlement`."""
+        """Queues the settlement of an entry. See `Settlement` for the arguments."""
         if self.withholds_settlements:
             self._withheld.append((action, received, delay_ms, reason))
             return
@@ -157,7 +167,7 @@ class ShardConsumer:
         self._wakeup.set()
 
     def withheld_calls(self) -> Iterator[Call[ReceiveResult]]:
-        """The calls that send the settlements which were withheld."""
+        """Yields the calls that send the settlements which were withheld."""
         for settlement in _settlements(self._withheld):
             yield ack_and_receive(
                 self.shard,
@@ -170,35 +180,42 @@ class ShardConsumer:
             )
 
     async def flush(self) -> None:
-        """Wait until Redis has all settlements that were queued."""
-        self._flushes.append(flushed := asyncio.Event())
+        """Waits until Redis has all settlements that were queued."""
+        flushed = asyncio.Event()
+        self._flushes.append(flushed)
         self._wakeup.set()
         await flushed.wait()
 
     def read_mailboxes_of_others(self, names: Iterable[str]) -> None:
-        """Read these mailboxes as well, in place of the former ones."""
+        """Reads these mailboxes as well, in place of the former ones."""
         self._others_mailboxes = tuple(sorted(names))
         self._wakeup_waiter.watch(self._others_mailboxes)
         self.schedule_fetch()
 
     def wake(self) -> None:
-        """Take more messages: there is room."""
+        """Takes more messages: there is room."""
         self._wakeup.set()
 
     def _current_limits(self) -> ListenerLimits:
-        """The room of all listeners. Groups take turns in coming first."""
+        """Returns the room of all listeners. Groups take turns in coming first."""
         names = [*self._groups, *self._others_mailboxes]
         first = self._calls % len(names)
         return {name: self._room_of(name) for name in names[first:] + names[:first]}
 
     def _wanted(self) -> int:
-        """How many messages to ask for now."""
-        wanted = self._fetch_wanted or any(
-            self._room_of(group).get(route) for group, route in self._without_room
-        )
-        return min(BATCH_MAX, self._room()) if self._open and wanted else 0
+        """Returns how many messages to ask for now."""
+        if not self._open:
+            return 0
+        if self._fetch_wanted or self._has_gained_room():
+            return min(BATCH_MAX, self._room())
+        return 0
+
+    def _has_gained_room(self) -> bool:
+        """Returns whether a listener that was full during the last fetch has room now."""
+        return any(self._room_of(group).get(route) for group, route in self._without_room)
 
     async def _work(self, connection: DedicatedConnection) -> None:
+        """Calls Redis whenever there is something to settle or to fetch, until cancelled."""
         while True:
             want = self._wanted()
             if not self._unsent and not want and not self._flushes:
@@ -207,24 +224,26 @@ class ShardConsumer:
                 continue
             batch = self._unsent[:SETTLED_MAX]
             self._unsent = self._unsent[SETTLED_MAX:]
-            flushes = 0 if self._unsent else len(self._flushes)
+            # Only the batch that empties the queue completes the flushes requested so far.
+            completed_flushes = 0 if self._unsent else len(self._flushes)
             try:
                 await self._exchange(connection, batch, want)
             except CoordqError as error:
-                self._unsent[:0] = batch
+                self._unsent = batch + self._unsent
                 self._fetch_wanted = True
                 await self._pause(error)
                 continue
             self._refusals.logged = False
-            for _ in range(flushes):
+            for _ in range(completed_flushes):
                 self._flushes.pop(0).set()
 
     async def _exchange(
         self,
         connection: DedicatedConnection,
-        batch: Sequence[tuple[str, ReceivedEntry, int, str]],
+        batch: Sequence[_EndedEntry],
         want: int,
     ) -> None:
+        """Settles `batch` and receives up to `want` entries, in one round trip."""
         limits = self.limits = self._current_limits()
         if want:
             self._calls += 1
@@ -250,6 +269,7 @@ class ShardConsumer:
             )
         )
         self._joined = True
+        # A suspect that has only begun to run is still held.
         settled = (received for action, received, _, _ in batch if action != "s")
         self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
@@ -259,7 +279,9 @@ class ShardConsumer:
             await self.subscribe(missing)
 
     def _receive(self, taken: ReceiveResult, want: int, *, again: bool) -> None:
-        self._fetch_wanted |= taken.more or len(taken.entries) >= want or again
+        """Passes on fetched entries, and decides when to fetch next (at once with `again`)."""
+        if taken.more or len(taken.entries) >= want or again:
+            self._fetch_wanted = True
         if not self._fetch_wanted:
             self._wakeup_waiter.enable()
         if taken.next_due_ms is not None:
@@ -268,14 +290,14 @@ class ShardConsumer:
             self._on_received(self, taken.entries)
 
     def _schedule_redelivery_fetch(self, due_ms: int) -> None:
-        """Take again when an entry is due for redelivery: no wake-up is sent for that."""
+        """Takes again when an entry is due for redelivery: no wake-up is sent for that."""
         if self._due is not None:
             self._due.cancel()
         loop = asyncio.get_running_loop()
         self._due = loop.call_later(due_ms / 1000 + 0.001, self.schedule_fetch)
 
     def schedule_fetch(self) -> None:
-        """Look for messages soon, without waiting for a wake-up."""
+        """Looks for messages soon, without waiting for a wake-up."""
         self._fetch_wanted = True
         self._wakeup_waiter.disable()
         self._wakeup.set()
@@ -285,25 +307,29 @@ class ShardConsumer:
 
 
 def _nonces() -> Iterator[str]:
-    """Numbers with a random prefix, so that a successor of the same name has others."""
-    life = uuid4().hex[:8]
-    return (f"{life}{number}" for number in count(1))
+    """Returns ids for calls, with a random prefix so that a restarted process has others."""
+    prefix = uuid4().hex[:8]
+    return (f"{prefix}{number}" for number in count(1))
 
 
-def _settlements(batch: Iterable[tuple[str, ReceivedEntry, int, str]]) -> list[Settlement]:
-    """Group equal settlements into one settlement each."""
+def _settlements(batch: Iterable[_EndedEntry]) -> list[Settlement]:
+    """Groups equal settlements into one settlement each."""
     alike: dict[tuple[str, int, str], list[ReceivedEntry]] = {}
     for action, received, delay_ms, reason in batch:
         alike.setdefault((action, delay_ms, reason), []).append(received)
     return [
         settlement
-        for (action, delay_ms, reason), many in alike.items()
-        for settlement in settle_all(action, many, delay_ms=delay_ms, reason=reason)
+        for (action, delay_ms, reason), entries in alike.items()
+        for settlement in settle_all(action, entries, delay_ms=delay_ms, reason=reason)
     ]
 
 
 class HeldMessages:
-    """What one consumer holds. visibility_s: the shortest visibility timeout of its groups."""
+    """What one consumer holds.
+
+    Args:
+        visibility_s: The shortest visibility timeout of its groups.
+    """
 
     def __init__(self, shard: int, *, claim_table: SharedClaimTable, visibility_s: float) -> None:
         self._shard = shard
@@ -319,7 +345,7 @@ class HeldMessages:
         claim_table.mark_extended(shard, self._answered_s)
 
     def update(self, *, settled: Iterable[ReceivedEntry], taken: Sequence[ReceivedEntry]) -> None:
-        """Note what a call to Redis has settled and taken."""
+        """Notes what a call to Redis has settled and taken."""
         self._answered_s = clock.monotonic()
         for received in settled:
             self._entries.pop(id(received), None)
@@ -330,7 +356,7 @@ class HeldMessages:
             self._empty.set()
 
     async def wait_until_empty(self) -> None:
-        """Wait until everything that was taken is settled."""
+        """Waits until everything that was taken is settled."""
         await self._empty.wait()
 
     @property
@@ -340,7 +366,7 @@ class HeldMessages:
         return bool(self._entries) and clock.monotonic() - answered_s > self._visibility_s
 
     async def extend(self, engine: AsyncEngine, consumer: str) -> None:
-        """Extend their visibility, for ever. When this is late, the parent does it."""
+        """Extends their visibility, for ever. When this is late, the parent does it."""
         pause_s = min(EXTEND_MAX_S, self._visibility_s / EXTENSIONS)
         while True:
             await asyncio.sleep(pause_s)

@@ -4,6 +4,10 @@ Publishers leave a wake-up for one of the consumers that wait. A consumer withou
 and ignores the wake-ups of that group or listener until it has room again.
 A wake-up can be lost with the consumer that took it. So every few seconds plain commands check
 whether there are messages anyway: that is cheaper than to receive, mostly in vain.
+
+Wake-ups are members of *markers*: sorted sets on which the waiter blocks. There is a marker
+`<group>` for each group, `<group>|<route>` for messages deferred to one listener, and `|<consumer>`
+by which the consumer interrupts its own wait.
 """
 
 from __future__ import annotations
@@ -35,9 +39,11 @@ SIGN_OF_LIFE_S: Final = 20.0
 class WakeupWaiter:
     """Waits for one consumer on one shard. `enable` it after each fetch that found nothing.
 
-    room: how many messages the consumer would take. room_of: the same for each listener of a
-    group, by route. on_wakeup: called when there may be messages.
-    on_refusal: awaited when Redis refuses a command.
+    Args:
+        room: How many messages the consumer would take.
+        room_of: The same for each listener of a group, by route.
+        on_wakeup: Called when there may be messages.
+        on_refusal: Awaited when Redis refuses a command.
     """
 
     def __init__(
@@ -72,12 +78,12 @@ class WakeupWaiter:
         self._tasks = BackgroundTasks()
 
     async def open(self) -> None:
-        """Start to wait."""
+        """Starts to wait."""
         self._connection = await self._engine.dedicated(self._shard)
         self.watch()
 
     def watch(self, others: Sequence[str] = ()) -> None:
-        """Wait for the consumer's own groups, and for these mailboxes of others."""
+        """Waits for the consumer's own groups, and for these mailboxes of others."""
         self.stop()
         if self._connection is not None:
             self._tasks.keep_running(
@@ -85,26 +91,29 @@ class WakeupWaiter:
             )
 
     def stop(self) -> None:
-        """Stop to wait: a wake-up that came now would be lost."""
+        """Stops waiting: a wake-up that came now would be lost."""
         self._tasks.cancel()
 
     async def close(self) -> None:
-        """Stop to wait, and close the connection."""
+        """Stops waiting, and closes the connection."""
         await self._tasks.close()
         if self._connection is not None:
             await self._connection.close()
 
     def enable(self) -> None:
-        """Wait for wake-ups from now on: a fetch has just found nothing."""
+        """Waits for wake-ups from now on: a fetch has just found nothing."""
         self._last_contact_s = clock.monotonic()
         self._enabled.set()
 
     def disable(self) -> None:
-        """Wait for no more wake-ups: a fetch is on its way."""
+        """Waits for no more wake-ups: a fetch is on its way."""
         self._enabled.clear()
 
     def resume(self, limits: ListenerLimits) -> bool:
-        """Wait again for all that have room now; true if the current wait has to be interrupted."""
+        """Waits again for all that have room now.
+
+        Returns True if the current wait has to be interrupted.
+        """
         if not self._ignored:
             return False
         resumed = self._ignored & {name for name, room in _markers(limits).items() if room}
@@ -112,6 +121,7 @@ class WakeupWaiter:
         return bool(resumed)
 
     async def _watch(self, connection: DedicatedConnection, names: Sequence[str]) -> None:
+        """Blocks on the markers of these groups while enabled, and calls `on_wakeup`."""
         root = keys.root(self._engine.namespace, self._shard)
         limits = {group: self._room_of(group) for group in names}
         markers = {bus_keys.marker(root, name).encode(): name for name in _markers(limits)}
@@ -128,15 +138,21 @@ class WakeupWaiter:
                 if wakeup is None:
                     if not await self._may_have_messages(connection, root, names):
                         continue
-                elif wakeup[0] not in markers:
-                    continue
-                elif not self._has_room(markers[wakeup[0]]):
-                    await self._pass_on(connection, *wakeup)
+                else:
+                    key, member, score = wakeup
+                    if key not in markers:
+                        continue  # the interrupt: block again, with the markers that were resumed
+                    if not self._has_room(markers[key]):
+                        await self._pass_on(connection, key, member, score)
             except CoordqError as error:
                 await self._on_refusal(error)
             self._on_wakeup()
 
     def _has_room(self, marker: str) -> bool:
+        """Returns whether there is room for a marker's messages.
+
+        If only its group or listener is full, the marker is ignored until `resume`.
+        """
         if not self._room():
             return False
         group = marker.partition("|")[0]
@@ -148,28 +164,36 @@ class WakeupWaiter:
     async def _pass_on(
         connection: DedicatedConnection, key: bytes, member: bytes, score: bytes
     ) -> None:
-        """Put a wake-up back, for a consumer that has room."""
+        """Puts a wake-up back, for a consumer that has room."""
         await connection.attempt(("ZADD", key, score, member), ("PEXPIRE", key, MARKER_MS))
 
     async def _may_have_messages(
         self, connection: DedicatedConnection, root: str, names: Sequence[str]
     ) -> bool:
-        """Whether there may be messages, or a group has gone. Events cannot be seen this way."""
+        """Returns whether there may be messages, or a group has gone.
+
+        Events cannot be seen this way.
+        """
         if self._reads_events:
             return True
         if clock.monotonic() - self._last_contact_s > SIGN_OF_LIFE_S:
             await connection.run(extend_visibility(self._shard, self._consumer, ()))
             self._last_contact_s = clock.monotonic()
-        some = [
+        message_keys = [
             key(root, name) for name in names for key in (bus_keys.unread_index, bus_keys.in_flight)
         ]
-        groups = ("HMGET", bus_keys.groups(root), *self._names)
-        replies = await connection.attempt(groups, ("EXISTS", bus_keys.announcements(root), *some))
-        return replies is None or None in replies[0] or replies[1] > 0
+        read_groups = ("HMGET", bus_keys.groups(root), *self._names)
+        replies = await connection.attempt(
+            read_groups, ("EXISTS", bus_keys.announcements(root), *message_keys)
+        )
+        if replies is None:
+            return True
+        stored_groups, existing_keys = replies
+        return None in stored_groups or existing_keys > 0
 
 
 def _markers(limits: ListenerLimits) -> dict[str, int]:
-    """The names of the markers of all groups and their listeners, with the room of each."""
+    """Returns the names of the markers of all groups and their listeners, with the room of each."""
     markers = {}
     for group, routes in limits.items():
         markers[group] = max(routes.values())

@@ -36,7 +36,7 @@ class SessionSpeaker:
     """The stand-in that speaks for this agent, if one does."""
     handles: Message | None = None
     """The turn for which a listener runs."""
-    _said: dict[str, tuple[int, str]] = field(default_factory=dict)
+    _sent: dict[str, tuple[int, str]] = field(default_factory=dict)
     """By recipients: how many turns this run has sent, and the hash of them all."""
 
     def nonce(self, kind: str, to: Sequence[str], body: Any) -> str:
@@ -44,10 +44,10 @@ class SessionSpeaker:
         if not self.key:
             return uuid4().hex
         recipients = " ".join(sorted(to))
-        amount, before = self._said.get(recipients, (0, recipients))
-        content = digest(before, kind, body)
-        self._said[recipients] = amount + 1, content
-        return f"{self.key}:{amount + 1} {content}"
+        turns, previous_hash = self._sent.get(recipients, (0, recipients))
+        chained_hash = digest(previous_hash, kind, body)
+        self._sent[recipients] = turns + 1, chained_hash
+        return f"{self.key}:{turns + 1} {chained_hash}"
 
 
 def check_session(session_id: object) -> str:
@@ -62,16 +62,18 @@ def check_session(session_id: object) -> str:
     return session_id
 
 
-def parse_participants(given: Participants) -> list[tuple[str, str]]:
+def parse_participants(participants: Participants) -> list[tuple[str, str]]:
     """Returns names and roles, each once. Raises InvalidInput (invalid-name), InvalidOption."""
-    if isinstance(given, str):
-        raise InvalidOption(f"participants={given!r}: give a list of names.", option="participants")
-    pairs = given.items() if isinstance(given, Mapping) else given
-    people: dict[str, str] = {}
-    for one in pairs:
-        name, role = (one, "") if isinstance(one, str) else one
-        people[check_name("agent", name)] = check_name("role", role) if role else ""
-    return list(people.items())
+    if isinstance(participants, str):
+        raise InvalidOption(
+            f"participants={participants!r}: give a list of names.", option="participants"
+        )
+    pairs = participants.items() if isinstance(participants, Mapping) else participants
+    roles: dict[str, str] = {}
+    for participant in pairs:
+        name, role = (participant, "") if isinstance(participant, str) else participant
+        roles[check_name("agent", name)] = check_name("role", role) if role else ""
+    return list(roles.items())
 
 
 def speaker_name(speaker: SessionSpeaker) -> str:

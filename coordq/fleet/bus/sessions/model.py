@@ -52,7 +52,7 @@ class Turn:
         return self.message.body
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON."""
+        """Returns the fields as plain JSON."""
         fields = self.message
         return {
             "turn": self.number,
@@ -103,7 +103,9 @@ class SessionView(JSONFields):
     @property
     def joined(self) -> tuple[str, ...]:
         """The names of present participants, in the order in which they joined."""
-        return tuple(one.name for one in self.participants if one.state == "joined")
+        return tuple(
+            participant.name for participant in self.participants if participant.state == "joined"
+        )
 
 
 def _read_fields(flat: Sequence[bytes]) -> dict[str, str]:
@@ -114,18 +116,21 @@ def _read_fields(flat: Sequence[bytes]) -> dict[str, str]:
 def _read_participants(
     flat: Sequence[bytes], raw_deliveries: Sequence[Any]
 ) -> tuple[Participant, ...]:
-    deliveries = {
-        raw_deliveries[at].decode(): (int(raw_deliveries[at + 1]), int(raw_deliveries[at + 2]))
-        for at in range(0, len(raw_deliveries), 3)
-    }
-    found = []
+    """Parses the participants of a session, and returns them in the order of joining."""
+    deliveries = {}
+    for start in range(0, len(raw_deliveries), 3):
+        raw_name, delivered, pending = raw_deliveries[start : start + 3]
+        deliveries[raw_name.decode()] = int(delivered), int(pending)
+    participants = []
+    positions = {}
     for name, text in _read_fields(flat).items():
-        state, since, order, role = text.split(" ", 3)
-        participant = Participant(
-            name, _STATES[state], role, int(since), *deliveries.get(name, (0, 0))
+        state, since_turn, position, role = text.split(" ", 3)
+        delivered, pending = deliveries.get(name, (0, 0))
+        participants.append(
+            Participant(name, _STATES[state], role, int(since_turn), delivered, pending)
         )
-        found.append((int(order), participant))
-    return tuple(participant for _, participant in sorted(found, key=lambda pair: pair[0]))
+        positions[name] = int(position)
+    return tuple(sorted(participants, key=lambda participant: positions[participant.name]))
 
 
 def _json_or_text(text: str) -> Any:
@@ -144,14 +149,15 @@ def read_view(
     updated_ms: float = 0,
     participant_count: int | None = None,
 ) -> SessionView:
-    """Read a session from HASH bus:session:<id> and the reply of sessions/get.
+    """Reads a session from HASH bus:session:<id> and the reply of sessions/get.
 
-    participant_count: the number of participants, if `raw_participants` is not given.
+    Args:
+        participant_count: The number of participants, if `raw_participants` is not given.
     """
     fields = _read_fields(flat)
     participants = _read_participants(raw_participants, raw_deliveries)
     if participant_count is None:
-        participant_count = sum(one.state == "joined" for one in participants)
+        participant_count = sum(participant.state == "joined" for participant in participants)
 
     def number(field: str) -> int:
         return count_or_zero(fields.get(field))
@@ -179,7 +185,7 @@ def read_view(
 
 
 def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | None:
-    """Decode a turn; None if coordq did not write it."""
+    """Decodes a turn. Returns None if coordq did not write it."""
     fields = dict(zip(flat[::2], flat[1::2], strict=True))
     number = int(entry.partition(b"-")[0])
     try:
@@ -187,5 +193,8 @@ def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | No
     except READ_ERRORS:
         return None
     recipients = fields.get(b"t", b"*").decode(errors="replace")
-    to = None if recipients == "*" else tuple(name for name in recipients.split() if name != "-")
-    return Turn(number, fields.get(b"f", b"").decode(errors="replace"), to, message)
+    to = None
+    if recipients != "*":  # "*" stands for all participants, and "-" for none
+        to = tuple(name for name in recipients.split() if name != "-")
+    speaker = fields.get(b"f", b"").decode(errors="replace")
+    return Turn(number, speaker, to, message)

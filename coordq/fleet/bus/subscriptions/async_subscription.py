@@ -1,4 +1,9 @@
-"""Receives messages of a consumer group, for an event loop."""
+"""Receives messages of a consumer group, for an event loop.
+
+`client.bus.subscribe` creates the subscription. Its `PrefetchBuffer` talks to Redis, and this
+module adds the waiting: callers of `receive` share one fetch, and one *watcher* task for each shard
+blocks until a publisher leaves a wake-up. `sync_subscription.py` is the twin for threads.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ class AsyncSubscription(AsyncAPIBase):
         self._lock = asyncio.Lock()  # for the buffer; nobody holds it while waiting for a message
         self._loop: asyncio.AbstractEventLoop | None = None
         self._receivers = 0
+        """How many coroutines wait in `receive`."""
         self._fetching: asyncio.Task[float | CoordqError] | None = None
         self._watchers: dict[int, asyncio.Task[None]] = {}
         self._woken = asyncio.Event()
@@ -80,8 +86,8 @@ class AsyncSubscription(AsyncAPIBase):
 
         Returns None also when the subscription is closed, before or during the call.
         """
-        found = await self.receive_many(1, timeout)
-        return found[0] if found else None
+        deliveries = await self.receive_many(1, timeout)
+        return deliveries[0] if deliveries else None
 
     async def receive_many(
         self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[AsyncDelivery] = ()
@@ -102,15 +108,18 @@ class AsyncSubscription(AsyncAPIBase):
                 "Subscribe again on this loop."
             )
         await self.open()
-        if not (self._closed or self._lock.locked()) and (found := self._buffer.take_ready(limit)):
-            return [AsyncDelivery(self._buffer, self._ack, each) for each in found]
+        if not self._closed and not self._lock.locked():
+            # The common case under load needs no lock, timer or call to Redis.
+            ready = self._buffer.take_ready(limit)
+            if ready:
+                return [AsyncDelivery(self._buffer, self._ack, prefetched) for prefetched in ready]
         deadline = None if timeout_s is None else monotonic() + timeout_s
         self._receivers += 1
         try:
             async with asyncio.timeout(None if timeout_s is None else timeout_s + REPLY_S):
                 return [
-                    AsyncDelivery(self._buffer, self._ack, each)
-                    for each in await self._receive(limit, deadline)
+                    AsyncDelivery(self._buffer, self._ack, prefetched)
+                    for prefetched in await self._receive(limit, deadline)
                 ]
         except TimeoutError:
             return []
@@ -124,13 +133,14 @@ class AsyncSubscription(AsyncAPIBase):
                 yield delivery
 
     async def _receive(self, limit: int, deadline: float | None) -> list[PrefetchedMessage]:
+        """Takes, fetches and waits in turn, until there are messages or the deadline passes."""
         while True:
             async with self._lock:
                 if self._closed:
                     return []
-                found = await self._buffer.take(limit)
-            if found:
-                return found
+                messages = await self._buffer.take(limit)
+            if messages:
+                return messages
             if self._fetching is None or self._fetching.done():
                 self._fetching = self._tasks.start(self._fetch(limit))
             wait_s = await asyncio.shield(self._fetching)  # a cancelled caller loses no message
@@ -195,7 +205,7 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def ack_many(self, deliveries: Sequence[AsyncDelivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        await self._buffer.ack_many([each.entry for each in deliveries])
+        await self._buffer.ack_many([delivery.entry for delivery in deliveries])
 
     async def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry, together with others that are acknowledged at the same time."""
@@ -206,7 +216,9 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def _flush_acks(self) -> None:
         await asyncio.sleep(0)  # lets all tasks that are ready now add theirs
-        entries, self._acks, self._acking = self._acks, [], None
+        entries = self._acks
+        self._acks = []
+        self._acking = None
         await self._buffer.settle(settlements("a", entries))
 
     # -- close ---------------------------------------------------------------------------------
@@ -216,8 +228,10 @@ class AsyncSubscription(AsyncAPIBase):
 
         A coroutine that waits in `receive` returns.
         """
-        self._closed, loop = True, self._loop
+        self._closed = True
+        loop = self._loop
         if loop is not None and loop is not asyncio.get_running_loop() and loop.is_running():
+            # The lock and the tasks belong to that loop.
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), loop))
             return
         self._woken.set()
@@ -251,4 +265,4 @@ async def _keep_maintained(
         maintain = method()
         if maintain is None or not await maintain():
             return
-        del maintain
+        del maintain  # or this task would keep the subscription alive while it waits

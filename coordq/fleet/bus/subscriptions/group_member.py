@@ -24,7 +24,8 @@ _log = logging.getLogger("coordq")
 class GroupMember:
     """Joins a group, receives from it, shows that it is alive, and leaves.
 
-    named: the settings that it changes in an existing group, from `explicit_settings`.
+    Args:
+        named: The settings that it changes in an existing group, from `explicit_settings`.
     """
 
     def __init__(
@@ -35,26 +36,27 @@ class GroupMember:
         """After `join`, the group as Redis knows it."""
         self.consumer = consumer
         self.shards = engine.shards
-        self._asked = group
+        self._requested = group
         self._named = named
         self._adds_patterns = bool(group.patterns) and not group.ephemeral
+        """Whether it registers its patterns in a shared group, which has those of all members."""
         self._owns_group = group.ephemeral
         self._joined: set[int] = set()
+        """The shards that have had this consumer's first call."""
 
     async def join(self) -> None:
         """Creates the group, or applies the patterns and settings given to `subscribe`."""
-        asked = self._asked
+        requested = self._requested
         if self._adds_patterns:
             for shard in range(self.shards):
                 await self._engine.run(
-                    register_subscription(shard, self.consumer, asked, "join", self._named)
+                    register_subscription(shard, self.consumer, requested, "join", self._named)
                 )
         else:
-            await operations.add_group(self._engine, asked, only_new=True)
+            await operations.add_group(self._engine, requested, only_new=True)
         if not self._owns_group:
-            self.group = (
-                await operations.group(self._engine, asked.name, first_shard_only=True)
-            ).group
+            view = await operations.group(self._engine, requested.name, first_shard_only=True)
+            self.group = view.group
 
     async def receive(
         self, shard: int, limit: int, settled: Sequence[Settlement] = ()
@@ -83,18 +85,20 @@ class GroupMember:
             await self.receive(shard, 0)
             if self._adds_patterns:
                 await self._engine.run(
-                    register_subscription(shard, self.consumer, self._asked, "renew")
+                    register_subscription(shard, self.consumer, self._requested, "renew")
                 )
 
     async def leave(self) -> None:
         """Gives back all held messages, also after a lost reply. Deletes an ephemeral group."""
-        owned, self._owns_group = self._owns_group, False
+        owned = self._owns_group
+        self._owns_group = False
+        # A "first call" makes Redis give back everything that this consumer's name holds.
         self._joined.clear()
         for shard in range(self.shards):
             await self._engine.run(self._call(shard, 0, ()))
             if self._adds_patterns:
                 await self._engine.run(
-                    register_subscription(shard, self.consumer, self._asked, "leave")
+                    register_subscription(shard, self.consumer, self._requested, "leave")
                 )
         if owned:
             with suppress_errors("group-not-found"):

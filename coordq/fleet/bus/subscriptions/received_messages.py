@@ -27,12 +27,14 @@ Settled = dict[int, list[Settlement]]
 class EntryAck:
     """The state of a stream entry, which is acknowledged when all its messages are."""
 
-    given: ReceivedEntry
+    received: ReceivedEntry
     shard: int = 0
     open_messages: int = 1
+    """How many of its messages are not acknowledged. Only an entry of events has several."""
     since: float = 0.0
     """When its visibility timeout began, by `clock.monotonic`."""
     settled: bool = False
+    """Whether Redis was told, or is being told, what became of the entry."""
     started: bool = False
     """Whether a handler has got one of its messages."""
     lost: bool = False
@@ -41,7 +43,9 @@ class EntryAck:
     def ack_one(self) -> bool:
         """Counts an acknowledged message. Returns whether the entry is to be acknowledged now."""
         self.open_messages -= 1
-        return self.open_messages <= 0 and self.finish()
+        if self.open_messages > 0:
+            return False
+        return self.finish()
 
     def undo(self) -> None:
         """Reopens the entry, because Redis was not told."""
@@ -50,7 +54,8 @@ class EntryAck:
 
     def finish(self) -> bool:
         """Settles the entry. Returns False if it was settled before."""
-        was_settled, self.settled = self.settled, True
+        was_settled = self.settled
+        self.settled = True
         return not was_settled
 
 
@@ -58,8 +63,8 @@ def settlements(action: str, entries: Sequence[EntryAck], **more: Any) -> Settle
     """Builds what each shard is told about entries: one action for all."""
     by_shard: dict[int, list[ReceivedEntry]] = {}
     for entry in entries:
-        by_shard.setdefault(entry.shard, []).append(entry.given)
-    return {shard: settle_all(action, given, **more) for shard, given in by_shard.items()}
+        by_shard.setdefault(entry.shard, []).append(entry.received)
+    return {shard: settle_all(action, received, **more) for shard, received in by_shard.items()}
 
 
 @dataclass(slots=True)
@@ -104,20 +109,21 @@ def new_consumer_name() -> str:
 def redelivery_delay_ms(delay: float | None, attempt: int) -> int:
     """Returns `delay` in ms; by default a second, doubled with each attempt, at most a minute."""
     if delay is None:
-        delay = min(REDELIVERY_MAX_S, REDELIVERY_S * 2 ** min(attempt - 1, 10))
+        doublings = min(attempt - 1, 10)
+        delay = min(REDELIVERY_MAX_S, REDELIVERY_S * 2**doublings)
     return round(delay * 1000)
 
 
-def read_messages(shard: int, given: ReceivedEntry) -> Iterator[Message]:
+def read_messages(shard: int, received: ReceivedEntry) -> Iterator[Message]:
     """Yields the messages of an entry: one, or one for each event in an entry of events."""
-    if given.place[:1] != EVENTS or given.header:
-        yield given.message()
+    if received.place[:1] != EVENTS or received.header:
+        yield received.message()
         return
-    for event in read_entry(shard, (given.entry_id.encode(), [b"e", given.body])):
+    for event in read_entry(shard, (received.entry_id.encode(), [b"e", received.body])):
         yield Message(
-            id=f"{shard}/{given.entry_id}/{event.subject}",
-            channel=given.place[1:],
+            id=f"{shard}/{received.entry_id}/{event.subject}",
+            channel=received.place[1:],
             body=event.to_json(),
             kind="event",
-            attempt=given.attempt,
+            attempt=received.attempt,
         )

@@ -1,4 +1,9 @@
-"""Receives messages of a consumer group, for code that blocks."""
+"""Receives messages of a consumer group, for code that blocks.
+
+`client.bus.subscribe` creates the subscription. Its `PrefetchBuffer` talks to Redis, and this
+module adds the locking and waiting. A background thread sends heartbeats, and gives back prefetched
+messages while the caller is busy. `async_subscription.py` is the twin for asyncio.
+"""
 
 from __future__ import annotations
 
@@ -66,8 +71,8 @@ class Subscription(APIBase):
 
         Returns None also when the subscription is closed, before or during the call.
         """
-        found = self.receive_many(1, timeout)
-        return found[0] if found else None
+        deliveries = self.receive_many(1, timeout)
+        return deliveries[0] if deliveries else None
 
     def receive_many(
         self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[Delivery] = ()
@@ -80,29 +85,32 @@ class Subscription(APIBase):
         whole("limit", limit, 1)
         timeout_s = arguments.timeout("timeout", timeout)
         deadline = None if timeout_s is None else monotonic() + timeout_s
-        complete = [each.entry for each in ack if each.entry.ack_one()]
+        complete = [delivery.entry for delivery in ack if delivery.entry.ack_one()]
         try:
-            found = self._receive(limit, deadline, settlements("a", complete))
+            messages = self._receive(limit, deadline, settlements("a", complete))
         except BaseException as error:
             for entry in complete:
                 entry.undo()  # Redis may not have been told, and repeating an ack does no harm
-            if ack or not self._closed or not isinstance(error, CoordqError):
+            # Closing the client in another thread ends the wait quietly, unless acks may be lost.
+            was_closed = self._closed and isinstance(error, CoordqError)
+            if ack or not was_closed:
                 raise
-            found = []
-        return [Delivery(self._buffer, self._ack, prefetched) for prefetched in found]
+            messages = []
+        return [Delivery(self._buffer, self._ack, prefetched) for prefetched in messages]
 
     def _receive(
         self, limit: int, deadline: float | None, settled: Settled
     ) -> list[PrefetchedMessage]:
+        """Sends `settled`, then fetches and waits until there are messages or time is up."""
         while True:
             with self._lock:
                 if self._closed:
                     self._buffer.settle(settled)
                     return []
-                found, wait_s = self._take_or_fetch(limit, settled)
+                messages, wait_s = self._take_or_fetch(limit, settled)
             settled = {}
-            if found:
-                return found
+            if messages:
+                return messages
             if wait_s > 0:
                 left_s = BLOCK_S if deadline is None else deadline - monotonic()
                 if left_s <= 0:
@@ -117,10 +125,10 @@ class Subscription(APIBase):
             wait_s = buffer.fetch(limit, settled)
         elif settled:
             self._buffer.settle(settled)
-        found = buffer.take_ready(limit) or buffer.take(limit)
+        messages = buffer.take_ready(limit) or buffer.take(limit)
         if buffer.messages and not self._has_prefetched.is_set():
             self._has_prefetched.set()
-        return found, 0 if buffer.messages else wait_s
+        return messages, 0 if buffer.messages else wait_s
 
     def __iter__(self) -> Iterator[Delivery]:
         while not self._closed:
@@ -151,7 +159,7 @@ class Subscription(APIBase):
 
     def ack_many(self, deliveries: Sequence[Delivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        self._buffer.ack_many([each.entry for each in deliveries])
+        self._buffer.ack_many([delivery.entry for delivery in deliveries])
 
     def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry."""
@@ -187,4 +195,4 @@ def _keep_maintained(
         maintain = method()
         if maintain is None or not maintain():
             return
-        del maintain
+        del maintain  # or this thread would keep the subscription alive while it waits

@@ -78,14 +78,17 @@ class RoutingAPI(APIBase):
 
         check_text(text)
         began = clock.monotonic()
-        with tracing.routing() as note:
+        with tracing.routing() as add_to_span:
             self._refresh()
             router = self.context.router
             decide = partial(router.current.route, text, top=top, among=among, fresh=fresh)
             decision = decide() if router.is_quick else run_in_thread(decide)
-            note(decision)
-        cache = "miss" if decision.cached == "no" else "hit"
-        metrics.ROUTING_DECISIONS.add(1, "bypass" if fresh or among is not None else cache)
+            add_to_span(decision)
+        if fresh or among is not None:
+            cache_result = "bypass"
+        else:
+            cache_result = "miss" if decision.cached == "no" else "hit"
+        metrics.ROUTING_DECISIONS.add(1, cache_result)
         metrics.ROUTING_DURATION.observe(clock.monotonic() - began)
         return decision
 

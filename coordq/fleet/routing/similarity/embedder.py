@@ -35,7 +35,7 @@ class Embedder(Protocol):
     for one and low for another. See `scripts/run.py evaluate-routes`."""
 
     def embed(self, texts: Sequence[str], /) -> Any:
-        """A vector for each text: a numpy array, or anything that can be converted to one."""
+        """Returns a vector for each text, in a form that numpy can convert to an array."""
         ...
 
 
@@ -58,7 +58,7 @@ class CallableEmbedder:
 
 
 def choose(embedder: Embedding = None) -> Embedder:
-    """Find an embedder by name, object or function; None for `lexical`.
+    """Finds an embedder by name, object or function; None for `lexical`.
 
     A name with a slash is that of a fastembed model, or a folder.
 
@@ -89,20 +89,20 @@ def choose(embedder: Embedding = None) -> Embedder:
 
 
 def available() -> tuple[str, ...]:
-    """The names of the installed embedders."""
+    """Returns the names of the installed embedders."""
     return NAMES if installed() else (LexicalEmbedder.name,)
 
 
 def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = None) -> Matrix:
-    """Embed texts, and validate the vectors. Raises CoordqError (invalid-embedding)."""
+    """Embeds texts, and validates the vectors. Raises CoordqError (invalid-embedding)."""
     import numpy as np
 
     if isinstance(embedder, LexicalEmbedder):  # its vectors are always valid
         return embedder.embed(texts)
-    given = embedder.embed(list(texts))
-    given = list(given) if isinstance(given, Iterator) else given
+    vectors = embedder.embed(list(texts))
+    vectors = list(vectors) if isinstance(vectors, Iterator) else vectors
     try:
-        matrix = np.asarray(given, dtype=np.float32)
+        matrix = np.asarray(vectors, dtype=np.float32)
     except (TypeError, ValueError) as error:
         raise _invalid(embedder, f"returned no matrix of numbers: {error}") from error
     if matrix.ndim != 2 or len(matrix) != len(texts):  # noqa: PLR2004 - rows and columns
@@ -119,10 +119,10 @@ def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = 
     return matrix
 
 
-def _invalid(embedder: Embedder, what: str) -> CoordqError:
+def _invalid(embedder: Embedder, problem: str) -> CoordqError:
     return CoordqError(
-        f"The embedder {embedder.name} {what}. It must return a vector for each text, all of the "
-        "same length.",
+        f"The embedder {embedder.name} {problem}. It must return a vector for each text, all of "
+        "the same length.",
         code="invalid-embedding",
         embedder=embedder.name,
     )

@@ -93,12 +93,15 @@ _ENDINGS: Final = ("ing", "ed", "es", "s", "d")
 
 
 def _sides_by_word() -> dict[str, tuple[tuple[int, int], ...]]:
-    """The lines and sides of each word that has an opposite."""
+    """Returns for each word the opposites that it belongs to, and its side in each.
+
+    Both are positions in `_OPPOSITES`: "accept" is (0, 0), and "reject" is (0, 1).
+    """
     sides: dict[str, tuple[tuple[int, int], ...]] = {}
-    for line, text in enumerate(_OPPOSITES.split()):
+    for opposite, text in enumerate(_OPPOSITES.split()):
         for side, alike in enumerate(text.split("/")):
             for word in alike.split(","):
-                sides[word] = (*sides.get(word, ()), (line, side))
+                sides[word] = (*sides.get(word, ()), (opposite, side))
     return sides
 
 
@@ -106,94 +109,95 @@ _SIDES: Final = _sides_by_word()
 
 
 def numbers(text: str) -> tuple[str, ...]:
-    """Numbers in order, also in words: "move 3 to 7" is not "move 7 to 3"."""
-    found = words(text)
-    no_words = _NUMBER_WORDS.keys().isdisjoint(found)
-    from_words = (
-        () if no_words else tuple([_NUMBER_WORDS[word] for word in found if word in _NUMBER_WORDS])
-    )
+    """Returns the numbers in order, also those in words: "3 to 7" is not "7 to 3"."""
+    from_words = [_NUMBER_WORDS[word] for word in words(text) if word in _NUMBER_WORDS]
     if not _DIGIT.search(text):
-        return from_words
-    digits = [found.group().lstrip("+").replace(",", ".") for found in _NUMBER.finditer(text)]
+        return tuple(from_words)
+    digits = [match.group().lstrip("+").replace(",", ".") for match in _NUMBER.finditer(text)]
     return (*digits, *from_words)
 
 
 def ids(text: str) -> tuple[str, ...]:
-    """Words with letters and digits, such as order numbers, versions and hashes."""
+    """Returns the words with letters and digits, such as order numbers and hashes."""
     plain = folded(text)
     if not _DIGIT.search(plain):
         return ()
-    return tuple(found.group() for found in _ID.finditer(plain))
+    return tuple(match.group() for match in _ID.finditer(plain))
 
 
 def code(text: str) -> tuple[str, ...]:
-    """Quotations, addresses, paths, flags and identifiers; case matters."""
+    """Returns quotations, addresses, paths, flags and identifiers, in their own case."""
     signs = _SIGN.search(text) and _CODE_SIGN.search(text)
     if not signs and not _CAMEL_CASE.search(text):
         return ()
-    return tuple(sorted(found.group() for found in _CODE.finditer(text)))
+    return tuple(sorted(match.group() for match in _CODE.finditer(text)))
 
 
 def negation(text: str) -> tuple[str, ...]:
-    """Whether the number of negations is odd: two of them cancel each other."""
-    found = words(text)
-    if _NEGATIONS.isdisjoint(found) and not _APOSTROPHE.search(text):
+    """Returns whether the number of negations is odd: two of them cancel each other."""
+    text_words = words(text)
+    if _NEGATIONS.isdisjoint(text_words) and not _APOSTROPHE.search(text):
         return ()
-    count = sum([word in _NEGATIONS or word.endswith("n't") for word in found])
+    count = sum([word in _NEGATIONS or word.endswith("n't") for word in text_words])
     return ("no",) if count % 2 else ()
 
 
 def opposites(text: str) -> tuple[str, ...]:
-    """The sides of known opposites: start or stop, on or off, days, months."""
-    found = {side for sides in map(_sides, words(text)) for side in sides}
-    return tuple(f"{line}/{side}" for line, side in sorted(found))
+    """Returns the sides of known opposites: start or stop, on or off, days, months."""
+    taken_sides = {side for sides in map(_sides, words(text)) for side in sides}
+    return tuple(f"{opposite}/{side}" for opposite, side in sorted(taken_sides))
 
 
 def direction(text: str) -> tuple[str, ...]:
-    """Origin and destination: "from Ann to Bob" is not "from Bob to Ann"."""
-    found = words(text)
-    if _DIRECTIONS.keys().isdisjoint(found):
+    """Returns origin and destination: "from Ann to Bob" is not "from Bob to Ann"."""
+    text_words = words(text)
+    if _DIRECTIONS.keys().isdisjoint(text_words):
         return ()
     features = set()
-    for at, word in enumerate(found):
+    for position, word in enumerate(text_words):
         way = _DIRECTIONS.get(word)
         if way is None:
             continue
-        rest = [other for other in found[at + 1 : at + 4] if other not in _DETERMINERS]
-        if rest:
-            features.add(f"{way} {rest[0]}")
+        following = [
+            later for later in text_words[position + 1 : position + 4] if later not in _DETERMINERS
+        ]
+        if following:
+            features.add(f"{way} {following[0]}")
     both = {name.split()[0] for name in features} == {"from", "to"}
     return tuple(sorted(features)) if both else ()
 
 
 @lru_cache(maxsize=8192)
 def _sides(word: str) -> tuple[tuple[int, int], ...]:
-    """The sides of a word, also of forms such as "started" and "stopping"."""
+    """Returns the sides of a word, also of forms such as "started" and "stopping"."""
     if word in _SIDES:
         return _SIDES[word]
     for ending in _ENDINGS:
         stem = word.removesuffix(ending)
         if stem == word:
             continue
-        for form in (stem, f"{stem}e", stem[:-1] if stem[-1:] == stem[-2:-1] else stem):
+        undoubled = stem[:-1] if stem[-1:] == stem[-2:-1] else stem  # "stopp" becomes "stop"
+        for form in (stem, f"{stem}e", undoubled):
             if form in _SIDES:
                 return _SIDES[form]
     return ()
 
 
-def _sides_differ(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
-    """Whether two texts take different sides of an opposite that both mention."""
-    mine = _by_line(one)
-    theirs = _by_line(other)
-    return any(mine[line] != theirs[line] for line in mine.keys() & theirs.keys())
+def _sides_differ(first: tuple[str, ...], second: tuple[str, ...]) -> bool:
+    """Returns whether two texts take different sides of an opposite that both mention."""
+    of_first = _by_opposite(first)
+    of_second = _by_opposite(second)
+    return any(
+        of_first[opposite] != of_second[opposite] for opposite in of_first.keys() & of_second.keys()
+    )
 
 
-def _by_line(sides: tuple[str, ...]) -> dict[str, set[str]]:
-    lines: dict[str, set[str]] = {}
-    for features in sides:
-        line, side = features.split("/")
-        lines.setdefault(line, set()).add(side)
-    return lines
+def _by_opposite(sides: tuple[str, ...]) -> dict[str, set[str]]:
+    by_opposite: dict[str, set[str]] = {}
+    for feature in sides:
+        opposite, side = feature.split("/")
+        by_opposite.setdefault(opposite, set()).add(side)
+    return by_opposite
 
 
 GUARDS: Final[dict[str, Callable[[str], tuple[str, ...]]]] = {
@@ -209,23 +213,24 @@ ALL: Final = tuple(GUARDS)
 
 
 def check_guards(names: Iterable[str]) -> tuple[str, ...]:
-    """Validate the names of guards, and sort them. Raises InvalidOption."""
+    """Validates the names of guards, and sort them. Raises InvalidOption."""
     wanted = {names} if isinstance(names, str) else set(names)
-    for name in sorted(wanted - set(GUARDS)):
+    unknown = wanted - set(GUARDS)
+    if unknown:
         raise InvalidOption(
-            f"There is no guard {name!r}. Use some of {', '.join(GUARDS)}.", option="guards"
+            f"There is no guard {min(unknown)!r}. Use some of {', '.join(GUARDS)}.", option="guards"
         )
     return tuple(name for name in GUARDS if name in wanted)
 
 
 def signature(text: str, guards: Iterable[str] = ALL) -> Signature:
-    """The features that another text must share."""
+    """Returns the features that another text must share."""
     return tuple(GUARDS[name](text) for name in guards)
 
 
-def differs(one: Signature, other: Signature, guards: Iterable[str] = ALL) -> str | None:
-    """The first guard that separates two texts; None when all agree."""
-    for name, mine, theirs in zip(guards, one, other, strict=True):
-        if mine != theirs and (name != "opposites" or _sides_differ(mine, theirs)):
+def differs(first: Signature, second: Signature, guards: Iterable[str] = ALL) -> str | None:
+    """Returns the first guard that separates two texts; None when all agree."""
+    for name, of_first, of_second in zip(guards, first, second, strict=True):
+        if of_first != of_second and (name != "opposites" or _sides_differ(of_first, of_second)):
             return name
     return None

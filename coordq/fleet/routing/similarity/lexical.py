@@ -37,8 +37,10 @@ _Packed = tuple[bytes, bytes]
 class LexicalEmbedder:
     """Hashes words, pairs of words and character n-grams into a vector with `crc32`.
 
-    Nothing is learnt or downloaded, and every machine gets the same numbers. dimensions: more of
-    them cause fewer collisions and a slower search.
+    Nothing is learnt or downloaded, and every machine gets the same numbers.
+
+    Args:
+        dimensions: More of them cause fewer collisions and a slower search.
     """
 
     name = "lexical"
@@ -49,26 +51,30 @@ class LexicalEmbedder:
         self._cache: dict[str, _Packed] = {}
 
     def embed(self, texts: Sequence[str]) -> Matrix:
-        """A vector for each text; zeros for a text without words, which is similar to nothing."""
+        """Returns a vector for each text.
+
+        Returns zeros for a text without words, which is similar to nothing.
+        """
         import numpy as np
 
         matrix = np.zeros((len(texts), self.dimensions), dtype=np.float32)
         for row, text in zip(matrix, texts, strict=True):
             features = self._features(words(text))
             if features:
-                places, weights = map(b"".join, zip(*features, strict=True))
+                positions, weights = map(b"".join, zip(*features, strict=True))
                 row[:] = np.bincount(
-                    np.frombuffer(places, dtype=np.intp),
+                    np.frombuffer(positions, dtype=np.intp),
                     np.frombuffer(weights),
                     minlength=self.dimensions,
                 )
         return matrix
 
-    def _features(self, found: Sequence[str]) -> list[_Packed]:
+    def _features(self, text_words: Sequence[str]) -> list[_Packed]:
+        """Returns the features of each word, and of each pair of neighbours without stop words."""
         features: list[_Packed] = []
         known = self._cache.get
         last = ""
-        for word in found:
+        for word in text_words:
             features.append(known(word) or self._cached_features(word))
             if word not in STOP_WORDS:
                 if last:
@@ -77,27 +83,32 @@ class LexicalEmbedder:
                 last = word
         return features
 
-    def _cached_features(self, what: str) -> _Packed:
-        """The features of a word or a pair; cached, since most words occur again."""
+    def _cached_features(self, term: str) -> _Packed:
+        """Returns the features of a word or a pair; cached, since most words occur again."""
         import numpy as np
 
-        features = [self._hash(what, _PAIR_WEIGHT)] if " " in what else self._word_features(what)
-        places, weights = zip(*features, strict=True)
-        packed = np.array(places, dtype=np.intp).tobytes(), np.array(weights).tobytes()
+        features = [self._hash(term, _PAIR_WEIGHT)] if " " in term else self._word_features(term)
+        positions, weights = zip(*features, strict=True)
+        packed = np.array(positions, dtype=np.intp).tobytes(), np.array(weights).tobytes()
         if len(self._cache) >= _CACHE_MAX:
             self._cache.clear()
-        self._cache[what] = packed
+        self._cache[term] = packed
         return packed
 
     def _word_features(self, word: str) -> list[_Feature]:
         if word in STOP_WORDS:
             return [self._hash(word, _STOP_WORD)]
         marked = f"<{word[:_WORD_MAX]}>"
-        parts = [marked[at : at + n] for n in _GRAMS for at in range(len(marked) - n + 1)]
+        parts = [
+            marked[start : start + length]
+            for length in _GRAMS
+            for start in range(len(marked) - length + 1)
+        ]
         weight = _PARTS_WEIGHT / len(parts) ** 0.5 if parts else 0.0
         return [self._hash(word, 1.0), *(self._hash(f"#{part}", weight) for part in parts)]
 
     def _hash(self, feature: str, weight: float) -> _Feature:
-        """The position of a feature, and its weight with a sign, so that collisions cancel out."""
+        """Returns a feature's position, and its weight with a sign so that collisions cancel."""
         number = crc32(feature.encode())
-        return number % self.dimensions, weight if number & 0x80000000 else -weight
+        is_positive = number & 0x80000000
+        return number % self.dimensions, weight if is_positive else -weight

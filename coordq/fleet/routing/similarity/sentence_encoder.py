@@ -27,7 +27,7 @@ _loading: Final = Lock()
 
 
 def installed() -> bool:
-    """Whether the extra is installed."""
+    """Returns whether the extra is installed."""
     return find_spec("fastembed") is not None
 
 
@@ -68,7 +68,10 @@ class SentenceEncoder:
         self._prompt = self.encode(PROMPT)
 
     def embed(self, texts: Sequence[str]) -> Matrix:
-        """A vector for each text; zeros for a text without words, which is similar to nothing."""
+        """Returns a vector for each text.
+
+        Returns zeros for a text without words, which is similar to nothing.
+        """
         import numpy as np
 
         matrix = np.zeros((len(texts), len(self._prompt)), dtype=np.float32)
@@ -80,9 +83,13 @@ class SentenceEncoder:
         return matrix
 
     def encode(self, text: str, *, query: bool = False) -> Matrix:
-        """The model's own vector of length 1. Some models read a search query differently."""
+        """Returns the model's own vector of length 1.
+
+        Some models read a search query differently.
+        """
         valid = text.encode(errors="replace").decode()  # without lone surrogates
-        (vector,) = (self._model.query_embed if query else self._model.passage_embed)([valid])
+        embed = self._model.query_embed if query else self._model.passage_embed
+        (vector,) = embed([valid])
         return normalize(vector.astype("float32"))
 
 
@@ -99,7 +106,8 @@ def _load(model: str) -> TextEmbedding:
             MODEL, PoolingType.MEAN, normalization=True, sources=ModelSource(hf=MODEL), dim=384
         )
     path = Path(model).expanduser()
-    folder = str(path) if path.is_dir() or path.is_absolute() or model.startswith(".") else None
+    is_folder = path.is_dir() or path.is_absolute() or model.startswith(".")
+    folder = str(path) if is_folder else None
     # fastembed's own cache is a temporary folder, and a pool of threads would not survive a fork.
     return TextEmbedding(
         MODEL if folder else model, HF_HUB_CACHE, threads=1, specific_model_path=folder

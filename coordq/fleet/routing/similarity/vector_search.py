@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 SCALE: Final = 4000.0
 """The length of the stored vectors; rounding adds at most 64, and 4064 squared is below 2**24."""
 DIGITS: Final = 4
-_ONE: Final = 10.0**DIGITS
+_ROUNDING_FACTOR: Final = 10.0**DIGITS
 _INITIAL_ROWS: Final = 64
 """The initial number of rows; it doubles."""
 
@@ -45,15 +45,16 @@ class VectorMatrix:
     def __init__(self) -> None:
         self._matrix: Any = None
         self._inverse: Any = None
+        """By slot: 1 / the length of its vector."""
         self._free: list[int] = []
         self._used: list[bool] = []
 
     def __len__(self) -> int:
-        """The number of slots that a search compares, with free ones."""
+        """Returns the number of slots that a search compares, with free ones."""
         return len(self._used)
 
     def add(self, vector: Matrix) -> int:
-        """Add a vector; returns its slot."""
+        """Adds a vector. Returns its slot."""
         if self._free:
             slot = heappop(self._free)
         else:
@@ -65,7 +66,7 @@ class VectorMatrix:
         return slot
 
     def remove(self, slot: int) -> None:
-        """Remove the vector of a slot."""
+        """Removes the vector of a slot."""
         self._used[slot] = False
         self._matrix[slot] = 0
         self._inverse[slot] = 0
@@ -74,7 +75,7 @@ class VectorMatrix:
             self._shrink()
 
     def scores(self, vector: Matrix) -> NDArray[Any]:
-        """The cosine of each slot, to four digits; 0 for free slots and zero vectors."""
+        """Returns the cosine of each slot, to four digits; 0 for free slots and zero vectors."""
         import numpy as np
 
         if not self._used:
@@ -84,12 +85,14 @@ class VectorMatrix:
         return cosines(self._matrix[:held], query, self._inverse[:held] * inverse)
 
     def _shrink(self) -> None:
+        """Drops the free slots at the end, so that searches compare fewer rows."""
         while self._used and not self._used[-1]:
             self._used.pop()
         self._free = [slot for slot in self._free if slot < len(self._used)]
         heapify(self._free)
 
     def _reserve(self, slot: int, dimensions: int) -> None:
+        """Creates or doubles the arrays, if they have no row for `slot`."""
         import numpy as np
 
         if self._matrix is None:
@@ -101,25 +104,29 @@ class VectorMatrix:
 
 
 def cosines(rows: Matrix, query: Matrix, inverses: NDArray[Any]) -> NDArray[Any]:
-    """The cosine of each row; inverses: 1 / (product of the lengths)."""
+    """Returns the cosine of each row; inverses: 1 / (product of the lengths)."""
     import numpy as np
 
-    found: NDArray[Any] = dot_products(rows, query) * inverses
-    found *= _ONE
-    np.rint(found, out=found)
-    found /= _ONE
-    np.minimum(found, 1.0, out=found)
-    np.maximum(found, -1.0, out=found)
-    return found
+    scores: NDArray[Any] = dot_products(rows, query) * inverses
+    # Round to DIGITS, and limit to the range of a cosine. In place, which allocates nothing.
+    scores *= _ROUNDING_FACTOR
+    np.rint(scores, out=scores)
+    scores /= _ROUNDING_FACTOR
+    np.minimum(scores, 1.0, out=scores)
+    np.maximum(scores, -1.0, out=scores)
+    return scores
 
 
 def cosine(row: Matrix, query: Matrix, inverse: float) -> float:
-    """The cosine of one row, exactly as `cosines` calculates it."""
-    return max(-1.0, min(1.0, round(float(row @ query) * float(inverse) * _ONE) / _ONE))
+    """Returns the cosine of one row, exactly as `cosines` calculates it."""
+    return max(
+        -1.0,
+        min(1.0, round(float(row @ query) * float(inverse) * _ROUNDING_FACTOR) / _ROUNDING_FACTOR),
+    )
 
 
 def normalize(vectors: Matrix) -> Matrix:
-    """A vector, or each row of a matrix, scaled to length 1; a zero vector stays one."""
+    """Returns a vector, or each row of a matrix, scaled to length 1; a zero vector stays one."""
     import numpy as np
 
     lengths = np.linalg.norm(vectors, axis=-1, keepdims=True)
@@ -128,7 +135,10 @@ def normalize(vectors: Matrix) -> Matrix:
 
 
 def whole(vector: Matrix) -> tuple[Matrix, float]:
-    """A vector scaled to whole numbers, and 1 / its length; zeros and 0 for a zero vector."""
+    """Returns a vector scaled to whole numbers, and 1 / its length.
+
+    Returns zeros and 0 for a zero vector.
+    """
     import numpy as np
 
     wide = vector.astype(np.float64)  # in which no square of a float32 overflows or vanishes
@@ -149,7 +159,7 @@ class VectorSearch(VectorMatrix):
         self._block_lengths: Any = None
 
     def add(self, vector: Matrix) -> int:
-        """Add a vector; returns its slot."""
+        """Adds a vector. Returns its slot."""
         import numpy as np
 
         slot = super().add(vector)
@@ -164,7 +174,7 @@ class VectorSearch(VectorMatrix):
         return slot
 
     def near(self, vector: Matrix, least: float) -> list[tuple[int, float]]:
-        """Slots with a score of at least `least`, which must be above 0, best first.
+        """Returns the slots that score at least `least`, which must be above 0, best first.
 
         Ties go by number.
         """
@@ -176,24 +186,28 @@ class VectorSearch(VectorMatrix):
         query, inverse = whole(vector)
         inverses = self._inverse[:held] * inverse
         if len(query) > _SHORT:
-            most = dot_products(self._block_lengths[:held], _block_lengths(query)) * inverses
-            left = np.nonzero(most >= least - _TOLERANCE)[0].tolist()
-            if len(left) <= _SINGLE_MAX:
+            upper_bounds = (
+                dot_products(self._block_lengths[:held], _block_lengths(query)) * inverses
+            )
+            possible = np.nonzero(upper_bounds >= least - _TOLERANCE)[0].tolist()
+            if len(possible) <= _SINGLE_MAX:
                 scored = [
-                    (slot, cosine(self._matrix[slot], query, inverses[slot])) for slot in left
+                    (slot, cosine(self._matrix[slot], query, inverses[slot])) for slot in possible
                 ]
-                return sorted((one for one in scored if one[1] >= least), key=_best_first)
+                matches = [(slot, score) for slot, score in scored if score >= least]
+                return sorted(matches, key=_best_first)
         scores = cosines(self._matrix[:held], query, inverses)
         near = np.nonzero(scores >= least)[0]
         return sorted(zip(near.tolist(), scores[near].tolist(), strict=True), key=_best_first)
 
 
-def _best_first(one: tuple[int, float]) -> tuple[float, int]:
-    return -one[1], one[0]
+def _best_first(match: tuple[int, float]) -> tuple[float, int]:
+    slot, score = match
+    return -score, slot
 
 
 def _block_lengths(numbers: Matrix) -> Matrix:
-    """The length of each block; its rounding error is below that of a score."""
+    """Returns the length of each block; its rounding error is below that of a score."""
     import numpy as np
 
     squares: Matrix = numbers * numbers

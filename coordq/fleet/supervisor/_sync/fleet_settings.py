@@ -1,5 +1,9 @@
 # Generated from ../fleet_settings.py by scripts/generate_sync_client.py: do not edit.
-"""Changes topology and fleet size: through the consensus store, or in lease mode with a replica."""
+"""Changes the settings of a fleet, such as its topology and its expected size.
+
+A fleet with a consensus store changes them there. In *lease mode*, where Redis alone elects the
+leader, they are written to Redis, and a replica must confirm them if there is one.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,10 @@ def write_in_lease_mode(
 ) -> T:
     """Runs a call; where Redis has a replica, with durability="replica".
 
-    is_done: false for a result that is a refusal.
     Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
+
+    Args:
+        is_done: False for a result that is a refusal.
     """
 
     def check(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
@@ -49,5 +55,6 @@ def set_expected_size(engine: Engine, store: FleetStore | None, size: int) -> No
     def edit(settings: StoredSettings) -> StoredSettings:
         return replace(settings, expected_size=size)
 
-    if store is None or not store.change(edit):
+    is_in_store = store is not None and store.change(edit)
+    if not is_in_store:
         write_in_lease_mode(engine, set_fleet_policy("expect", size))

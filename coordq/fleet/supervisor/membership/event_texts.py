@@ -18,17 +18,18 @@ SINGLE_EVENTS_MAX = 20
 
 
 def observation_gap(gap: ObservationGap, *, leader: str, reachable: int) -> list[LeaderEvent]:
-    """The leader could not observe the fleet for a while.
+    """Returns the events for a time in which the leader could not observe the fleet.
 
-    reachable: how many workers could be reached before.
+    Args:
+        reachable: How many workers could be reached before.
     """
     workers = pluralize(reachable, "worker")
     lasted = format_duration(gap.ms)
     if gap.kind == "outage":
-        what = f"Redis was unreachable for {lasted}, for this supervisor and for {workers}"
+        cause = f"Redis was unreachable for {lasted}, for this supervisor and for {workers}"
         if gap.moved:
-            what = f"another Redis server answers, after a failover, restart or move of {lasted}"
-        return [("redis-outage", "redis", f"{what}; no worker is suspected for one lease")]
+            cause = f"another Redis server answers, after a failover, restart or move of {lasted}"
+        return [("redis-outage", "redis", f"{cause}; no worker is suspected for one lease")]
     if gap.kind == "cut-off":
         detail = (
             f"this supervisor was paused or cut off from Redis for {lasted}, while {gap.heard} of "
@@ -39,7 +40,12 @@ def observation_gap(gap: ObservationGap, *, leader: str, reachable: int) -> list
 
 
 def joined(new: Sequence[tuple[Member, str]], *, known: int) -> Iterable[LeaderEvent]:
-    """Workers joined; each comes with the name of the crashed worker it replaces, or ""."""
+    """Yields the events for workers that have joined.
+
+    Args:
+        new: Each worker, with the name of the crashed worker that it replaces, or "".
+        known: How many members the fleet has now.
+    """
     if len(new) > SINGLE_EVENTS_MAX:
         zones = pluralize(len({member.zone for member, _ in new}), "zone")
         yield "worker-joined", "fleet", f"{len(new)} workers in {zones}; the fleet has {known}"
@@ -55,18 +61,20 @@ def _description(member: Member) -> str:
 
 
 def rejoined(before: Member, info: WorkerInfo, now_ms: int) -> LeaderEvent:
-    """A worker that was declared dead, or whose zone was cut off, sends heartbeats again."""
-    partitioned = before.health is WorkerHealth.PARTITIONED
-    why = f"its zone {before.zone} was cut off" if partitioned else "it had been declared dead"
-    if before.health is WorkerHealth.CUT_OFF:
+    """Returns the event for a dead or cut-off worker that sends heartbeats again."""
+    if before.health is WorkerHealth.PARTITIONED:
+        why = f"its zone {before.zone} was cut off"
+    elif before.health is WorkerHealth.CUT_OFF:
         why = "it was cut off from Redis"
+    else:
+        why = "it had been declared dead"
     away = format_duration(now_ms - before.last_beat_ms)
     detail = f"back after {away} as incarnation {info.incarnation}; {why}"
     return "worker-rejoined", before.name, detail
 
 
 def left(gone: Sequence[Member], *, remain: int, now_ms: int) -> Iterable[LeaderEvent]:
-    """Workers shut down."""
+    """Yields the events for workers that have shut down."""
     rest = f"{pluralize(remain, 'worker')} {'remains' if remain == 1 else 'remain'}"
     if len(gone) > SINGLE_EVENTS_MAX:
         yield "worker-left", "fleet", f"{len(gone)} workers shut down; {rest}"
@@ -77,12 +85,12 @@ def left(gone: Sequence[Member], *, remain: int, now_ms: int) -> Iterable[Leader
 
 
 def suspect(worker: TrackedWorker, now_ms: int) -> LeaderEvent:
-    """A worker has been silent for longer than its heartbeat history explains."""
+    """Returns the event for a worker that is silent for longer than its history explains."""
     return "worker-suspect", worker.member.name, silence(worker.to_silent_worker(now_ms))
 
 
 def flapping(worker: TrackedWorker, now_ms: int) -> LeaderEvent:
-    """A worker was suspected, and sent a heartbeat again, several times."""
+    """Returns the event for a worker that was suspected, and came back, several times."""
     detail = (
         f"suspected {worker.flap_damper.penalty(now_ms):.0f} times within minutes, and alive each "
         "time; further suspicions are not reported until it is stable"
@@ -91,13 +99,13 @@ def flapping(worker: TrackedWorker, now_ms: int) -> LeaderEvent:
 
 
 def crashed(finding: FailureClassification) -> LeaderEvent:
-    """A worker is declared dead."""
+    """Returns the event for a worker that is declared dead."""
     detail = f"declared dead: {finding.evidence}; its tasks are retried when their leases end"
     return "worker-dead", finding.members[0], detail
 
 
 def cut_off(member: Member, now_ms: int) -> LeaderEvent:
-    """Redis does not hear a worker, but gossip does."""
+    """Returns the event for a worker that gossip hears, but Redis does not."""
     detail = (
         "alive, but cut off from Redis: it answers by gossip, and has sent no heartbeat for "
         f"{format_duration(now_ms - member.last_beat_ms)}; its tasks are retried when their leases "
@@ -107,7 +115,7 @@ def cut_off(member: Member, now_ms: int) -> LeaderEvent:
 
 
 def lost_by_gossip(member: Member, *, alive_in_zone: int) -> LeaderEvent:
-    """A worker that was cut off has crashed."""
+    """Returns the event for a worker that was cut off, and has now crashed."""
     detail = "declared dead: it was cut off from Redis, and is silent in gossip too"
     if alive_in_zone:
         detail += f", unlike {pluralize(alive_in_zone, 'worker')} of zone {member.zone}"
@@ -115,24 +123,24 @@ def lost_by_gossip(member: Member, *, alive_in_zone: int) -> LeaderEvent:
 
 
 def straggler(name: str, zone: str) -> LeaderEvent:
-    """A worker did not return with the others of its zone."""
+    """Returns the event for a worker that did not return with the others of its zone."""
     return "worker-dead", name, f"declared dead: most workers of zone {zone} are back, it is not"
 
 
 def forgotten(member: Member, now_ms: int) -> LeaderEvent:
-    """A silent worker no longer counts as a member."""
+    """Returns the event for a silent worker that no longer counts as a member."""
     lasted = format_duration(now_ms - member.since_ms)
     return "worker-forgotten", member.name, f"{member.health} for {lasted} and not replaced"
 
 
 def reachable(quorum: QuorumStatus) -> str:
-    """How much of the fleet can be reached."""
+    """Returns how much of the fleet can be reached."""
     kind = "expected" if quorum.expected else "known"
     return f"{quorum.reachable} of {quorum.known} {kind} workers can be reached"
 
 
 def minority(quorum: QuorumStatus, *, replicas_missing: bool) -> str:
-    """Why the fleet is read-only."""
+    """Returns why the fleet is read-only."""
     evidence = f"{reachable(quorum)}, fewer than the majority of {quorum.majority}"
     if replicas_missing:
         evidence += ", and Redis has lost a replica"

@@ -61,11 +61,12 @@ def classify(
     partitioned_zones: Iterable[str] = (),
     own_zone: str = "",
 ) -> list[FailureClassification]:
-    """Findings on the dead workers among `silent`, except in zones where it is too early to tell.
+    """Classifies the dead workers among `silent`, except in zones where it is too early to tell.
 
-    population: by zone, how many workers could be reached before, the silent ones included.
-    partitioned_zones: those that are cut off already. own_zone: the zone of this supervisor, which
-    reaches Redis, so that zone is not cut off.
+    Args:
+        population: By zone, how many workers could be reached before, the silent ones included.
+        partitioned_zones: Those that are cut off already.
+        own_zone: The zone of this supervisor, which reaches Redis, so that zone is not cut off.
     """
     findings: list[FailureClassification] = []
     cut_off_zones = frozenset(partitioned_zones)
@@ -76,28 +77,28 @@ def classify(
         if zone in cut_off_zones:
             findings += [_follower(worker) for worker in in_zone if worker.dead]
         else:
-            findings += _judge(zone, in_zone, alive_by_zone, own_zone)
+            findings += _classify_zone(zone, in_zone, alive_by_zone, own_zone)
     return findings
 
 
-def _judge(
+def _classify_zone(
     zone: str, in_zone: Sequence[SilentWorker], alive_by_zone: Mapping[str, int], own_zone: str
 ) -> list[FailureClassification]:
+    """Classifies the dead workers of a zone that is not known to be cut off."""
     dead = [worker for worker in in_zone if worker.dead]
     first = min(dead, key=lambda worker: worker.last_seen_ms)
     together = [worker for worker in in_zone if _same_moment(first, worker)]
     zone_size = alive_by_zone.get(zone, 0) + len(in_zone)
-    if (
-        zone == own_zone
-        or len(together) < PARTITION_WORKERS_MIN
-        or len(together) < zone_size * PARTITION_SHARE_MIN
-    ):
+    partition_size_min = max(PARTITION_WORKERS_MIN, zone_size * PARTITION_SHARE_MIN)
+    if zone == own_zone or len(together) < partition_size_min:
         return [_crash(worker, in_zone, alive_by_zone, own_zone) for worker in dead]
-    if not (all(worker.dead for worker in together) or any(worker.overdue for worker in together)):
-        return []
+    all_are_dead = all(worker.dead for worker in together)
+    must_decide = any(worker.overdue for worker in together)
+    if not all_are_dead and not must_decide:
+        return []  # it may be a partition: wait for the others
     cut_off = [worker for worker in together if worker.dead]
     others = [worker for worker in dead if worker not in cut_off]
-    if len(cut_off) < PARTITION_WORKERS_MIN or len(cut_off) < zone_size * PARTITION_SHARE_MIN:
+    if len(cut_off) < partition_size_min:
         return [_crash(worker, in_zone, alive_by_zone, own_zone) for worker in dead]
     return [
         _partition(zone, cut_off, zone_size, alive_by_zone),
@@ -111,7 +112,7 @@ def _same_moment(first: SilentWorker, other: SilentWorker) -> bool:
 
 
 def silence(worker: SilentWorker) -> str:
-    """The evidence against a worker: no heartbeat for 9.1s, expected every 2s, phi 12.3."""
+    """Returns the evidence against a worker: no heartbeat for 9.1s, expected every 2s, phi 12.3."""
     return (
         f"no heartbeat for {format_duration(worker.silence_ms)}, "
         f"expected every {format_duration(worker.beat_ms)}, phi {worker.phi:.1f}"
@@ -124,6 +125,7 @@ def _crash(
     alive_by_zone: Mapping[str, int],
     own_zone: str,
 ) -> FailureClassification:
+    """Returns the finding that a worker has crashed, and why it is no partition."""
     alive = alive_by_zone.get(worker.zone, 0)
     if alive == 1:
         others = f"the other worker of zone {worker.zone} is alive"
@@ -141,6 +143,7 @@ def _crash(
 
 
 def _follower(worker: SilentWorker) -> FailureClassification:
+    """Returns the finding on a worker whose zone is already known to be cut off."""
     evidence = f"{silence(worker)}; its zone {worker.zone} is cut off"
     return FailureClassification("partition", worker.zone, (worker.name,), evidence)
 
@@ -148,6 +151,7 @@ def _follower(worker: SilentWorker) -> FailureClassification:
 def _partition(
     zone: str, cut_off: Sequence[SilentWorker], zone_size: int, alive_by_zone: Mapping[str, int]
 ) -> FailureClassification:
+    """Returns the finding that these workers were cut off together."""
     heard = [worker.last_seen_ms for worker in cut_off]
     within = format_duration(max(heard) - min(heard))
     ago = format_duration(min(worker.silence_ms for worker in cut_off))

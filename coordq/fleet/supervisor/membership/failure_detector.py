@@ -6,6 +6,9 @@ Redis, so neither a worker's clock nor the leader's decides about anybody.
 
 Heartbeats alone decide whether and when a worker is unreachable. Gossip then says why: it has
 crashed, it is alive but cut off from Redis, or it is gone with its zone.
+
+`WorkerMonitor` calls `update` for each round, stores `changes()`, and passes the replies to
+`confirm`. A *gap* is a time in which the leader could not observe the fleet (`leader_pause.py`).
 """
 
 from __future__ import annotations
@@ -64,7 +67,13 @@ class DetectorResult:
     complete: bool = False
     """Whether a majority can be reached and no zone is cut off."""
     members_changed: bool = False
-    """Whether somebody else has changed the member list: load it with `recall`, and look again."""
+    """Whether somebody else has changed the member list: load it with `load_members`, and retry."""
+
+    def remove_events_about(self, name: str) -> None:
+        """Removes the events of a worker or zone. In place, since the monitor shares the list."""
+        self.events[:] = [
+            (kind, subject, detail) for kind, subject, detail in self.events if subject != name
+        ]
 
 
 class FailureDetector:
@@ -84,6 +93,7 @@ class FailureDetector:
         self._zone = zone
         self._on_minority = on_minority
         self._unknown_workers: dict[str, int] = {}
+        """Workers whose info was requested and has not come, with their heartbeat at that time."""
         self._other_server = False
         self._replicas: tuple[int, ...] = ()
         self._replicas_changed_ms = 0
@@ -91,17 +101,17 @@ class FailureDetector:
     # -- stored state ------------------------------------------------------------------------------
 
     def load_members(self, members: Mapping[str, Member], names: Iterable[str]) -> None:
-        """Take over the stored member list; names: all its fields, also unreadable ones."""
+        """Takes over the stored member list; names: all its fields, also unreadable ones."""
         for name in self.workers.recall(members, names):
             self._remove_from_partitions(name)
 
     def set_server(self, run_id: str) -> None:
-        """Note which Redis answers."""
+        """Notes which Redis answers."""
         self._other_server = bool(self.state.server) and self.state.server != run_id
         self.state.server = run_id
 
     def set_replicas(self, replicas: tuple[int, ...], now_ms: int) -> None:
-        """Note how many replicas acknowledge each primary."""
+        """Notes how many replicas acknowledge each primary."""
         if replicas != self._replicas:
             self._replicas = replicas
             self._replicas_changed_ms = now_ms
@@ -120,30 +130,33 @@ class FailureDetector:
     def update(
         self, snapshot: FleetSnapshot, *, ours: bool = True, gossip: Iterable[GossipEvent] = ()
     ) -> DetectorResult:
-        """Judge the fleet. ours: whether this supervisor took the last snapshot.
+        """Judges the fleet.
 
-        gossip: the events of this supervisor's gossip member since the last call.
+        Args:
+            ours: Whether this supervisor took the last snapshot.
+            gossip: The events of this supervisor's gossip member since the last call.
         """
         self._gossip.update(gossip, snapshot.now_ms)
-        found = DetectorResult()
+        result = DetectorResult()
         if snapshot.member_count != self.workers.stored:
-            found.members_changed = True
-            return found
+            result.members_changed = True
+            return result
         gap = self._classify_gap(snapshot, ours=ours)
-        found.events += event_texts.observation_gap(
+        result.events += event_texts.observation_gap(
             gap, leader=self._name, reachable=len(self.workers.reachable)
         )
-        self._read_heartbeats(snapshot, gap, found)
+        self._read_heartbeats(snapshot, gap, result)
         self._reset_silences(snapshot.now_ms, gap)
-        self._remove_stopped(snapshot, found)
-        self._judge_silences(snapshot.now_ms, found)
-        self._apply_gossip(snapshot.now_ms, found)
-        self._heal_partitions(snapshot.now_ms, found)
-        self._forget_silent(snapshot.now_ms, found)
-        self._update_read_only(snapshot, found)
-        return found
+        self._remove_stopped(snapshot, result)
+        self._judge_silences(snapshot.now_ms, result)
+        self._apply_gossip(snapshot.now_ms, result)
+        self._heal_partitions(snapshot.now_ms, result)
+        self._forget_silent(snapshot.now_ms, result)
+        self._update_read_only(snapshot, result)
+        return result
 
     def _classify_gap(self, snapshot: FleetSnapshot, *, ours: bool) -> ObservationGap:
+        """Returns whether, and why, the fleet went unobserved before this snapshot."""
         reachable = self.workers.reachable
         if not reachable:
             return NO_GAP
@@ -162,6 +175,7 @@ class FailureDetector:
         return gap
 
     def _reset_silences(self, now_ms: int, gap: ObservationGap) -> None:
+        """Gives all workers more time after a gap, which may have hidden their heartbeats."""
         for worker in self.workers.members.values():
             if gap.doubtful:
                 worker.judge_from_ms = max(
@@ -175,18 +189,19 @@ class FailureDetector:
     # -- heartbeats --------------------------------------------------------------------------------
 
     def _read_heartbeats(
-        self, snapshot: FleetSnapshot, gap: ObservationGap, found: DetectorResult
+        self, snapshot: FleetSnapshot, gap: ObservationGap, result: DetectorResult
     ) -> None:
+        """Handles the heartbeats that are new, and reports the workers that have joined."""
         new: list[tuple[Member, str]] = []
         for name, last_seen_ms in snapshot.beats.items():
             worker = self.workers.members.get(name)
             if worker is None or not worker.member.health.reachable:
-                self._on_unknown_heartbeat(name, last_seen_ms, snapshot, new, found)
+                self._on_unknown_heartbeat(name, last_seen_ms, snapshot, new, result)
             elif last_seen_ms > worker.last_seen_ms:
-                self._on_heartbeat(worker, last_seen_ms, snapshot.now_ms, gap, found)
+                self._on_heartbeat(worker, last_seen_ms, snapshot.now_ms, gap, result)
         for name, info in snapshot.worker_infos.items():
             self._update_lost_claims(name, info)
-        found.events += event_texts.joined(new, known=len(self.workers.members))
+        result.events += event_texts.joined(new, known=len(self.workers.members))
 
     def _on_unknown_heartbeat(
         self,
@@ -194,9 +209,9 @@ class FailureDetector:
         last_seen_ms: int,
         snapshot: FleetSnapshot,
         new: list[tuple[Member, str]],
-        found: DetectorResult,
+        result: DetectorResult,
     ) -> None:
-        """Handle a heartbeat of a worker that is no member, or counts as dead or cut off."""
+        """Handles a heartbeat of a worker that is no member, or counts as dead or cut off."""
         before = self.workers.members.get(name)
         if before is not None and last_seen_ms <= before.last_seen_ms:
             return  # its finding is not stored yet
@@ -205,19 +220,22 @@ class FailureDetector:
             # a worker that died before anybody watched stays listed for a day; ask for it only once
             if self._unknown_workers.get(name) != last_seen_ms:
                 self._unknown_workers[name] = last_seen_ms
-                found.info_needed.add(name)
+                result.info_needed.add(name)
             return
         self._unknown_workers.pop(name, None)
         member = new_member(name, info, now_ms=snapshot.now_ms, last_beat_ms=last_seen_ms)
         if before is not None:
-            self._on_rejoin(before, member, info, snapshot.now_ms, found)
+            self._on_rejoin(before, member, info, snapshot.now_ms, result)
             return
         replaced = self._replaced_by(member)
         self.workers.add(member)
         new.append((member, replaced))
 
     def _replaced_by(self, member: Member) -> str:
-        """The dead worker that a new one replaces, which is removed; "" when there is none."""
+        """Returns the dead worker that a new one replaces, which is removed.
+
+        Returns "" when there is none.
+        """
         for name, worker in self.workers.members.items():
             if (
                 worker.member.health is WorkerHealth.DEAD
@@ -233,11 +251,12 @@ class FailureDetector:
         member: Member,
         info: WorkerInfo,
         now_ms: int,
-        found: DetectorResult,
+        result: DetectorResult,
     ) -> None:
-        found.events.append(event_texts.rejoined(worker.member, info, now_ms))
+        """Makes an unreachable worker reachable again, with a new heartbeat history."""
+        result.events.append(event_texts.rejoined(worker.member, info, now_ms))
         if worker.member.health is WorkerHealth.DEAD and worker.flap_damper.recover(now_ms):
-            found.events.append(event_texts.flapping(worker, now_ms))
+            result.events.append(event_texts.flapping(worker, now_ms))
         for partition in self.state.partitions.values():
             partition.mark_returned(member.name, now_ms)
         fresh = TrackedWorker(replace(member, joined_ms=worker.member.joined_ms))
@@ -250,8 +269,9 @@ class FailureDetector:
         last_seen_ms: int,
         now_ms: int,
         gap: ObservationGap,
-        found: DetectorResult,
+        result: DetectorResult,
     ) -> None:
+        """Records a reachable worker's heartbeat, which ends a suspicion."""
         silence_ms = last_seen_ms - worker.last_seen_ms
         worker.last_seen_ms = last_seen_ms
         if gap.kind == "none":
@@ -260,16 +280,16 @@ class FailureDetector:
             began = worker.flap_damper.recover(now_ms)
             self.workers.put(worker, worker.health_while_beating, now_ms)
             if began:
-                found.events.append(event_texts.flapping(worker, now_ms))
+                result.events.append(event_texts.flapping(worker, now_ms))
             elif not worker.flap_damper.flapping:
                 detail = f"heartbeats again after {format_duration(silence_ms)}"
-                found.events.append(("worker-healthy", worker.member.name, detail))
+                result.events.append(("worker-healthy", worker.member.name, detail))
         elif worker.flap_damper.calm(now_ms):
             self.workers.put(worker, WorkerHealth.HEALTHY, now_ms)
-            found.events.append(("worker-healthy", worker.member.name, "stable again"))
+            result.events.append(("worker-healthy", worker.member.name, "stable again"))
 
     def _update_lost_claims(self, name: str, info: WorkerInfo) -> None:
-        """Note how many claims a worker has lost."""
+        """Notes how many claims a worker has lost."""
         worker = self.workers.members.get(name)
         if worker is not None and worker.member.lost_claims != info.lost_claims:
             worker.member = replace(worker.member, lost_claims=info.lost_claims)
@@ -278,8 +298,8 @@ class FailureDetector:
 
     # -- silence -----------------------------------------------------------------------------------
 
-    def _remove_stopped(self, snapshot: FleetSnapshot, found: DetectorResult) -> None:
-        """Remove workers that have shut down: they are not in the list of heartbeats any more."""
+    def _remove_stopped(self, snapshot: FleetSnapshot, result: DetectorResult) -> None:
+        """Removes workers that have shut down: they are not in the list of heartbeats any more."""
         beating = snapshot.beats.keys()
         gone = [
             worker.member for worker in self.workers.reachable if worker.member.name not in beating
@@ -287,10 +307,11 @@ class FailureDetector:
         for member in gone:
             self._remove(member.name)
         remain = len(self.workers.members)
-        found.events += event_texts.left(gone, remain=remain, now_ms=snapshot.now_ms)
+        result.events += event_texts.left(gone, remain=remain, now_ms=snapshot.now_ms)
 
-    def _judge_silences(self, now_ms: int, found: DetectorResult) -> None:
-        dead = False
+    def _judge_silences(self, now_ms: int, result: DetectorResult) -> None:
+        """Suspects the workers that are silent for too long, or declares them dead."""
+        any_is_dead = False
         for worker in self.workers.members.values():
             member = worker.member
             silence_ms = worker.silence_ms(now_ms)
@@ -300,19 +321,21 @@ class FailureDetector:
             if now_ms < worker.judge_from_ms or self.workers.is_new(member.name):
                 continue
             suspect_ms, dead_ms = worker.limits
-            dead = dead or silence_ms >= dead_ms
+            if silence_ms >= dead_ms:
+                any_is_dead = True
             if silence_ms >= suspect_ms and member.health is not WorkerHealth.SUSPECT:
-                self._suspect(worker, now_ms, found)
-        if dead:
-            self._declare_dead(now_ms, found)
+                self._suspect(worker, now_ms, result)
+        if any_is_dead:
+            self._declare_dead(now_ms, result)
 
-    def _suspect(self, worker: TrackedWorker, now_ms: int, found: DetectorResult) -> None:
-        found.info_needed.add(worker.member.name)
+    def _suspect(self, worker: TrackedWorker, now_ms: int, result: DetectorResult) -> None:
+        result.info_needed.add(worker.member.name)
         if not worker.flap_damper.flapping:
-            found.events.append(event_texts.suspect(worker, now_ms))
+            result.events.append(event_texts.suspect(worker, now_ms))
         self.workers.put(worker, WorkerHealth.SUSPECT, now_ms)
 
-    def _declare_dead(self, now_ms: int, found: DetectorResult) -> None:
+    def _declare_dead(self, now_ms: int, result: DetectorResult) -> None:
+        """Classifies all silent workers together, as crashes or partitions, and applies that."""
         reachable = self.workers.reachable
         population = Counter(worker.member.zone for worker in reachable)
         silent = [
@@ -324,9 +347,10 @@ class FailureDetector:
         ]
         zones = self.state.partitions
         for finding in classify(silent, population, partitioned_zones=zones, own_zone=self._zone):
-            self._apply(finding, now_ms, found)
+            self._apply(finding, now_ms, result)
 
-    def _apply(self, finding: FailureClassification, now_ms: int, found: DetectorResult) -> None:
+    def _apply(self, finding: FailureClassification, now_ms: int, result: DetectorResult) -> None:
+        """Marks the workers of a finding as dead or partitioned, and adds its events."""
         members = [self.workers.members[name] for name in finding.members]
         health = WorkerHealth.DEAD if finding.kind == "crash" else WorkerHealth.PARTITIONED
         for worker in members:
@@ -337,17 +361,17 @@ class FailureDetector:
         alive = self._is_cut_off(members[0], now_ms)  # `_apply_gossip` reports that
         if finding.kind == "crash":
             if not alive:
-                found.events.append(event_texts.crashed(finding))
+                result.events.append(event_texts.crashed(finding))
             return
         partition = self.state.partitions.get(finding.zone)
         if partition is None:
             since_ms = min(worker.last_seen_ms for worker in members)
             partition = Partition(finding.zone, since_ms, missing=set(), lost_claims_before={})
             self.state.partitions[finding.zone] = partition
-            found.new_partitions.append(partition)
-            found.events.append(("partition-detected", finding.zone, finding.evidence))
+            result.new_partitions.append(partition)
+            result.events.append(("partition-detected", finding.zone, finding.evidence))
         elif not alive:
-            found.events.append(("worker-dead", finding.members[0], finding.evidence))
+            result.events.append(("worker-dead", finding.members[0], finding.evidence))
         for worker in members:
             partition.add_worker(worker.member)
 
@@ -356,41 +380,48 @@ class FailureDetector:
     def _is_cut_off(self, worker: TrackedWorker, now_ms: int) -> bool:
         return self._gossip.is_cut_off(worker.member.name, now_ms - worker.last_seen_ms)
 
-    def _apply_gossip(self, now_ms: int, found: DetectorResult) -> None:
-        """Tell the unreachable workers apart. It never touches one that sends heartbeats."""
-        silent = [one for one in self.workers.members.values() if not one.member.health.reachable]
+    def _apply_gossip(self, now_ms: int, result: DetectorResult) -> None:
+        """Tells the unreachable workers apart. It never touches one that sends heartbeats."""
+        silent = [
+            worker for worker in self.workers.members.values() if not worker.member.health.reachable
+        ]
         alive_by_zone = Counter(
-            one.member.zone
-            for one in silent
-            if one.member.health is WorkerHealth.CUT_OFF and self._gossip.is_alive(one.member.name)
+            worker.member.zone
+            for worker in silent
+            if worker.member.health is WorkerHealth.CUT_OFF
+            and self._gossip.is_alive(worker.member.name)
         )
         # Few members need long to probe many: the rest of such a zone may only seem to be alive.
-        failing = {one.member.zone for one in silent if self._gossip.is_missed(one.member.name)}
+        failing_zones = {
+            worker.member.zone for worker in silent if self._gossip.is_missed(worker.member.name)
+        }
         for worker in silent:
             member = worker.member
             if member.health is not WorkerHealth.CUT_OFF and self._is_cut_off(worker, now_ms):
-                doubtful = member.zone in failing and self._is_in_partition(member)
+                doubtful = member.zone in failing_zones and self._is_in_partition(member)
                 if doubtful and not self._gossip.reports_cut_off(member.name):
                     continue
                 self.workers.put(worker, WorkerHealth.CUT_OFF, now_ms)
-                found.events.append(event_texts.cut_off(member, now_ms))
+                result.events.append(event_texts.cut_off(member, now_ms))
             elif member.health is not WorkerHealth.DEAD and self._gossip.is_lost(member.name):
-                self._on_lost_by_gossip(worker, alive_by_zone[member.zone], now_ms, found)
+                self._on_lost_by_gossip(worker, alive_by_zone[member.zone], now_ms, result)
 
     def _on_lost_by_gossip(
-        self, worker: TrackedWorker, alive_in_zone: int, now_ms: int, found: DetectorResult
+        self, worker: TrackedWorker, alive_in_zone: int, now_ms: int, result: DetectorResult
     ) -> None:
-        """Silent in both: it has crashed, unless those that were cut off with it are gone too."""
+        """Handles a worker that neither Redis nor gossip hears.
+
+        It has crashed, unless those that were cut off with it are silent in gossip too.
+        """
         member = worker.member
-        if member.health is WorkerHealth.PARTITIONED and not (
-            alive_in_zone and self._gossip.knows(member.name)
-        ):
+        gossip_should_hear_it = alive_in_zone > 0 and self._gossip.knows(member.name)
+        if member.health is WorkerHealth.PARTITIONED and not gossip_should_hear_it:
             return
         if self._is_in_partition(member) and not alive_in_zone:
             self.workers.put(worker, WorkerHealth.PARTITIONED, now_ms)
             return
         self.workers.put(worker, WorkerHealth.DEAD, now_ms)
-        found.events.append(event_texts.lost_by_gossip(member, alive_in_zone=alive_in_zone))
+        result.events.append(event_texts.lost_by_gossip(member, alive_in_zone=alive_in_zone))
 
     def _is_in_partition(self, member: Member) -> bool:
         partition = self.state.partitions.get(member.zone)
@@ -398,32 +429,34 @@ class FailureDetector:
 
     # -- recovery ----------------------------------------------------------------------------------
 
-    def _heal_partitions(self, now_ms: int, found: DetectorResult) -> None:
+    def _heal_partitions(self, now_ms: int, result: DetectorResult) -> None:
+        """Gives up workers that did not return with their zone, and ends healed partitions."""
         for partition in list(self.state.partitions.values()):
             beat_ms = self._longest_interval_ms(partition)
-            found.info_needed |= set(partition.returned)
+            result.info_needed |= set(partition.returned)
             for name in sorted(partition.stragglers(now_ms, beat_ms=beat_ms)):
                 partition.mark_crashed(name)
                 if self.workers.members[name].member.health in _JUDGED_BY_GOSSIP:
                     continue
                 self.workers.put(self.workers.members[name], WorkerHealth.DEAD, now_ms)
-                found.events.append(event_texts.straggler(name, partition.zone))
+                result.events.append(event_texts.straggler(name, partition.zone))
             if partition.settled(now_ms, beat_ms=beat_ms):
                 del self.state.partitions[partition.zone]
-                found.healed_partitions.append(partition)
+                result.healed_partitions.append(partition)
 
     def _longest_interval_ms(self, partition: Partition) -> int:
         members = self.workers.members
         names = [name for name in (*partition.missing, *partition.returned) if name in members]
         return max((members[name].member.beat_ms for name in names), default=DEFAULT_BEAT_MS)
 
-    def _forget_silent(self, now_ms: int, found: DetectorResult) -> None:
+    def _forget_silent(self, now_ms: int, result: DetectorResult) -> None:
+        """Removes the members that have been unreachable for long enough."""
         if self.replicas_missing:
             return  # forgetting the other side of a partition would make a minority a majority
         for name, worker in list(self.workers.members.items()):
             if self._can_forget(worker, now_ms):
                 self._remove(name)
-                found.events.append(event_texts.forgotten(worker.member, now_ms))
+                result.events.append(event_texts.forgotten(worker.member, now_ms))
 
     def _can_forget(self, worker: TrackedWorker, now_ms: int) -> bool:
         member = worker.member
@@ -438,7 +471,7 @@ class FailureDetector:
     # -- read-only mode ----------------------------------------------------------------------------
 
     def _remember_replicas(self) -> None:
-        """Take the replicas that a complete fleet has as the normal number."""
+        """Takes the replicas that a complete fleet has as the normal number."""
         if self.replicas_missing:
             # The fleet still looks complete in the first seconds of a partition. Only later
             # heartbeats show that the workers have not gone with the replicas.
@@ -447,31 +480,32 @@ class FailureDetector:
                 return
         self.state.replicas = self._replicas
 
-    def _update_read_only(self, snapshot: FleetSnapshot, found: DetectorResult) -> None:
-        standing = quorum_status(
+    def _update_read_only(self, snapshot: FleetSnapshot, result: DetectorResult) -> None:
+        """Decides whether the fleet must be read-only, and adds an event when that changes."""
+        quorum = quorum_status(
             [worker.member for worker in self.workers.members.values()],
             snapshot.policy.expected_size,
         )
-        found.quorum = standing
-        found.complete = not standing.minority and not self.state.partitions
-        if found.complete:
+        result.quorum = quorum
+        result.complete = not quorum.minority and not self.state.partitions
+        if result.complete:
             self._remember_replicas()
-        stop = must_stop(standing, self._on_minority, replicas_missing=self.replicas_missing)
+        stop = must_stop(quorum, self._on_minority, replicas_missing=self.replicas_missing)
         stop = stop and not snapshot.policy.writable
         if stop is self.state.read_only:
             return
         self.state.read_only = stop
         if stop:
-            why = event_texts.minority(standing, replicas_missing=self.replicas_missing)
-            found.events.append(("read-only", "fleet", why))
+            why = event_texts.minority(quorum, replicas_missing=self.replicas_missing)
+            result.events.append(("read-only", "fleet", why))
             return
         if snapshot.policy.writable:
             why = "set by the operator"
-        elif standing.minority and not self.replicas_missing:
+        elif quorum.minority and not self.replicas_missing:
             why = "Redis has all its replicas"
         else:
-            why = event_texts.reachable(standing)
-        found.events.append(("writable", "fleet", f"tasks are accepted again: {why}"))
+            why = event_texts.reachable(quorum)
+        result.events.append(("writable", "fleet", f"tasks are accepted again: {why}"))
 
     # -- storing changes ---------------------------------------------------------------------------
 
@@ -479,27 +513,27 @@ class FailureDetector:
         """Changes of the member list that are not stored yet."""
         return self.workers.changes()
 
-    def confirm(self, answers: Mapping[str, str], found: DetectorResult) -> None:
-        """Take the replies to `changes` into account; wrong findings are removed from `found`."""
+    def confirm(self, answers: Mapping[str, str], result: DetectorResult) -> None:
+        """Takes the replies to `changes` into account; wrong findings are removed from `result`."""
         alive, unknown = self.workers.confirm(answers)
         for name in alive:
-            self._cancel_finding(name, found)
+            self._cancel_finding(name, result)
         for name in unknown:
             self._remove_from_partitions(name)
 
-    def _cancel_finding(self, name: str, found: DetectorResult) -> None:
-        """Take back the finding on a worker that sent a heartbeat just in time."""
+    def _cancel_finding(self, name: str, result: DetectorResult) -> None:
+        """Takes back the finding on a worker that sent a heartbeat just in time."""
         worker = self.workers.members[name]
         self.workers.put(worker, worker.health_while_beating, worker.member.since_ms)
-        found.events[:] = [event for event in found.events if event[1] != name]
+        result.remove_events_about(name)
         for partition in list(self.state.partitions.values()):
             partition.remove(name)
-            if not partition.lost_claims_before:
+            if not partition.lost_claims_before:  # it has an entry for each worker, so none is left
                 del self.state.partitions[partition.zone]
-                found.new_partitions[:] = [
-                    other for other in found.new_partitions if other is not partition
+                result.new_partitions[:] = [
+                    other for other in result.new_partitions if other is not partition
                 ]
-                found.events[:] = [event for event in found.events if event[1] != partition.zone]
+                result.remove_events_about(partition.zone)
 
     def _remove(self, name: str) -> None:
         self.workers.remove(name)
@@ -518,9 +552,13 @@ class FailureDetector:
         return min(beats, default=DEFAULT_BEAT_MS)
 
 
-def quorum_status(members: Iterable[Member], expect: int) -> QuorumStatus:
-    """How much of a fleet can be reached. expect: its size as set by the operator, 0: count it."""
+def quorum_status(members: Iterable[Member], expected_size: int) -> QuorumStatus:
+    """Returns how much of a fleet can be reached.
+
+    Args:
+        expected_size: Its size as set by the operator, 0: count it.
+    """
     members = list(members)
     reachable = sum(member.health.reachable for member in members)
     zones = len({member.zone for member in members})
-    return QuorumStatus(expect or len(members), reachable, zones, expected=expect > 0)
+    return QuorumStatus(expected_size or len(members), reachable, zones, expected=expected_size > 0)

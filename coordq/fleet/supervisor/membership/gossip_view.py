@@ -46,75 +46,86 @@ class GossipView:
             self._started_ms = now_ms
         for event in events:
             if event.kind == "events-lost":
-                for seen in self._known.values():
-                    self._set_live(seen, live=False)
+                for observation in self._known.values():
+                    self._set_live(observation, live=False)
             elif event.kind != "broadcast":
                 self._observe(event.member)
-        for name, seen in list(self._known.items()):
-            if not seen.live and now_ms - seen.since_ms > FORGET_MS:
+        for name, observation in list(self._known.items()):
+            if not observation.live and now_ms - observation.since_ms > FORGET_MS:
                 del self._known[name]
 
     def _observe(self, member: GossipMember) -> None:
-        seen = self._known.setdefault(member.name, _Observation(member, member.live, self._now_ms))
-        self._set_live(seen, live=member.live)
+        observation = self._known.setdefault(
+            member.name, _Observation(member, member.live, self._now_ms)
+        )
+        self._set_live(observation, live=member.live)
         if member.live:
-            seen.member = member
+            observation.member = member
 
-    def _set_live(self, seen: _Observation, *, live: bool) -> None:
-        if seen.live != live:
-            seen.live, seen.since_ms = live, self._now_ms
+    def _set_live(self, observation: _Observation, *, live: bool) -> None:
+        if observation.live != live:
+            observation.live = live
+            observation.since_ms = self._now_ms
 
     def knows(self, worker: str) -> bool:
-        """Whether a worker is a member, or was one in the last minute."""
+        """Returns whether a worker is a member, or was one in the last minute."""
         return member_name(worker) in self._known
 
     def is_lost(self, worker: str) -> bool:
-        """Whether gossip has not reached a worker for CONFIRM_MS."""
-        seen = self._known.get(member_name(worker))
-        if seen is None:
+        """Returns whether gossip has not reached a worker for CONFIRM_MS."""
+        observation = self._known.get(member_name(worker))
+        if observation is None:
             return self._now_ms - (self._started_ms or 0) >= CONFIRM_MS
-        return not seen.live and self._now_ms - seen.since_ms >= CONFIRM_MS
+        return not observation.live and self._now_ms - observation.since_ms >= CONFIRM_MS
 
     def is_alive(self, worker: str) -> bool:
-        """Whether gossip has reached a worker for CONFIRM_MS, and does not suspect it."""
-        seen = self._known.get(member_name(worker))
-        if seen is None or not seen.live or seen.member.state != "alive":
+        """Returns whether gossip has reached a worker for CONFIRM_MS, and does not suspect it."""
+        observation = self._known.get(member_name(worker))
+        if observation is None or not observation.live or observation.member.state != "alive":
             return False
-        return self._now_ms - seen.since_ms >= CONFIRM_MS
+        return self._now_ms - observation.since_ms >= CONFIRM_MS
 
     def is_missed(self, worker: str) -> bool:
-        """Whether gossip suspects a worker, or has lost it in the last minute."""
-        seen = self._known.get(member_name(worker))
-        return seen is not None and (not seen.live or seen.member.state == "suspect")
+        """Returns whether gossip suspects a worker, or has lost it in the last minute."""
+        observation = self._known.get(member_name(worker))
+        return observation is not None and (
+            not observation.live or observation.member.state == "suspect"
+        )
 
     def reports_cut_off(self, worker: str) -> bool:
-        """Whether a worker has said that it lacks Redis: so it was heard after that began."""
-        seen = self._known.get(member_name(worker))
-        return seen is not None and seen.member.cut_off
+        """Returns whether a worker has said that it lacks Redis, and so outlived that loss."""
+        observation = self._known.get(member_name(worker))
+        return observation is not None and observation.member.cut_off
 
     def is_cut_off(self, worker: str, silence_ms: int) -> bool:
-        """Whether a worker lives that Redis has not heard for `silence_ms`.
+        """Returns whether a worker lives that Redis has not heard for `silence_ms`.
 
         That gossip calls it alive is not enough at first: it may not have noticed a crash yet.
         """
-        seen = self._known.get(member_name(worker))
-        if seen is None or self.is_lost(worker):
+        observation = self._known.get(member_name(worker))
+        if observation is None or self.is_lost(worker):
             return False
-        return seen.member.cut_off or (silence_ms >= DETECTION_MS and self.is_alive(worker))
+        return observation.member.cut_off or (silence_ms >= DETECTION_MS and self.is_alive(worker))
 
     def evidence(self, workers: Iterable[str]) -> str:
-        """What gossip adds to a finding, from "; " on; "" if it knows none of the workers."""
+        """Returns what gossip adds to a finding, from "; " on.
+
+        Returns "" if it knows none of the workers.
+        """
         known = list(filter(self.knows, workers))
         silent = sum(map(self.is_missed, known))
         if not known:
             return ""
         if not silent:
             return "; not missed by gossip so far"
-        return f"; {'' if silent == len(known) else f'{silent} of them '}silent in gossip too"
+        if silent == len(known):
+            return "; silent in gossip too"
+        return f"; {silent} of them silent in gossip too"
 
 
 def member_name(name: str) -> str:
-    """The name of a process in gossip: its own; of a very long one the beginning and a hash."""
+    """Returns the name of a process in gossip. A long one is cut, and gets a hash."""
     if len(name) <= NAME_BYTES_MAX:
         return name
-    return f"{name[: NAME_BYTES_MAX - 17]}~{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+    suffix = "~" + hashlib.sha256(name.encode()).hexdigest()[:16]
+    return name[: NAME_BYTES_MAX - len(suffix)] + suffix

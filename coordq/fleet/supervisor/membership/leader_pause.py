@@ -3,6 +3,9 @@
 Both look alike to the leader: no answer. Afterwards they differ. If no heartbeat arrived meanwhile,
 or workers report an outage, or another server answers, Redis was away; if others sent heartbeats
 all the while, the leader was cut off or paused. Neither is a reason to suspect a worker.
+
+A *look* is one reading of all heartbeats by a leader, and a *gap* the time between two looks.
+Constants that end in BEATS are multiples of the shortest heartbeat interval.
 """
 
 from __future__ import annotations
@@ -59,29 +62,40 @@ def classify_gap(
     grace: bool,
     other_server: bool,
 ) -> ObservationGap:
-    """Classify the time since the last look.
+    """Classifies the time since the last look.
 
-    beats: the last heartbeat of each reachable worker, and its promised interval, in ms. ours:
-    whether this supervisor took the last look. grace: whether workers noticed an outage.
-    other_server: whether another server answers than before.
+    Args:
+        seen_ms: The time of the last look, or 0 if there was none.
+        beats: The last heartbeat of each reachable worker, and its promised interval, in ms.
+        ours: Whether this supervisor took the last look.
+        grace: Whether workers noticed an outage.
+        other_server: Whether another server answers than before.
     """
-    ms = now_ms - seen_ms
-    beat_ms = min((promised_ms for _, promised_ms in beats), default=0)
-    if not seen_ms or not beats or (ms < GAP_BEATS * beat_ms and not other_server):
+    if not seen_ms or not beats:
         return NO_GAP
-    heard = [at_ms for at_ms, _ in beats if at_ms > seen_ms + EDGE_MS]
+    gap_ms = now_ms - seen_ms
+    beat_ms = min(promised_ms for _, promised_ms in beats)
+    if gap_ms < GAP_BEATS * beat_ms and not other_server:
+        return NO_GAP
+
+    heard_ms = [at_ms for at_ms, _ in beats if at_ms > seen_ms + EDGE_MS]
     surely_heard = sum(at_ms > seen_ms + EDGE_MS + promised_ms for at_ms, promised_ms in beats)
-    away = grace or other_server or not surely_heard
+    redis_was_away = grace or other_server or not surely_heard
+    # After another supervisor's look, the gap may only be the time without a leader.
+    has_witness = ours or grace
+    outage_beats = OUTAGE_BEATS + 1 if heard_ms else OUTAGE_BEATS
+    is_long = gap_ms >= EDGE_MS + outage_beats * beat_ms
+
     kind: Literal["pause", "outage", "cut-off"] = "pause"
-    is_long = ms >= EDGE_MS + (OUTAGE_BEATS + bool(heard)) * beat_ms
-    if other_server or (away and (ours or grace) and is_long):
+    if other_server or (redis_was_away and has_witness and is_long):
         kind = "outage"
-    elif ours and not away and ms >= EDGE_MS + CUT_OFF_BEATS * beat_ms:
+    elif ours and not redis_was_away and gap_ms >= EDGE_MS + CUT_OFF_BEATS * beat_ms:
         kind = "cut-off"
-    in_the_middle = any(at_ms < now_ms - EDGE_MS for at_ms in heard)
-    resets_silence = grace or other_server or ours or not in_the_middle
+
+    heard_in_the_middle = any(at_ms < now_ms - EDGE_MS for at_ms in heard_ms)
+    resets_silence = has_witness or other_server or not heard_in_the_middle
     return ObservationGap(
-        ms,
+        gap_ms,
         kind,
         resets_silence=resets_silence,
         heard=surely_heard,

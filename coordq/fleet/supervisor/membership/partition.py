@@ -29,7 +29,7 @@ class CounterSnapshot:
     reclaimed: int = 0
 
     def since(self, before: CounterSnapshot) -> CounterSnapshot:
-        """The difference to an earlier snapshot; counters that a failover rolled back count 0."""
+        """Returns the growth since an earlier snapshot; 0 for what a failover rolled back."""
         return CounterSnapshot(
             max(0, self.enqueued - before.enqueued),
             max(0, self.succeeded - before.succeeded),
@@ -57,13 +57,13 @@ class Partition:
     """The counters when the partition was detected."""
 
     def add_worker(self, member: Member) -> None:
-        """Add a worker that is cut off."""
+        """Adds a worker that is cut off."""
         self.missing.add(member.name)
         self.returned.pop(member.name, None)
         self.lost_claims_before[member.name] = member.lost_claims
 
     def mark_returned(self, name: str, now_ms: int) -> None:
-        """Note that a worker is back; others are ignored."""
+        """Notes that a worker is back; others are ignored."""
         if name not in self.missing:
             return
         self.missing.discard(name)
@@ -71,29 +71,29 @@ class Partition:
         self.returned_ms = now_ms
 
     def set_lost_claims(self, name: str, lost: int) -> None:
-        """Note how many claims a returned worker has lost since it started."""
+        """Notes how many claims a returned worker has lost since it started."""
         if name in self.returned:
             self.returned[name] = max(
                 self.returned[name], lost - self.lost_claims_before.get(name, 0)
             )
 
     def mark_crashed(self, name: str) -> None:
-        """Note that a worker will not return: it has crashed, or was forgotten."""
+        """Notes that a worker will not return: it has crashed, or was forgotten."""
         if name in self.missing:
             self.missing.discard(name)
             self.crashed.append(name)
 
     def remove(self, name: str) -> None:
-        """Remove a worker that was not cut off after all."""
+        """Removes a worker that was not cut off after all."""
         self.missing.discard(name)
         self.lost_claims_before.pop(name, None)
 
     def settled(self, now_ms: int, *, beat_ms: int) -> bool:
-        """Whether nobody is missing, and all have had time to report their lost claims."""
+        """Returns whether nobody is missing, and all have had time to report their lost claims."""
         return not self.missing and now_ms - self.returned_ms >= _settle_ms(beat_ms)
 
     def stragglers(self, now_ms: int, *, beat_ms: int) -> set[str]:
-        """Workers that count as crashed, because most of their zone returned long ago."""
+        """Returns the workers that count as crashed, as most of their zone is long back."""
         wait_ms = max(STRAGGLE_MS, 5 * beat_ms)
         most_are_back = self.returned and len(self.returned) >= len(self.missing)
         if not most_are_back or now_ms - self.returned_ms < wait_ms:
@@ -101,13 +101,17 @@ class Partition:
         return set(self.missing)
 
     def report(self, now_ms: int, *, counters: CounterSnapshot, refused: int) -> str:
-        """The text of the event `partition-healed`.
+        """Returns the text of the event `partition-healed`.
 
-        counters: the counters now. refused: how many late finishes were refused.
+        Args:
+            counters: The counters now.
+            refused: How many late finishes were refused.
         """
         workers = f"{pluralize(len(self.returned), 'worker')} rejoined"
-        workers += f" ({join_names(sorted(self.returned))})" if self.returned else ""
-        workers += f", {join_names(sorted(self.crashed))} did not" if self.crashed else ""
+        if self.returned:
+            workers += f" ({join_names(sorted(self.returned))})"
+        if self.crashed:
+            workers += f", {join_names(sorted(self.crashed))} did not"
         done = counters.since(self.counters or counters)
         lasted = format_duration((self.returned_ms or now_ms) - self.since_ms)
         return (
@@ -119,7 +123,7 @@ class Partition:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """The fields as `from_json` reads them."""
+        """Returns the fields as `from_json` reads them."""
         return {
             "zone": self.zone,
             "since_ms": self.since_ms,
@@ -133,14 +137,14 @@ class Partition:
 
     @classmethod
     def from_json(cls, facts: dict[str, Any]) -> Partition:
-        """A partition out of its JSON."""
+        """Returns a partition out of its JSON."""
         counters = facts["counters"]
         return cls(
             zone=str(facts["zone"]),
             since_ms=int(facts["since_ms"]),
             missing=set(facts["missing"]),
             lost_claims_before={
-                str(name): int(n) for name, n in facts["lost_claims_before"].items()
+                str(name): int(lost) for name, lost in facts["lost_claims_before"].items()
             },
             returned={str(name): int(lost) for name, lost in facts["returned"].items()},
             returned_ms=int(facts["returned_ms"]),
@@ -167,7 +171,7 @@ class DetectorState:
     """The run id of the Redis that answered last."""
 
     def dump(self) -> str:
-        """As JSON text, which `read_detector_state` reads."""
+        """Returns the JSON text that `read_detector_state` reads."""
         facts = {
             "partitions": [partition.to_json() for partition in self.partitions.values()],
             "stopped": self.read_only,
@@ -178,10 +182,10 @@ class DetectorState:
 
 
 def read_detector_state(text: bytes) -> DetectorState:
-    """The stored state; an empty one when coordq did not write it."""
+    """Returns the stored state; an empty one when coordq did not write it."""
     try:
         facts = read_json(text or b"{}")
-        partitions = [Partition.from_json(one) for one in facts.get("partitions", [])]
+        partitions = [Partition.from_json(fields) for fields in facts.get("partitions", [])]
         return DetectorState(
             {partition.zone: partition for partition in partitions},
             read_only=bool(facts.get("stopped")),

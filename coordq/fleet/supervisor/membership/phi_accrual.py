@@ -42,6 +42,7 @@ _DEAD_DEVIATIONS: Final = 7.0345
 FLAPPING: Final = 3.0
 """Recoveries within a short time that are flapping."""
 CALM: Final = 0.5
+"""Flapping ends when the penalty has decayed below this."""
 HALF_LIFE_MS: Final = 60_000
 """The weight of a recovery halves in this time."""
 
@@ -53,7 +54,7 @@ class HeartbeatHistory:
 
     def __init__(self, beat_ms: float) -> None:
         self.beat_ms = beat_ms
-        """One beat in so long: what it promised, or else the longest that is possible."""
+        """The heartbeat interval that the worker has promised."""
         self.suspect_ms = 0.0
         """Silence after which it is suspected."""
         self.dead_ms = 0.0
@@ -63,7 +64,7 @@ class HeartbeatHistory:
         self._update_limits()
 
     def record(self, interval_ms: float) -> None:
-        """Add the interval of a new heartbeat."""
+        """Adds the interval of a new heartbeat."""
         if interval_ms < self.beat_ms * EXTRA_BEATS:
             return
         if len(self._intervals) == WINDOW:
@@ -83,18 +84,20 @@ class HeartbeatHistory:
     @property
     def deviation_ms(self) -> float:
         """The standard deviation of the intervals, at least a quarter of the promised one."""
-        least = self.beat_ms * DEVIATION_BEATS
+        least_ms = self.beat_ms * DEVIATION_BEATS
         amount = len(self._intervals)
         if amount < 2:  # noqa: PLR2004 - one interval has no deviation
-            return least
+            return least_ms
         variance = self._sum_of_squares / amount - self.mean_ms**2
-        return max(least, math.sqrt(max(0.0, variance)))
+        return max(least_ms, math.sqrt(max(0.0, variance)))
 
     def phi(self, silence_ms: float) -> float:
-        """How suspicious a silence is; at most 99."""
-        late = (silence_ms - self.mean_ms) / (self.deviation_ms * math.sqrt(2))
-        later = math.erfc(late) / 2
-        return min(PHI_MAX, max(0.0, -math.log10(later))) if later > 0 else PHI_MAX
+        """Returns how suspicious a silence is; at most 99."""
+        lateness = (silence_ms - self.mean_ms) / (self.deviation_ms * math.sqrt(2))
+        chance_of_later = math.erfc(lateness) / 2
+        if chance_of_later <= 0:
+            return PHI_MAX
+        return min(PHI_MAX, max(0.0, -math.log10(chance_of_later)))
 
     def _update_limits(self) -> None:
         mean = self.mean_ms
@@ -116,7 +119,9 @@ class HeartbeatHistory:
 
 
 def _clamp(beats: tuple[float, float], beat_ms: float, silence_ms: float) -> float:
-    return min(max(silence_ms, beats[0] * beat_ms), beats[1] * beat_ms)
+    """Limits a silence to a range that is given in heartbeat intervals."""
+    min_beats, max_beats = beats
+    return min(max(silence_ms, min_beats * beat_ms), max_beats * beat_ms)
 
 
 class FlapDamper:
@@ -131,21 +136,23 @@ class FlapDamper:
         """Whether there were too many recoveries lately."""
 
     def penalty(self, now_ms: int) -> float:
-        """The weighted number of recoveries: each halves in a minute."""
+        """Returns the weighted number of recoveries: each halves in a minute."""
         if not self._penalty:
             return 0.0
-        return float(self._penalty * 0.5 ** (max(0, now_ms - self._at_ms) / HALF_LIFE_MS))
+        half_lives = max(0, now_ms - self._at_ms) / HALF_LIFE_MS
+        return float(self._penalty * 0.5**half_lives)
 
     def recover(self, now_ms: int) -> bool:
-        """Count a recovery; true when flapping begins."""
+        """Counts a recovery. Returns True when flapping begins."""
         self._penalty = self.penalty(now_ms) + 1
         self._at_ms = now_ms
+        # The margin allows for the decay since the earlier recoveries.
         began = not self.flapping and self._penalty > FLAPPING - 0.5
         self.flapping = self.flapping or began
         return began
 
     def calm(self, now_ms: int) -> bool:
-        """Whether flapping has just ended."""
+        """Ends flapping if the penalty has decayed enough. Returns whether it did so now."""
         if not self.flapping or self.penalty(now_ms) >= CALM:
             return False
         self.flapping = False

@@ -17,12 +17,12 @@ OnMinority = Literal["auto", "read-only", "continue"]
 
 
 def majority(known: int) -> int:
-    """More than half of all members."""
+    """Returns the smallest number that is more than half of all members."""
     return known // 2 + 1
 
 
 def quorum(known: int, reachable: int) -> int:
-    """The size of a quorum: two thirds of the reachable workers, at least a majority of all."""
+    """Returns two thirds of the reachable workers, but at least a majority of all."""
     # rounding avoids that 2 / 3 of 3 is a little more than 2
     return max(majority(known), math.ceil(round(reachable * QUORUM_SHARE, 9)))
 
@@ -61,7 +61,7 @@ class QuorumStatus:
         return self.reachable < self.majority
 
     def to_json(self) -> dict[str, Any]:
-        """The numbers as plain JSON."""
+        """Returns the numbers as plain JSON."""
         return {
             "known": self.known,
             "expected": self.known if self.expected else None,
@@ -72,11 +72,12 @@ class QuorumStatus:
 
 
 def must_stop(status: QuorumStatus, on_minority: OnMinority, *, replicas_missing: bool) -> bool:
-    """Whether the fleet must become read-only.
+    """Returns whether the fleet must become read-only.
 
-    replicas_missing: whether Redis has lost replicas since the fleet was last complete. Most of the
-    fleet may then be working on one that was promoted. Otherwise there is no second primary, and
-    refusing tasks would protect nothing.
+    Args:
+        replicas_missing: Whether Redis has lost replicas since the fleet was last complete. Most of
+            the fleet may then be working on one that was promoted. Otherwise there is no second
+            primary, and refusing tasks would protect nothing.
     """
     if on_minority == "continue" or not status.minority:
         return False

@@ -57,7 +57,8 @@ async def _count_on_shard(engine: AsyncEngine, shard: int) -> int:
     if "slave0" not in info:  # a managed service may deny INFO, or leave out parts of it
         return await _count_by_writing(engine, shard)
     replicas = [_ONLINE_REPLICA.search(value) for value in info.values()]
-    return sum(int(replica[1]) <= LAG_MAX_S for replica in replicas if replica)
+    lags_s = [int(replica[1]) for replica in replicas if replica]
+    return sum(lag_s <= LAG_MAX_S for lag_s in lags_s)
 
 
 async def _count_by_writing(engine: AsyncEngine, shard: int) -> int:

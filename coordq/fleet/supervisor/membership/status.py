@@ -46,7 +46,7 @@ class FleetData:
 
 
 def get_members() -> Call[FleetData]:
-    """Read everything about the workers of the fleet."""
+    """Reads everything about the workers of the fleet."""
 
     def read(reply: Any) -> FleetData:
         _, now_ms, beats, infos, stored, expect, writable, readonly = reply
@@ -119,20 +119,25 @@ class FleetStatus:
         return {zone: dict(zones[zone]) for zone in sorted(zones)}
 
     def least_healthy_first(self) -> list[WorkerStatus]:
-        """The workers, sorted by health, zone and name."""
+        """Returns the workers, sorted by health, zone and name."""
         return sorted(
-            self.workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
+            self.workers,
+            key=lambda worker: (WORST_FIRST.index(worker.health.value), worker.zone, worker.name),
         )
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON."""
+        """Returns the fields as plain JSON."""
         return {
             "now_ms": self.now_ms,
             "leader": _leader(self.leader, self.now_ms),
             "consensus": self.consensus,
             "supervisors": [
-                {"name": one.name, "last_seen_ms": one.last_seen_ms, **one.info}
-                for one in self.supervisors
+                {
+                    "name": supervisor.name,
+                    "last_seen_ms": supervisor.last_seen_ms,
+                    **supervisor.info,
+                }
+                for supervisor in self.supervisors
             ],
             "workers": [worker.to_json() for worker in self.workers],
             "zones": self.zones,
@@ -166,15 +171,21 @@ def build_status(
     groups: tuple[dict[str, Any], ...] = (),
     rates: dict[str, Any] | None = None,
 ) -> FleetStatus:
-    """Build the status from what Redis holds. rates: the leader's last report."""
+    """Builds the status from what Redis holds.
+
+    Args:
+        rates: The leader's last report.
+    """
     members = _members(data)
-    workers = [_with_health(member, data, led=leadership.leader is not None) for member in members]
+    workers = [
+        _with_health(member, data, has_leader=leadership.leader is not None) for member in members
+    ]
     return FleetStatus(
         now_ms=data.now_ms,
         leader=leadership.leader,
         supervisors=leadership.supervisors,
-        workers=tuple(_worker(one, data.now_ms) for one in workers),
-        quorum=quorum_status([one.member for one in workers], data.policy.expected_size),
+        workers=tuple(_worker(worker, data.now_ms) for worker in workers),
+        quorum=quorum_status([worker.member for worker in workers], data.policy.expected_size),
         read_only=data.read_only,
         kept_writable=data.policy.writable,
         partitions=tuple(read_detector_state(data.member_list.detector_state).partitions.values()),
@@ -184,44 +195,45 @@ def build_status(
 
 
 def _members(data: FleetData) -> list[Member]:
-    """The stored members, and workers that no leader has seen yet."""
+    """Returns the stored members, and workers that no leader has seen yet."""
     members = []
     for name in sorted(data.member_list.members.keys() | data.worker_infos.keys()):
         member = data.member_list.members.get(name)
         last_seen_ms = data.beats.get(name)
         info = data.worker_infos.get(name)
         given_up = member is not None and not member.health.reachable
-        back = given_up and info is not None and last_seen_ms is not None
-        if member is not None and not back and (last_seen_ms is not None or given_up):
+        has_returned = given_up and info is not None and last_seen_ms is not None
+        has_shut_down = last_seen_ms is None and not given_up
+        if member is not None and not has_returned and not has_shut_down:
             members.append(member)
         elif info is not None and last_seen_ms is not None:
             members.append(new_member(name, info, now_ms=data.now_ms, last_beat_ms=last_seen_ms))
     return members
 
 
-def _with_health(member: Member, data: FleetData, *, led: bool) -> TrackedWorker:
-    """A worker with its last heartbeat; without a leader it is judged here."""
-    one = TrackedWorker(member)
-    one.last_seen_ms = data.beats.get(member.name, member.last_beat_ms)
-    if not led and member.health.reachable:
-        suspect_ms, dead_ms = one.limits
-        silence_ms = one.silence_ms(data.now_ms)
-        health = one.health_while_beating
+def _with_health(member: Member, data: FleetData, *, has_leader: bool) -> TrackedWorker:
+    """Returns a worker with its last heartbeat; without a leader it is judged here."""
+    worker = TrackedWorker(member)
+    worker.last_seen_ms = data.beats.get(member.name, member.last_beat_ms)
+    if not has_leader and member.health.reachable:
+        suspect_ms, dead_ms = worker.limits
+        silence_ms = worker.silence_ms(data.now_ms)
+        health = worker.health_while_beating
         if silence_ms >= suspect_ms:
             health = WorkerHealth.DEAD if silence_ms >= dead_ms else WorkerHealth.SUSPECT
-        one.set_health(health, data.now_ms)
-    return one
+        worker.set_health(health, data.now_ms)
+    return worker
 
 
-def _worker(one: TrackedWorker, now_ms: int) -> WorkerStatus:
-    member = one.member
-    silence_ms = max(0, one.silence_ms(now_ms))
+def _worker(worker: TrackedWorker, now_ms: int) -> WorkerStatus:
+    member = worker.member
+    silence_ms = max(0, worker.silence_ms(now_ms))
     return WorkerStatus(
         name=member.name,
         zone=member.zone,
         health=member.health,
         silence_ms=silence_ms,
-        phi=round(one.history.phi(silence_ms), 1),
+        phi=round(worker.history.phi(silence_ms), 1),
         incarnation=member.incarnation,
         beat_ms=member.beat_ms,
         since_ms=member.since_ms,

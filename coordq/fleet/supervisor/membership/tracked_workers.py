@@ -27,7 +27,7 @@ class TrackedWorker:
         )
 
     def silence_ms(self, now_ms: int) -> int:
-        """How long it has been silent, apart from the time in which nobody could be heard."""
+        """Returns how long the worker is silent, without the time when nobody could be heard."""
         return now_ms - max(self.last_seen_ms, self.silence_from_ms)
 
     @property
@@ -39,7 +39,7 @@ class TrackedWorker:
         return history.suspect_ms, history.dead_ms
 
     def set_health(self, health: WorkerHealth, now_ms: int) -> None:
-        """Set its health, and since when."""
+        """Sets its health, and since when."""
         self.member = replace(
             self.member,
             health=health,
@@ -53,8 +53,9 @@ class TrackedWorker:
         return WorkerHealth.FLAPPING if self.flap_damper.flapping else WorkerHealth.HEALTHY
 
     def to_silent_worker(self, now_ms: int) -> SilentWorker:
-        """Its silence, for `classify`."""
+        """Returns its silence, for `classify`."""
         silence_ms = self.silence_ms(now_ms)
+        _, dead_ms = self.limits
         return SilentWorker(
             name=self.member.name,
             zone=self.member.zone,
@@ -62,7 +63,7 @@ class TrackedWorker:
             silence_ms=silence_ms,
             beat_ms=self.history.beat_ms,
             phi=self.history.phi(silence_ms),
-            dead=silence_ms >= self.limits[1],
+            dead=silence_ms >= dead_ms,
             overdue=silence_ms >= self.history.dead_latest_ms,
         )
 
@@ -86,10 +87,12 @@ class TrackedWorkers:
         return [worker for worker in self.members.values() if worker.member.health.reachable]
 
     def recall(self, members: Mapping[str, Member], names: Iterable[str]) -> list[str]:
-        """Take over the stored member list.
+        """Takes over the stored member list.
 
-        names: all fields of the HASH, also unreadable ones. Returns the members that are no longer
-        stored.
+        Returns the members that are no longer stored.
+
+        Args:
+            names: All fields of the HASH, also unreadable ones.
         """
         self._stored = set(names)
         gone = []
@@ -104,28 +107,30 @@ class TrackedWorkers:
         return gone
 
     def is_new(self, name: str) -> bool:
-        """Whether a worker is not stored as a member yet."""
+        """Returns whether a worker is not stored as a member yet."""
         return name not in self._stored
 
     def add(self, member: Member) -> None:
-        """Add a member."""
+        """Adds a member."""
         self.members[member.name] = TrackedWorker(member)
         self._changes[member.name] = ("add", member)
 
     def put(
         self, worker: TrackedWorker, health: WorkerHealth, now_ms: int, *, verb: Verb = "set"
     ) -> None:
-        """Change the health of a worker."""
+        """Changes the health of a worker."""
         worker.set_health(health, now_ms)
         self.members[worker.member.name] = worker
         planned, _ = self._changes.get(worker.member.name, ("", None))
-        keep: Verb = "add" if planned == "add" and verb == "set" else verb
-        if planned == "dead" and not health.reachable:
-            keep = "dead"  # it is not unregistered yet
-        self._changes[worker.member.name] = (keep, worker.member)
+        # A worker has one pending change, which must not lose what the earlier one was to do.
+        if planned == "add" and verb == "set":
+            verb = "add"
+        elif planned == "dead" and not health.reachable:
+            verb = "dead"  # it is not unregistered yet
+        self._changes[worker.member.name] = (verb, worker.member)
 
     def remove(self, name: str) -> None:
-        """Remove a member."""
+        """Removes a member."""
         self._changes[name] = ("drop", self.members.pop(name).member)
 
     def changes(self) -> list[MemberChange]:
@@ -133,7 +138,7 @@ class TrackedWorkers:
         return [MemberChange(verb, member) for verb, member in self._changes.values()]
 
     def confirm(self, answers: Mapping[str, str]) -> tuple[list[str], list[str]]:
-        """Take the replies to `changes` into account.
+        """Takes the replies to `changes` into account.
 
         Returns which workers are alive after all, and which somebody else has forgotten.
         """

@@ -36,11 +36,11 @@ class Auditor(ShardService):
         """Shards whose first pause is over."""
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Start all audits anew."""
+        """Starts all audits anew."""
         self._waited.clear()
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Do a slice of an audit."""
+        """Audits a whole shard, with pauses. Returns the seconds until the next audit."""
         if shard not in self._waited:
             self._waited.add(shard)
             return min(self._every_s, FIRST_S)
@@ -51,7 +51,8 @@ class Auditor(ShardService):
             nonlocal began, logged
             self._log_repairs(report.findings[logged:])
             logged = len(report.findings)
-            if (took_s := clock.monotonic() - began) >= SLICE_S:
+            took_s = clock.monotonic() - began
+            if took_s >= SLICE_S:
                 self.counts["pauses"] += 1
                 await asyncio.sleep(took_s * PAUSE_FACTOR)
                 began = clock.monotonic()
@@ -64,9 +65,9 @@ class Auditor(ShardService):
         return self._every_s
 
     def _log_repairs(self, findings: list[AuditFinding]) -> None:
-        for one in findings:
+        for finding in findings:
             self.counts["repaired"] += 1
-            _log.warning("repaired %s: %s", one.subject, one.problem)
+            _log.warning("repaired %s: %s", finding.subject, finding.problem)
 
     def _count(self, report: AuditReport) -> None:
         self.counts["audits"] += 1

@@ -25,14 +25,14 @@ class Promoter(ShardService):
     name: ClassVar[str] = "promoter"
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Make due tasks ready, pass on the outbox, and see when the next one is due."""
-        done = await term.run(promote_due(shard, epoch=term.epoch))
-        if done.count:
-            self.counts["forwarded"] += done.count
+        """Makes due tasks ready, passes on the outbox, and sees when the next one is due."""
+        promoted = await term.run(promote_due(shard, epoch=term.epoch))
+        if promoted.count:
+            self.counts["forwarded"] += promoted.count
         with suppress(TimeoutError):  # an unreachable shard must not hold up this one
             async with asyncio.timeout(IDLE_S):
                 await flush_outboxes(term.engine, shard)
-        return IDLE_S if done.due_in_ms is None else min(IDLE_S, done.due_in_ms / 1000)
+        return IDLE_S if promoted.due_in_ms is None else min(IDLE_S, promoted.due_in_ms / 1000)
 
 
 class Reclaimer(ShardService):
@@ -41,7 +41,7 @@ class Reclaimer(ShardService):
     name: ClassVar[str] = "reclaimer"
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Take back what has expired, and see when the next lease does."""
+        """Takes back what has expired, and sees when the next lease does."""
         reclaimed = await term.run(reclaim_expired(shard, epoch=term.epoch))
         if reclaimed.count:
             self.counts["recovered"] += reclaimed.count
@@ -51,7 +51,6 @@ class Reclaimer(ShardService):
         if reclaimed.lease_expires_in_ms is None:
             return IDLE_S
         if reclaimed.count == SMALL_PAGE:
-            return 0.0
-        return min(
-            IDLE_S, max(0, reclaimed.lease_expires_in_ms) / 1000 + random.uniform(0.005, 0.05)
-        )
+            return 0.0  # a full page: more may have expired
+        expires_in_s = max(0, reclaimed.lease_expires_in_ms) / 1000
+        return min(IDLE_S, expires_in_s + random.uniform(0.005, 0.05))

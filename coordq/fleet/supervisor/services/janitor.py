@@ -32,42 +32,45 @@ class Janitor(ShardService):
         self._cursors: dict[int, ScanCursor] = {}
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Start from the first page."""
+        """Starts from the first page."""
         self._cursors.clear()
 
     def loops(self, term: LeadershipTerm) -> list[Work]:
-        """For each shard one loop for tasks, and one for flows; and one for queues."""
+        """Returns two loops for each shard, for tasks and for flows, and one for queues."""
         flows = [partial(self._delete_flows, term, shard) for shard in range(term.shards)]
         return [*super().loops(term), *flows, partial(self.remove_queues, term)]
 
     async def remove_queues(self, term: LeadershipTerm) -> float:
-        """Remove the queues that no worker serves, and that are unused on all shards."""
+        """Removes the queues that no worker serves, and that are unused on all shards."""
         call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
         workers = await read_workers(term.engine)
         shards = range(term.shards)
         removed = 0
         served = {name for worker in workers for name in worker.info.get("queues", ())}
         for names in chunks(sorted(set(await queue_names(term.engine)) - served), 100):
-            unused = set.intersection(*[await term.run(call(at, "find", names)) for at in shards])
-            for shard in shards if unused else ():
-                await term.run(call(shard, "remove", unused))
-            removed += len(unused)
-        for shard in shards if removed else ():
-            await term.run(call(shard, "markers"))
-        self.counts.update(["queues"] * removed)
+            unused_by_shard = [await term.run(call(shard, "find", names)) for shard in shards]
+            unused = set.intersection(*unused_by_shard)
+            if unused:
+                for shard in shards:
+                    await term.run(call(shard, "remove", unused))
+                removed += len(unused)
+        if removed:
+            for shard in shards:
+                await term.run(call(shard, "markers"))
+            self.counts["queues"] += removed
         return QUEUES_EVERY_S
 
     async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
-        """Delete a page of an expired flow."""
-        done = await term.run(cleanup_flows(shard, epoch=term.epoch))
-        self.counts["flows"] += done.flows
-        self.counts["flow_tasks"] += done.tasks
-        if done.due_in_ms is None:
+        """Deletes a page of an expired flow."""
+        page = await term.run(cleanup_flows(shard, epoch=term.epoch))
+        self.counts["flows"] += page.flows
+        self.counts["flow_tasks"] += page.tasks
+        if page.due_in_ms is None:
             return WALK_EVERY_S
-        return min(WALK_EVERY_S, max(PAGE_PAUSE_S, done.due_in_ms / 1000))
+        return min(WALK_EVERY_S, max(PAGE_PAUSE_S, page.due_in_ms / 1000))
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Delete one page."""
+        """Deletes one page."""
         call = cleanup(
             shard,
             self._cursors.get(shard, ScanCursor()),
@@ -75,10 +78,10 @@ class Janitor(ShardService):
             events_ms=self._events_ms,
             epoch=term.epoch,
         )
-        done = await term.run(call)
-        self._cursors[shard] = done.place
-        for what in ("dead_letters", "events", "ended", "ready_lists"):
-            if amount := getattr(done, what):
-                self.counts[what] += amount
-        ended = done.place.at_start and done.dead_letters < SMALL_PAGE
+        page = await term.run(call)
+        self._cursors[shard] = page.place
+        for counter in ("dead_letters", "events", "ended", "ready_lists"):
+            if amount := getattr(page, counter):
+                self.counts[counter] += amount
+        ended = page.place.at_start and page.dead_letters < SMALL_PAGE
         return WALK_EVERY_S if ended else PAGE_PAUSE_S

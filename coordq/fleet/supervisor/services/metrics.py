@@ -24,18 +24,20 @@ class MetricsAggregator(LeaderService):
         self._meter = RateMeter()
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Start anew: what was counted under another leader is no part of the first interval."""
+        """Starts anew: what was counted under another leader is no part of the first interval."""
         self._meter = RateMeter()
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Read all counters, and publish the rates."""
+        """Reads all counters, and publishes the rates."""
         queues = {
             queue.name: {counter: getattr(queue, counter) for counter in COUNTERS}
             for queue in await read_queues(term.engine)
         }
-        workers = {one.name: one.info for one in await read_workers(term.engine) if one.info}
-        facts = self._meter.update(clock.monotonic(), queues, workers)
-        await term.run(set_leader_report(term.epoch, "rates", facts, REPORT_TTL_MS))
+        workers = {
+            worker.name: worker.info for worker in await read_workers(term.engine) if worker.info
+        }
+        report = self._meter.update(clock.monotonic(), queues, workers)
+        await term.run(set_leader_report(term.epoch, "rates", report, REPORT_TTL_MS))
         self.counts["looks"] += 1
-        self.counts["workers"] = len(facts["workers"])
+        self.counts["workers"] = len(report["workers"])
         return EVERY_S

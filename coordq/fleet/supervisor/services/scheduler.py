@@ -28,6 +28,8 @@ WAIT_MIN_S: Final = 0.05
 
 
 class _NextCheck(NamedTuple):
+    """When to look at a schedule again."""
+
     in_s: float
     is_blocked: bool = False
     """The occurrence could not fire, and stays due."""
@@ -48,27 +50,28 @@ class Scheduler(ShardService):
         self._failures: Counter[str] = Counter()
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Report unreadable schedules once more."""
+        """Reports unreadable schedules once more."""
         self._reported.clear()
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Fire what is due on a shard; returns the seconds until something else is."""
+        """Fires what is due on a shard. Returns the seconds until something else is."""
         still_due = 0
         pause_s = CHECK_S
         while True:
             # what was fired is not found again: skip only what stays due
-            seen = await term.run(calls.get_due_schedules(shard, offset=still_due))
-            for view in seen.schedules:
-                check = await self._fire(term, shard, view, seen.now_ms)
-                still_due += check.is_blocked
+            page = await term.run(calls.get_due_schedules(shard, offset=still_due))
+            for view in page.schedules:
+                check = await self._fire(term, shard, view, page.now_ms)
+                if check.is_blocked:
+                    still_due += 1
                 pause_s = min(pause_s, check.in_s)
-            if len(seen.schedules) < calls.PAGE:
-                return min(pause_s, _until_next(seen))
+            if len(page.schedules) < calls.PAGE:
+                return min(pause_s, _until_next(page))
 
     async def _fire(
         self, term: LeadershipTerm, shard: int, view: ScheduleView, now_ms: int
     ) -> _NextCheck:
-        """Fire one schedule; returns when to look at it again."""
+        """Fires one schedule. Returns when to look at it again."""
         if view.problem:
             await self._report_unreadable(term, shard, view)
             return _BLOCKED
@@ -87,40 +90,47 @@ class Scheduler(ShardService):
     async def _catch_up(
         self, term: LeadershipTerm, shard: int, view: ScheduleView, now_ms: int
     ) -> _NextCheck:
+        """Fires a schedule's due occurrences in order, until one of them cannot fire."""
         due_ms = view.next_ms or 0
-        found = occurrences.choose_missed(
+        missed = occurrences.choose_missed(
             view.schedule, anchor_ms=view.anchor_ms, due_ms=due_ms, now_ms=now_ms, kept=view.kept
         )
-        for slot_ms, next_ms, passed in _steps(found):
+        for occurrence_ms, next_ms, skipped in _firings(missed):
             call = calls.fire_schedule(
                 replace(view, next_ms=due_ms),
                 shard=shard,
                 epoch=term.epoch or None,
-                occurrence_ms=slot_ms,
+                occurrence_ms=occurrence_ms,
                 next_ms=next_ms,
-                skipped=passed,
+                skipped=skipped,
             )
             outcome = (await term.run(call)).outcome
             if outcome == "full" and term.shards > 1:
-                request = view.schedule.task_request(slot_ms or 0, shard=shard)
+                # The queue may have room on other shards.
+                request = view.schedule.task_request(occurrence_ms or 0, shard=shard)
                 is_full = await find_room(term.engine, [request])
-                outcome = (await term.run(calls.with_full_queue(call) if is_full else call)).outcome
+                if is_full:
+                    call = calls.with_full_queue(call)
+                outcome = (await term.run(call)).outcome
             self.counts[outcome] += 1
             if outcome in {"full", "changed"}:
                 return _BLOCKED
             if outcome == "waiting":
-                since_ms = (
-                    view.runs[0].enqueued_ms if view.runs and due_ms == view.next_ms else now_ms
-                )
-                return _NextCheck(max(WAIT_MIN_S, (now_ms - since_ms) / 1000 / 4), is_blocked=True)
+                # It waits for the previous run. If we have just fired that, `view` lacks it.
+                has_older_run = view.runs and due_ms == view.next_ms
+                run_age_s = (now_ms - view.runs[0].enqueued_ms) / 1000 if has_older_run else 0.0
+                return _NextCheck(max(WAIT_MIN_S, run_age_s / 4), is_blocked=True)
             self._failures.pop(view.name, None)
-            self.counts["missed"] += passed
+            self.counts["missed"] += skipped
             due_ms = next_ms or 0
-        return _NextCheck(max(0.0, (due_ms - now_ms) / 1000) if due_ms else CHECK_S)
+        if not due_ms:
+            return _NextCheck(CHECK_S)
+        return _NextCheck(max(0.0, (due_ms - now_ms) / 1000))
 
     async def _report_unreadable(
         self, term: LeadershipTerm, shard: int, view: ScheduleView
     ) -> None:
+        """Records an event for a schedule that cannot be read, once in each term."""
         if (shard, view.name) in self._reported:
             return
         self.counts["unreadable"] += 1
@@ -131,15 +141,18 @@ class Scheduler(ShardService):
         self._reported.add((shard, view.name))
 
 
-def _steps(found: MissedOccurrences) -> list[tuple[int | None, int | None, int]]:
-    """What to fire, in order: the occurrence, the next one, and how many are skipped before."""
-    if not found.occurrences:
-        return [(None, found.next_ms, found.skipped)]
-    after = [*found.occurrences[1:], found.next_ms]
-    passed = [found.skipped, *(0 for _ in found.occurrences[1:])]
-    occurrences_: list[int | None] = list(found.occurrences)
-    return list(zip(occurrences_, after, passed, strict=True))[:AT_ONCE]
+def _firings(missed: MissedOccurrences) -> list[tuple[int | None, int | None, int]]:
+    """Returns for each firing its occurrence, the next one, and how many it skips."""
+    if not missed.occurrences:
+        return [(None, missed.next_ms, missed.skipped)]
+    successors = [*missed.occurrences[1:], missed.next_ms]
+    firings: list[tuple[int | None, int | None, int]] = []
+    skipped = missed.skipped
+    for occurrence_ms, next_ms in zip(missed.occurrences[:AT_ONCE], successors, strict=False):
+        firings.append((occurrence_ms, next_ms, skipped))
+        skipped = 0  # the first firing reports them all
+    return firings
 
 
-def _until_next(seen: SchedulePage) -> float:
-    return CHECK_S if seen.next_ms is None else (seen.next_ms - seen.now_ms) / 1000
+def _until_next(page: SchedulePage) -> float:
+    return CHECK_S if page.next_ms is None else (page.next_ms - page.now_ms) / 1000

@@ -28,12 +28,14 @@ class SettingsSync(LeaderService):
         fleet = term.store
         version = self._version
         assert fleet is not None
-        if version and (await term.run(get_binding())).copied == version:
+        is_copied = version and (await term.run(get_binding())).copied == version
+        if is_copied:
             key = fleet.key("settings")
-            if not await fleet.run(
-                lambda one: one.wait_for_change(key, version, timeout_s=EVERY_S)
-            ):
-                return 0.0
+            has_changed = await fleet.run(
+                lambda store: store.wait_for_change(key, version, timeout_s=EVERY_S)
+            )
+            if not has_changed:
+                return 0.0  # the wait was the pause
         current = await fleet.refresh(epoch=term.epoch)
         if current is None:
             return EVERY_S

@@ -48,7 +48,7 @@ class IdleFlow:
     """By task: how often it was seen to have another state, while no task ended."""
 
     def due(self) -> bool:
-        """Whether to examine it now."""
+        """Counts a check, and returns whether to examine the flow in it."""
         if self.skipped < min(SKIPS_MAX, 2**self.checks - 1):
             self.skipped += 1
             return False
@@ -57,7 +57,7 @@ class IdleFlow:
         return True
 
     def restarting(self, view: FlowView) -> StepView | None:
-        """A task that has started anew too often."""
+        """Returns a task that has started anew too often."""
         running = [step for step in view.steps if not step.ended]
         for step in running:
             if self.since.get(step.id, step.since_ms) != step.since_ms:
@@ -80,38 +80,40 @@ class StuckFlowDetector(ShardService):
         self._idle: dict[int, dict[str, IdleFlow]] = {}
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Count restarts anew; what was reported is stored in Redis."""
+        """Counts restarts anew; what was reported is stored in Redis."""
         self._idle.clear()
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
-        """Examine the idle flows of a shard."""
+        """Examines the idle flows of a shard."""
         before = self._idle.get(shard, {})
-        now: dict[str, IdleFlow] = {}
+        still_idle: dict[str, IdleFlow] = {}
         for flow_id, moved_ms in await self._find_idle(term, shard):
-            known = before.get(flow_id)
-            if known is None or known.moved_ms != moved_ms:
-                known = IdleFlow(moved_ms)
-            now[flow_id] = known
-            if known.due():
-                await self._examine(term, flow_id, known)
-        self._idle[shard] = now
+            idle = before.get(flow_id)
+            if idle is None or idle.moved_ms != moved_ms:
+                idle = IdleFlow(moved_ms)
+            still_idle[flow_id] = idle
+            if idle.due():
+                await self._examine(term, flow_id, idle)
+        self._idle[shard] = still_idle
         return self._every_s
 
     async def _find_idle(self, term: LeadershipTerm, shard: int) -> list[tuple[str, int]]:
-        """The flows in which nothing has ended for long enough, and since when."""
+        """Returns the flows in which nothing has ended for long enough, and since when."""
         key = keys.flows_open(keys.root(term.engine.namespace, shard))
-        latest = read_time(await term.engine.execute(shard, "TIME")) - self._after_ms
-        found: list[tuple[str, int]] = []
+        latest_ms = read_time(await term.engine.execute(shard, "TIME")) - self._after_ms
+        flows: list[tuple[str, int]] = []
         while True:
-            words = (key, "-inf", latest, "WITHSCORES", "LIMIT", len(found), PAGE)
+            words = (key, "-inf", latest_ms, "WITHSCORES", "LIMIT", len(flows), PAGE)
             flat = await term.engine.execute(shard, "ZRANGEBYSCORE", *words)
             pairs = zip(flat[::2], flat[1::2], strict=True)
-            found += [(one.decode(errors="replace"), int(float(score))) for one, score in pairs]
+            flows += [
+                (flow_id.decode(errors="replace"), int(float(score))) for flow_id, score in pairs
+            ]
             if len(flat) < 2 * PAGE:
-                return found
+                return flows
 
     async def _examine(self, term: LeadershipTerm, flow_id: str, idle: IdleFlow) -> None:
-        """Examine one flow, and report what blocks it."""
+        """Examines one flow, and reports what blocks it."""
         try:
             view = await lookup.get_flow_view(term.engine, flow_id, steps=True)
             blocker = await self._find_blocker(term, view, idle)
@@ -126,6 +128,7 @@ class StuckFlowDetector(ShardService):
     async def _find_blocker(
         self, term: LeadershipTerm, view: FlowView, idle: IdleFlow
     ) -> Blocker | None:
+        """Returns what blocks a flow; None if any of its tasks will go on by itself."""
         if view.state == "building" or view.progressed_ms != idle.moved_ms:
             return None
         restarting = idle.restarting(view)
@@ -148,7 +151,7 @@ class StuckFlowDetector(ShardService):
     async def _suspended(
         self, term: LeadershipTerm, view: FlowView
     ) -> list[tuple[StepView, str | None]]:
-        """The suspended tasks and what they wait for; None if that will come by itself."""
+        """Returns the suspended tasks and what they wait for; None if that will come by itself."""
         steps = causes.oldest_steps(view, TaskState.SUSPENDED)
         if not steps:
             return []

@@ -101,7 +101,7 @@ class WorkerMonitor(LeaderService):
         self._count_replicas_at = float("-inf")
 
     def reset(self, term: LeadershipTerm) -> None:
-        """Forget what an earlier term knew: the member list is newer."""
+        """Forgets what an earlier term knew: the member list is newer."""
         self._detector = None
         self._wanted.clear()
         self._events = []
@@ -109,7 +109,7 @@ class WorkerMonitor(LeaderService):
         self._server_at = self._stopped_at = float("-inf")
 
     async def run_once(self, term: LeadershipTerm) -> float:
-        """Read the heartbeats once, and record what follows."""
+        """Reads the heartbeats once, and records what follows."""
         began = clock.thread_time()  # not wall time: one slow reply would cause a long pause
         detector = self._detector or await self._restore_detector(term)
         wanted = sorted(self._wanted)[:AT_ONCE]
@@ -123,19 +123,21 @@ class WorkerMonitor(LeaderService):
             return RETRY_S  # soon: the effects of an outage show best right after it
         await self._ask_server(term, detector, snapshot)
         await self._count_replicas(term, detector, snapshot)
-        heard = self._gossip.events(from_start=self._detector is None) if self._gossip else []
-        found = detector.update(
-            snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms, gossip=heard
+        gossip_events = (
+            self._gossip.events(from_start=self._detector is None) if self._gossip else []
         )
-        if found.members_changed:
+        last_read_was_ours = 0 < snapshot.last_read_ms <= self._own_ms
+        result = detector.update(snapshot, ours=last_read_was_ours, gossip=gossip_events)
+        if result.members_changed:
             await self._read_members(term, detector)
             return AGAIN_S
         self._detector = detector
         self._own_ms = snapshot.now_ms
-        self._wanted = (self._wanted - set(wanted)) | found.info_needed
-        await self._apply(term, detector, snapshot, found)
+        self._wanted = (self._wanted - set(wanted)) | result.info_needed
+        await self._apply(term, detector, snapshot, result)
         busy_s = clock.thread_time() - began
-        return max(min(PERIOD_S, detector.pace_ms / 1000 / ROUNDS_PER_BEAT), busy_s / CPU_SHARE)
+        period_s = min(PERIOD_S, detector.pace_ms / 1000 / ROUNDS_PER_BEAT)
+        return max(period_s, busy_s / CPU_SHARE)
 
     # -- the stored state ----------------------------------------------------------------------
 
@@ -146,7 +148,7 @@ class WorkerMonitor(LeaderService):
         return detector
 
     async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
-        """Read the member list; returns the detector's state that is stored in it."""
+        """Reads the member list. Returns the detector's state that is stored in it."""
         key = keys.member_list(keys.root(term.engine.namespace, 0))
         stored = read_members(await scan_as_list(term.engine, 0, "HSCAN", key))
         detector.load_members(stored.members, stored.names)
@@ -155,7 +157,7 @@ class WorkerMonitor(LeaderService):
     async def _ask_server(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
     ) -> None:
-        """Find out which Redis server answers."""
+        """Finds out which Redis server answers."""
         after_gap = snapshot.now_ms - snapshot.last_read_ms > GAP_MS
         if not after_gap and clock.monotonic() - self._server_at < SERVER_S:
             return
@@ -166,6 +168,7 @@ class WorkerMonitor(LeaderService):
     async def _count_replicas(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
     ) -> None:
+        """Tells the detector how many replicas there are, if a count is due."""
         began = clock.monotonic()
         # A detector that was just restored has no count, and must not decide without one.
         if detector is self._detector and began < self._count_replicas_at:
@@ -181,26 +184,29 @@ class WorkerMonitor(LeaderService):
         term: LeadershipTerm,
         detector: FailureDetector,
         snapshot: FleetSnapshot,
-        found: DetectorResult,
+        result: DetectorResult,
     ) -> None:
-        self._events += found.events
-        found.events = self._events
-        self._healed += found.healed_partitions
-        for partition in found.new_partitions:
+        """Stores what a round has concluded: members, read-only mode and events."""
+        self._events += result.events
+        # One shared list, so that `detector.confirm` can also take back events of failed rounds.
+        result.events = self._events
+        self._healed += result.healed_partitions
+        for partition in result.new_partitions:
             partition.counters = await read_counters(term)
-        await self._update_members(term, detector, found)
+        await self._update_members(term, detector, result)
         while self._healed:
             self._events.append(await self._report(term, snapshot, self._healed[0]))
             del self._healed[0]
-        if snapshot.policy.writable and found.complete:
+        if snapshot.policy.writable and result.complete:
             await term.run(set_fleet_policy("writable", 0, epoch=term.epoch))
-        await self._apply_read_only(term, detector, found)
+        await self._apply_read_only(term, detector, result)
         await self._record_events(term)
 
     @staticmethod
     async def _report(
         term: LeadershipTerm, snapshot: FleetSnapshot, partition: Partition
     ) -> LeaderEvent:
+        """Returns the event for a healed partition, and records how long it lasted."""
         counters = await read_counters(term)
         refused = await stale_outcomes_since(term, partition.since_ms)
         lasted_ms = (partition.returned_ms or snapshot.now_ms) - partition.since_ms
@@ -209,37 +215,41 @@ class WorkerMonitor(LeaderService):
         return "partition-healed", partition.zone, report
 
     async def _update_members(
-        self, term: LeadershipTerm, detector: FailureDetector, found: DetectorResult
+        self, term: LeadershipTerm, detector: FailureDetector, result: DetectorResult
     ) -> None:
-        """Update the member list, except for workers that have sent a heartbeat just now."""
-        memory = detector.state.dump()
+        """Updates the member list, except for workers that have sent a heartbeat just now."""
+        state = detector.state.dump()
         changes = detector.changes()
-        news = memory if memory != self._saved_state else ""
-        if not changes and not news:
+        changed_state = state if state != self._saved_state else ""
+        if not changes and not changed_state:
             return
-        for part in list(chunks(changes, CHANGES_PAGE)) or [[]]:
-            answers = await term.run(update_members(term.epoch, part, detector_state=news))
-            detector.confirm(answers, found)
-            dead = [entry.member for entry in part if entry.verb == "dead"]
+        pages = list(chunks(changes, CHANGES_PAGE)) or [[]]  # an empty page still stores the state
+        for page in pages:
+            answers = await term.run(update_members(term.epoch, page, detector_state=changed_state))
+            detector.confirm(answers, result)
+            dead = [change.member for change in page if change.verb == "dead"]
             # a heartbeat goes to one shard after the other: a slightly later one proves no life
             last_beats = {
                 member.name: member.last_beat_ms + member.beat_ms
                 for member in dead
                 if answers[member.name] == "ok"
             }
-            for shard in range(1, term.shards if last_beats else 1):
-                await term.run(forget_on_shard(shard, term.epoch, last_beats))
-        self._saved_state = memory
+            if last_beats:
+                for shard in range(1, term.shards):
+                    await term.run(forget_on_shard(shard, term.epoch, last_beats))
+        self._saved_state = state
 
     async def _apply_read_only(
-        self, term: LeadershipTerm, detector: FailureDetector, found: DetectorResult
+        self, term: LeadershipTerm, detector: FailureDetector, result: DetectorResult
     ) -> None:
-        """Make every shard read-only, or writable again, as the detector says."""
+        """Makes every shard read-only, or writable again, as the detector says."""
         now = clock.monotonic()
         if detector.state.read_only:
-            if now - self._stopped_at < read_only.TTL_MS / 1000 / ROUNDS_PER_BEAT:
+            # A leader's read-only mode expires, so it is set again several times within its TTL.
+            renew_every_s = read_only.TTL_MS / 1000 / ROUNDS_PER_BEAT
+            if now - self._stopped_at < renew_every_s:
                 return
-            reason = event_texts.minority(found.quorum, replicas_missing=detector.replicas_missing)
+            reason = event_texts.minority(result.quorum, replicas_missing=detector.replicas_missing)
             for shard in range(term.shards):
                 call = read_only.set_read_only(shard, by=term.name, reason=reason, epoch=term.epoch)
                 await term.run(call)
@@ -260,7 +270,7 @@ class WorkerMonitor(LeaderService):
 
 
 async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
-    """The counters of all queues, added up."""
+    """Returns the counters of all queues, added up."""
     queues = await read_queues(term.engine)
     return CounterSnapshot(
         enqueued=sum(queue.enqueued for queue in queues),
@@ -270,7 +280,7 @@ async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
 
 
 async def stale_outcomes_since(term: LeadershipTerm, since_ms: int) -> int:
-    """How many outcomes were refused for an old fence, as far back as events are kept."""
+    """Returns how many outcomes were refused for an old fence, as far back as events are kept."""
     amount = 0
     for shard in range(term.shards):
         key = keys.events(keys.root(term.engine.namespace, shard))
@@ -279,9 +289,11 @@ async def stale_outcomes_since(term: LeadershipTerm, since_ms: int) -> int:
             page: list[Any] = await term.engine.execute(
                 shard, "XRANGE", key, after, "+", "COUNT", PAGE
             )
-            refused = (entry for entry in page if entry[1][1].startswith(b"stale-outcome "))
-            amount += sum(len(list(read_entry(shard, entry))) for entry in refused)
+            for entry in page:
+                entry_id, (_, text, *_) = entry
+                after = "(" + entry_id.decode()  # "(" makes the range begin after this id
+                if text.startswith(b"stale-outcome "):
+                    amount += len(list(read_entry(shard, entry)))
             if len(page) < PAGE:
                 break
-            after = "(" + page[-1][0].decode()
     return amount

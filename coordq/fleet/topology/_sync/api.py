@@ -86,9 +86,9 @@ class TopologyAPI(APIBase):
         Raises:
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        found = self._engine.run(calls.get_topology())
-        assert found is not None
-        return found
+        latest = self._engine.run(calls.get_topology())
+        assert latest is not None
+        return latest
 
     def available_agents(self) -> list[str]:
         """Returns the names of all online agents: the members of a topology by default."""
@@ -108,10 +108,10 @@ class TopologyAPI(APIBase):
             NotFound: There is no such version (`topology-not-found`).
             Conflict: The current version is not the expected one.
         """
-        found = self.history()
-        old = next((one for one in found if one.version == version), None)
+        history = self.history()
+        old = next((entry for entry in history if entry.version == version), None)
         if old is None:
-            kept = ", ".join(str(one.version) for one in found) or "none yet"
+            kept = ", ".join(str(entry.version) for entry in history) or "none yet"
             raise NotFound(
                 f"Version {version!r} of the topology is not kept; there are: {kept}.",
                 code="topology-not-found",
@@ -166,19 +166,19 @@ class TopologyAPI(APIBase):
         return self.get()
 
     def _build(
-        self, kind: str | Topology, members: Iterable[str] | None, given: dict[str, Any]
+        self, kind: str | Topology, members: Iterable[str] | None, options: dict[str, Any]
     ) -> Topology:
         """Builds the topology that a caller asks for. Default members: all online agents."""
         if isinstance(kind, Topology):
-            if members is not None or given:
+            if members is not None or options:
                 raise invalid_topology("form", "A Topology is complete: give nothing else with it.")
             return kind
-        named = {"groups", "reports", "links"} & set(given)
-        if members is None and not named:
+        options_name_members = {"groups", "reports", "links"} & set(options)
+        if members is None and not options_name_members:
             members = self.available_agents()
             if not members:
                 raise invalid_topology("size", "No agent is online: name the members.")
-        return make_topology(kind, members or (), **given)
+        return make_topology(kind, members or (), **options)
 
 
 def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:

@@ -42,16 +42,17 @@ _SENTENCE_BY_STATUS: Final = {
 }
 
 
-async def explain_task_or_job(engine: AsyncEngine, given: str) -> str:
+async def explain_task_or_job(engine: AsyncEngine, task_or_job_id: str) -> str:
     """Explains a task, a flow, or an RQ job. Raises TaskNotFound."""
-    if not isinstance(given, str) or not await jobs.has_rq(engine):
-        return await explain_task(engine, given)
+    if not isinstance(task_or_job_id, str) or not await jobs.has_rq(engine):
+        return await explain_task(engine, task_or_job_id)
     with suppress(TaskNotFound):
-        if job_id_of(task := (await engine.run(queries.get_task(given))).task):
+        task = (await engine.run(queries.get_task(task_or_job_id))).task
+        if job_id_of(task):
             return await _explain_by_task(engine, task)
     with suppress(TaskNotFound):
-        return await explain_task(engine, given)
-    return await explain_job(engine, await jobs.find_job(engine, given))
+        return await explain_task(engine, task_or_job_id)
+    return await explain_job(engine, await jobs.find_job(engine, task_or_job_id))
 
 
 async def _explain_by_task(engine: AsyncEngine, task: Task) -> str:
@@ -83,9 +84,9 @@ async def explain_job(engine: AsyncEngine, job: RQJob) -> str:
         case "started":
             sentence = await _explain_started(engine, job, task)
         case "failed" | "stopped":
-            what = f"failed: {_last_error(job)}" if job.status == "failed" else "was stopped"
-            way = f"coordq retry {quote(job.id)}" if task else _requeue_command(job)
-            sentence = f"It {what}. Run it again with `{way}`."
+            ending = f"failed: {_last_error(job)}" if job.status == "failed" else "was stopped"
+            advice = f"coordq retry {quote(job.id)}" if task else _requeue_command(job)
+            sentence = f"It {ending}. Run it again with `{advice}`."
         case "rate_limited":
             sentence = (
                 f"It waits for RQ's rate limit {job.rate_limit!r}: it is enqueued when enough of "
@@ -102,7 +103,8 @@ async def _explain_unfinished_task(engine: AsyncEngine, job: RQJob, task: Task) 
     if task.state is TaskState.RUNNING:
         return await explain_task(engine, task.id)
     cause = "Its run was interrupted" if job.status == "started" else "It was retried"
-    if not (obstacle := await _suspension(engine)):
+    obstacle = await _suspension(engine)
+    if not obstacle:
         obstacle, workers = await _coordq_workers(engine, job)
         if not obstacle and not workers:
             obstacle = f"Only a coordq worker can do that: start `{_worker_command(job)}`."
@@ -121,16 +123,19 @@ async def _explain_queued(engine: AsyncEngine, job: RQJob) -> str:
     place = f"beyond the first {POSITION_MAX}" if position is None else f"number {position + 1}"
     start = f"It is queued in {job.queue!r}, {place} of {length}."
     obstacle, workers = await _coordq_workers(engine, job)
-    if obstacle := await _suspension(engine) or obstacle:
+    obstacle = await _suspension(engine) or obstacle
+    if obstacle:
         return f"{start} {obstacle}"
     if workers:
         return f"{start} It waits its turn: the queue has {pluralize(workers, 'coordq worker')}."
     seen_ms = []
-    for worker in (
-        await try_command(engine, "SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX) or ()
-    ):
-        beat = await try_command(engine, "HGET", worker.decode(errors="replace"), "last_heartbeat")
-        seen_ms += [read_time(beat)] if beat else []
+    worker_keys = await try_command(engine, "SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX)
+    for worker_key in worker_keys or ():
+        beat = await try_command(
+            engine, "HGET", worker_key.decode(errors="replace"), "last_heartbeat"
+        )
+        if beat:
+            seen_ms.append(read_time(beat))
     if not seen_ms:
         return f"{start} No worker serves that queue: start `{_worker_command(job)}`."
     return (
@@ -140,14 +145,16 @@ async def _explain_queued(engine: AsyncEngine, job: RQJob) -> str:
 
 
 async def _suspension(engine: AsyncEngine) -> str:
+    """Returns the sentence that says that RQ is suspended; "" if it is not."""
     suspended = await try_command(engine, "EXISTS", rq_keys.suspended())
     return "RQ is suspended: no job starts until `rq resume`." if suspended else ""
 
 
 async def _coordq_workers(engine: AsyncEngine, job: RQJob) -> tuple[str, int]:
-    """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
+    """Returns what keeps coordq's workers from a job's queue, or "", and how many serve it."""
     name = job.task_queue
-    if (queue := await find_queue(engine, name)) and queue.paused:
+    queue = await find_queue(engine, name)
+    if queue and queue.paused:
         return f"coordq's workers take no job from it until `coordq queue resume {name}`.", 0
     if await engine.execute(0, "EXISTS", keys.read_only(keys.root(engine.namespace, 0))):
         return "coordq's workers take no job while the fleet is read-only: see `coordq top`.", 0
@@ -160,7 +167,8 @@ async def _explain_scheduled(engine: AsyncEngine, job: RQJob) -> str:
     score = await try_command(engine, "ZSCORE", rq_keys.scheduled(job.queue), job.id)
     if score is None:
         return "RQ has it as scheduled, but with no time. If this lasts, enqueue it again."
-    left_ms = int(min(max(float(score) * 1000, 0), TIME_MAX_MS)) - redis_now_ms()
+    due_ms = min(max(float(score) * 1000, 0), TIME_MAX_MS)
+    left_ms = int(due_ms) - redis_now_ms()
     when = f"in {format_duration(left_ms)}" if left_ms > 0 else f"{format_duration(-left_ms)} ago"
     start = f"It is scheduled{' to run again' if job.started_ms else ''}, due {when}."
     if await try_command(engine, "EXISTS", rq_keys.scheduler_lock(job.queue)):
@@ -209,7 +217,7 @@ def _ended(task: Task) -> str:
 
 
 def _last_error(job: RQJob) -> str:
-    """What follows the last frame of the job's traceback."""
+    """Returns what follows the last frame of the job's traceback."""
     end = re.split(r'(?m)^  File ".*\n(?:  .*\n)*', job.error)[-1]
     return " ".join(end.split())[: jobs.TEXT_MAX].removesuffix(".") or "RQ has kept no error"
 
@@ -227,26 +235,32 @@ def _requeue_command(job: RQJob) -> str:
 
 
 async def task_to_cancel(engine: AsyncEngine, job: RQJob) -> str:
-    """The id of the task that runs a job. Without one, a Conflict says how to cancel it in RQ."""
+    """Returns the id of the task that runs a job.
+
+    Without one, a Conflict says how to cancel it in RQ.
+    """
     task = await jobs.current_task(engine, job)
     if task and task.state is TaskState.RUNNING:
         return task.id
     if task and not task.state.ended:
-        way = f"`Job.fetch({job.id!r}, connection).cancel()` keeps it from running again"
+        advice = f"`Job.fetch({job.id!r}, connection).cancel()` keeps it from running again"
     elif job.status in {"finished", "failed", "stopped", "canceled"}:
-        way = "there is nothing to cancel"
+        advice = "there is nothing to cancel"
     elif job.status == "started":
-        way = f"stop it with `rq.command.send_stop_job_command(connection, {job.id!r})`"
+        advice = f"stop it with `rq.command.send_stop_job_command(connection, {job.id!r})`"
     else:
-        way = f"cancel it with `Job.fetch({job.id!r}, connection).cancel()`"
-    raise _refusal(job, f"no coordq worker runs it: {way}")
+        advice = f"cancel it with `Job.fetch({job.id!r}, connection).cancel()`"
+    raise _refusal(job, f"no coordq worker runs it: {advice}")
 
 
 async def task_to_retry(engine: AsyncEngine, job: RQJob) -> str:
-    """The id of the task in which a job has failed or was stopped. Raises Conflict without one."""
+    """Returns the id of the task in which a job has failed or was stopped.
+
+    Raises Conflict without one.
+    """
     if job.status == "scheduled":
-        way = f"queue.scheduled_job_registry.requeue({job.id!r})"
-        raise _refusal(job, f"only RQ can enqueue it earlier: `{way}`")
+        advice = f"queue.scheduled_job_registry.requeue({job.id!r})"
+        raise _refusal(job, f"only RQ can enqueue it earlier: `{advice}`")
     if job.status not in {"failed", "stopped"}:
         raise _refusal(job, "only failed or stopped jobs can be retried")
     if task := await jobs.current_task(engine, job):

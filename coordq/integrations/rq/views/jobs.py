@@ -50,10 +50,16 @@ async def try_command(engine: AsyncEngine, *words: str | int) -> Any:
 
 
 async def has_rq(engine: AsyncEngine) -> bool:
-    """Whether this Redis has queues of RQ; false on a Cluster. It adds nothing to ACL LOG."""
-    is_denied = Call("engine/check_rights", 0, (keys.queues(), "scard"), bool)
-    can_ask = engine.address.kind != "cluster" and not await engine.run(is_denied)
-    return can_ask and bool(await try_command(engine, "SCARD", keys.queues()))
+    """Returns whether this Redis has queues of RQ; false on a Cluster.
+
+    It adds nothing to ACL LOG.
+    """
+    if engine.address.kind == "cluster":
+        return False
+    is_denied = await engine.run(Call("engine/check_rights", 0, (keys.queues(), "scard"), bool))
+    if is_denied:
+        return False
+    return bool(await try_command(engine, "SCARD", keys.queues()))
 
 
 async def read_job(engine: AsyncEngine, job_id: str) -> RQJob | None:
@@ -98,31 +104,42 @@ async def find_job(engine: AsyncEngine, job_id: str) -> RQJob:
     if job.status == "failed":
         entries = await try_command(engine, "XREVRANGE", keys.results(job_id), "+", "-", "COUNT", 1)
         with suppress(*READ_ERRORS):
-            flat = entries[0][1]
-            packed = b64decode(dict(zip(flat[::2], flat[1::2], strict=True))[b"exc_string"])
+            _, flat = entries[0]
+            fields = dict(zip(flat[::2], flat[1::2], strict=True))
+            packed = b64decode(fields[b"exc_string"])
             return replace(job, error=_decompress(packed, DATA_MAX).decode(errors="replace"))
     return job
 
 
 async def current_task(engine: AsyncEngine, job: RQJob) -> Task | None:
-    """The task that has run the job since it was last enqueued, or runs it; None if none has."""
+    """Returns the task that has run the job since it was last enqueued, or runs it.
+
+    Returns None if none has.
+    """
+    if not is_id(job.task):
+        return None
     with suppress(TaskNotFound, UnrecognizedData):
-        task = (await engine.run(queries.get_task(job.task))).task if is_id(job.task) else None
-        if task and job_id_of(task) == job.id and not is_continued(task):
-            return task if (task.args or {}).get("enqueued_at") == job.enqueued_at else None
+        task = (await engine.run(queries.get_task(job.task))).task
+        if job_id_of(task) != job.id or is_continued(task):
+            return None
+        if (task.args or {}).get("enqueued_at") == job.enqueued_at:
+            return task
     return None
 
 
 def _function_in_data(data: bytes) -> str:
-    """The function's name, which is the first string in a job's JSON or pickle; "" without one."""
+    """Returns the function's name, which is the first string in a job's JSON or pickle.
+
+    Returns "" without one.
+    """
     from pickletools import genops  # it lists opcodes and runs none
 
     start = _decompress(data, 1024)
     name = ""
     with suppress(*READ_ERRORS):
-        if found := re.match(rb'\[\s*("[^"]*")', start):
-            name = read_json(found[1])
-        elif start.startswith(b"\x80"):
+        if match := re.match(rb'\[\s*("[^"]*")', start):
+            name = read_json(match[1])
+        elif start.startswith(b"\x80"):  # the first byte of a pickle
             opcodes = islice(genops(start), 5)
             name = next((str(text) for code, text, _ in opcodes if "UNICODE" in code.name), "")
     return name if FUNCTION_NAME.fullmatch(name) else ""
@@ -139,6 +156,6 @@ def _read_ids(text: bytes) -> tuple[str, ...]:
     with suppress(*READ_ERRORS):
         ids = check_shape(read_json(text), [str])
         return tuple(
-            one.encode(errors="replace")[:TEXT_MAX].decode(errors="replace") for one in ids
+            job_id.encode(errors="replace")[:TEXT_MAX].decode(errors="replace") for job_id in ids
         )
     return ()

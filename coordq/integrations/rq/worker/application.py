@@ -35,7 +35,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 def preload(settings: RQSettings) -> None:
-    """Import the modules of --rq-preload. Raises InvalidOption."""
+    """Imports the modules of --rq-preload. Raises InvalidOption."""
     sys.path.insert(0, str(Path.cwd()))  # as `rq worker` does
     class_checks.forbid_plain_workers(as_programs=bool(settings.preload))
     for module in settings.preload:
@@ -74,9 +74,9 @@ def build_worker(mixin: type[M], settings: RQSettings, connection: Redis, *, nam
 
 
 def _worker_options(settings: RQSettings) -> dict[str, Any]:
-    """The classes and handlers of the options, or else those of the Django or Flask project."""
+    """Returns the classes and handlers that the options name, or else the project's own."""
     options = load("--rq-django", settings.django, lambda _: django_defaults(settings)) or {}
-    given = {
+    from_options = {
         "serializer": load("--rq-serializer", settings.serializer, resolve_serializer),
         "worker_class": load("--rq-worker-class", settings.worker_class, import_worker_class),
         "job_class": load("--rq-job-class", settings.job_class, import_job_class),
@@ -86,7 +86,7 @@ def _worker_options(settings: RQSettings) -> dict[str, Any]:
             for path in settings.exception_handlers
         ],
     }
-    options |= {name: value for name, value in given.items() if value}
+    options |= {name: value for name, value in from_options.items() if value}
     if settings.flask:
         with_context = partial(flask_job_class, base=options.get("job_class"))
         options["job_class"] = load("--rq-flask", settings.flask, with_context)
@@ -94,7 +94,12 @@ def _worker_options(settings: RQSettings) -> dict[str, Any]:
 
 
 def load(option: str, path: str, loader: Callable[[str], T]) -> T | None:
-    """What an option names; None if it is not given. Raises InvalidOption, InvalidSetting."""
+    """Imports what an option names, with `loader`. Returns None if the option is not given.
+
+    Raises:
+        InvalidOption: It cannot be imported.
+        InvalidSetting: The loader has found the project's settings wrong.
+    """
     try:
         return loader(path) if path else None
     except InvalidSetting:
@@ -114,7 +119,7 @@ def _refuse_pickle(_data: bytes) -> NoReturn:
 
 
 def _keep_unreadable_meta() -> None:
-    """Leave meta that cannot be read as it is stored, as rq 3 does.
+    """Leaves meta that cannot be read as it is stored, as rq 3 does.
 
     rq 2 puts its bytes into a dict. JSON cannot write that, so the job could never be saved.
     """
@@ -128,20 +133,20 @@ def _keep_unreadable_meta() -> None:
 
 
 def queues_on(worker: ClaimingWorker, connection: Redis) -> list[Queue]:
-    """The worker's queues on another connection."""
+    """Returns the worker's queues on another connection."""
     options: dict[str, Any] = {"job_class": worker.job_class, "serializer": worker.serializer}
-    return [worker.queue_class(one.name, connection, **options) for one in worker.queues]
+    return [worker.queue_class(queue.name, connection, **options) for queue in worker.queues]
 
 
 def known_queue_names(queue_class: type[Queue], connection: Redis) -> set[str]:
-    """The names of up to 1,000 of RQ's queues, for suggestions after a wrong name."""
+    """Returns the names of up to 1,000 of RQ's queues, for suggestions after a wrong name."""
     prefix = queue_class.redis_queue_namespace_prefix
     keys: Any = connection.srandmember(queue_class.redis_queues_keys, 1000)
     return {key.decode(errors="replace").removeprefix(prefix) for key in keys}
 
 
 def warn_of_unknown_queues(worker: ClaimingWorker, shown_url: str) -> None:
-    """Warn of queues that no producer has used: often the name or the Redis URL is wrong."""
+    """Warns of queues that no producer has used: often the name or the Redis URL is wrong."""
     if Path("manage.py").exists() and "django" not in sys.modules:
         _log.warning("Django is not set up. For a Django project, give --rq-django SETTINGS")
     known = known_queue_names(worker.queue_class, worker.connection)

@@ -2,6 +2,9 @@
 
 Its parent is the same as for tasks, and so are the messages (`worker/ipc.py`). The main thread runs
 RQ's loop. A second thread follows the parent and watches the job; a third is the scheduler.
+
+A *horse* is the process that RQ forks for one job. In a *burst* the worker ends when no job is
+left, so its parent asks in numbered *rounds* whether all children are idle.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class ChildWorker(ClaimingWorker):
         signal.signal(signal.SIGTERM, lambda *_: self.child.on_term())
 
     def handle_payload(self, message: Any) -> None:
-        """Carry out one of RQ's commands. `shutdown` is for the whole worker."""
+        """Carries out one of RQ's commands. `shutdown` is for the whole worker."""
         try:
             if parse_payload(message)["command"] == "shutdown":
                 self.child.send({"event": "shutdown"})
@@ -102,19 +105,22 @@ class ChildWorker(ClaimingWorker):
             super().set_state(state, pipeline)
 
     def fork_work_horse(self, job: Job, queue: Queue) -> None:
-        """Fork a horse that has a connection for RQ's records already."""
+        """Forks a horse that has a connection for RQ's records already."""
         if isinstance(pool := self.connection.connection_pool, ForkReadyPool):
             pool.before_fork()
         super().fork_work_horse(job, queue)
 
     def perform_job(self, *args: Any, **kwargs: Any) -> bool:
-        """Run a job and its callbacks, in the context of the Flask application if there is one."""
+        """Runs a job and its callbacks, in the context of the Flask application if there is one."""
         path = self.child.flask_path
         with frameworks.flask_context(path) if path else nullcontext():
             return super().perform_job(*args, **kwargs)
 
     def _using_spare(self) -> AbstractContextManager[None]:
-        """For RQ's records around a job. Jobs and callbacks open connections of their own."""
+        """Returns a context in which a horse writes RQ's records on the spare connection.
+
+        Jobs and callbacks run outside of it, and open connections of their own.
+        """
         pool = self.connection.connection_pool
         if self.is_horse and isinstance(pool, ForkReadyPool):
             return pool.using_spare()
@@ -142,7 +148,7 @@ class ChildWorker(ClaimingWorker):
         _log.info("%s: %s (%s)", queue.name, job.description, job.id)
 
     def execute_job(self, job: Job, queue: Queue) -> None:
-        """Run a job, and log its success here: a horse must copy each page that it touches."""
+        """Runs a job, and logs its success here: a horse must copy each page that it touches."""
         began = clock.monotonic()
         succeeded = self.claims.succeeded
         super().execute_job(job, queue)
@@ -159,7 +165,7 @@ class ChildWorker(ClaimingWorker):
         return self._stop_requested
 
     def drain(self) -> None:
-        """End after the running job. Any thread may call this."""
+        """Ends after the running job. Any thread may call this."""
         self._stop_requested = True
         self.claims.wake()
 
@@ -186,11 +192,14 @@ class RQChildMain:
         connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
         check_rq_keys(connection, engine.namespace)
         name = start.name.replace("/", "-")
-        if (other_url := rq_url()) and not (rq.django or rq.flask):  # else see find_redis.py
+        other_url = rq_url()
+        if other_url and not (rq.django or rq.flask):  # else see find_redis.py
             check_same_database(connection, other_url, shown=engine.address.shown)
         self._worker = application.build_worker(ChildWorker, rq, connection, name=name)
-        self._worker.claims, self._worker.child = self._claims, self
-        self._pid, self._sqlalchemy_pools = os.getpid(), databases.find_sqlalchemy_pools()
+        self._worker.claims = self._claims
+        self._worker.child = self
+        self._pid = os.getpid()
+        self._sqlalchemy_pools = databases.find_sqlalchemy_pools()
         os.register_at_fork(before=self._before_fork)
         self._worker.get_redis_server_version()
         if start.name.endswith("/0.0"):  # the worker's first child, so it is logged once
@@ -214,19 +223,20 @@ class RQChildMain:
         self._answered_round = 0
 
     def run(self) -> int:
-        """Run jobs until told to stop; returns the exit code."""
+        """Runs jobs until told to stop. Returns the exit code."""
+        # A burst must enqueue all due jobs first, or it would end before they have run.
         while self._scheduler.run_once() and self._settings.burst:
             pass
         self.send(self._ready_message())
         BackgroundTasks.start_thread(self._follow_parent)
         scheduling = BackgroundTasks.start_thread(self._schedule)
         gc.freeze()  # a collection in a horse would copy every page of this process
-        fair = DequeueStrategy.ROUND_ROBIN if self._rq.fair else DequeueStrategy.DEFAULT
+        strategy = DequeueStrategy.ROUND_ROBIN if self._rq.fair else DequeueStrategy.DEFAULT
         level = self._settings.log_level.replace("info", "warning")  # see ChildWorker.execute_job
         if chosen := logging.getLogger("rq.worker").level:  # by the application
             level = logging.getLevelName(chosen)
         try:
-            self._worker.work(logging_level=level, dequeue_strategy=fair)
+            self._worker.work(logging_level=level, dequeue_strategy=strategy)
         except RedisError as error:
             _log.warning("RQ's record of this worker cannot be written: %s", error)
         self._ended.set()
@@ -238,7 +248,7 @@ class RQChildMain:
         return 0
 
     def send(self, message: Message) -> None:
-        """Send the parent a message."""
+        """Sends the parent a message."""
         ipc.send(self._start.socket, message)
 
     def _ready_message(self) -> Message:
@@ -254,6 +264,7 @@ class RQChildMain:
         }
 
     def _schedule(self) -> None:
+        """Enqueues scheduled jobs until the process ends. It runs in a thread of its own."""
         pause_s = SCHEDULER_INTERVAL_S
         while not self._ended.wait(pause_s):
             try:
@@ -266,7 +277,7 @@ class RQChildMain:
     # -- in the main thread --------------------------------------------------------------------
 
     def on_idle(self) -> None:
-        """Burst: tell the parent once a claim that began after its question has found nothing."""
+        """Answers the parent's latest round, once a claim that began after it has found no job."""
         if self._checked_round != self._answered_round:
             self._answered_round = self._checked_round
             self.send(
@@ -277,24 +288,25 @@ class RQChildMain:
             self._claims.wake()
 
     def _before_fork(self) -> None:
-        """Close database connections, unless it is a job that forks: it may be using them."""
+        """Closes database connections, unless it is a job that forks: it may be using them."""
         run = self._worker.job_run
         if os.getpid() == self._pid and not (run and run.in_worker):
             databases.close_connections(self._sqlalchemy_pools)
 
     def on_job_end(self) -> None:
-        """Ask for a successor after too many jobs, or for too much memory."""
+        """Asks for a successor after too many jobs, or for too much memory."""
         if self._recycling.reached(self._claims.started):
             self._retire(f"it has started {self._claims.started} jobs")
         elif reason := self._recycling.memory_excess():
             self._retire(reason)
 
     def on_term(self) -> None:
-        """TERM for this child alone: end after the running job."""
+        """Handles a TERM signal for this child alone: it ends after the running job."""
         self._stop_at = min(self._stop_at, clock.monotonic() + self._settings.drain_timeout_s)
         self._retire("it was asked to end")
 
     def _retire(self, reason: str) -> None:
+        """Tells the parent to start a successor, and ends after the running job."""
         if not self._worker.is_draining:
             self.send({"event": "retiring", "reason": reason})
             self._worker.drain()
@@ -302,6 +314,7 @@ class RQChildMain:
     # -- in the thread that follows the parent -------------------------------------------------
 
     def _follow_parent(self) -> None:
+        """Handles the parent's messages, reports to it, and watches the job, until the end."""
         poll = select.poll()
         poll.register(self._start.socket, select.POLLIN)
         child_metrics = ChildMetrics(self.send)
@@ -336,13 +349,17 @@ class RQChildMain:
                 self._claims.wake()
 
     def _watch_job(self) -> None:
-        """Kill the job if it must end. Each tick repeats that, as its horse may be new."""
+        """Kills the job if it must end. Each tick repeats that, as its horse may be new."""
         run = self._worker.job_run
-        if run is None or not (reason := self._reason_to_kill(run)):
+        if run is None:
+            return
+        reason = self._reason_to_kill(run)
+        if not reason:
             return
         if not run.kill_reason:
             _log.warning("job %s is killed: %s", run.job.id, _KILL_TEXTS[reason])
         run.kill(reason)
+        # Without a horse, the only way to stop the job is to end this process.
         if run.in_worker:
             if reason == "shutdown":
                 with suppress(CommitRefused, CoordqError, InvalidJobOperation, RedisError):
@@ -351,8 +368,10 @@ class RQChildMain:
             exit_now(1)
 
     def _reason_to_kill(self, run: JobRun) -> KillReason:
-        now, (member, reason) = clock.monotonic(), self._last_cancel
-        if member == run.claim.key:
+        """Returns why the running job must be killed now; "" if it may go on."""
+        now = clock.monotonic()
+        cancelled_key, reason = self._last_cancel
+        if cancelled_key == run.claim.key:
             return "lost" if reason == "lost" else "cancelled"
         limit_s = self._settings.lease_s - self._settings.beat_s
         if self._start.claim_table.unconfirmed_s(0) > limit_s:
@@ -370,7 +389,7 @@ def _receive(sock: socket.socket) -> Message | None:
 
 
 def main(argv: list[str]) -> int:
-    """The entry of the process: reads its settings, imports what they name, runs."""
+    """Returns the entry of the process: reads its settings, imports what they name, runs."""
     start = start_child(argv)
     if start is None:
         return 0

@@ -3,6 +3,10 @@
 RQ's loop and `execute_job` stay. What changes is where a job comes from, that its outcome is
 fenced, and what follows a crash. The signatures of some hooks differ between RQ's majors, so their
 arguments are passed on as they come.
+
+Each run of a job has a coordq task, whose *claim* this worker holds. A *horse* is the process that
+RQ forks for the run. RQ *commits* the end of a job in one transaction. `cleanup_execution` adds the
+task's *outcome* to it, and *fences* it: it fails unless the claim is still held.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ from coordq.integrations.rq.worker.recovery import (
     UnreadableJob,
     load_job,
     record_lost_run,
-    redo_steps_after_commit,
+    redo_work_after_commit,
 )
 from coordq.work.process.main_process import kill_group
 from coordq.work.process.redis_outages import OutageLog
@@ -101,19 +105,22 @@ class JobRun:
     """For the transaction that RQ is about to commit."""
 
     def kill(self, reason: KillReason, number: int = signal.SIGKILL) -> None:
-        """Kill the horse, if there is one by now. Any thread may call this."""
+        """Kills the horse, if there is one by now. Any thread may call this."""
         self.kill_reason = self.kill_reason or reason
         if pid := self.horse_pid:
             horse.kill_horse(pid, number)
 
 
 def with_mixin(mixin: type[M], base: type[BaseWorker]) -> type[M]:
-    """A subclass of an RQ worker class."""
+    """Returns a subclass of an RQ worker class."""
     return type(base.__name__, (mixin, base), {"__module__": mixin.__module__})
 
 
 class ClaimingWorker(_RQWorker):
-    """The mixin. Set `claims` before `work`. A job without a claim is handled as RQ would."""
+    """A mixin for RQ's worker classes. Set `claims` before calling `work`.
+
+    A job without a claim is handled as RQ would.
+    """
 
     claims: JobClaims
     job_run: JobRun | None = None
@@ -128,8 +135,14 @@ class ClaimingWorker(_RQWorker):
     def dequeue_job_and_maintain_ttl(
         self, timeout: int | None, max_idle_time: int | None = None
     ) -> tuple[Job, Queue] | None:
-        """Claim a job. timeout: None in a burst, which does not wait."""
-        idle_s = 0 if timeout is None else math.inf if max_idle_time is None else max_idle_time
+        """Claims a job.
+
+        Args:
+            timeout: None in a burst, which does not wait.
+        """
+        idle_s = math.inf if max_idle_time is None else max_idle_time
+        if timeout is None:
+            idle_s = 0
         give_up_at = clock.monotonic() + idle_s
         outage = OutageLog(_log)
         beat_at = clock.monotonic() + self.dequeue_timeout / 3
@@ -139,23 +152,38 @@ class ClaimingWorker(_RQWorker):
                 if clock.monotonic() >= beat_at:
                     beat_at = clock.monotonic() + self.dequeue_timeout / 3
                     self._maintain()
-                found = self.claims.claim(self._ordered_queues)
-                if found is not None and found.claim is not None and (loaded := self._load()):
+                result = self.claims.claim(self._ordered_queues)
+                loaded = self._load() if result and result.claim else None
+                if loaded:
                     return loaded
-                if found is not None and (found.claim or found.dropped):
+                if result is not None and (result.claim or result.dropped):
                     continue
-                self._report_idle(found)
+                self._report_idle(result)
                 outage.answered()
             except (CoordqError, RedisError) as error:
                 outage.failed(error)
-                found = None
-            if (left_s := give_up_at - clock.monotonic()) <= 0:
+                result = None
+            left_s = give_up_at - clock.monotonic()
+            if left_s <= 0:
                 break
-            if was_woken:
-                time.sleep(random.uniform(0, min(POLL_S, MISS_PAUSE_S * (self._worker_count - 1))))
-            empty, pause_s = (found.empty, POLL_S) if found else ((), RETRY_S)
-            was_woken = self.claims.wait(self.queues, empty, min(left_s, pause_s))
+            was_woken = self._wait_for_job(result, left_s, has_missed=was_woken)
         return None
+
+    def _wait_for_job(
+        self, result: RQClaimResult | None, left_s: float, *, has_missed: bool
+    ) -> bool:
+        """Waits after a claim without a job, and returns whether a new job has ended the wait.
+
+        Args:
+            result: What the claim found; None if it could not be made.
+            has_missed: Whether the last wait was ended by a job that another worker got.
+        """
+        if has_missed:
+            longest_pause_s = min(POLL_S, MISS_PAUSE_S * (self._worker_count - 1))
+            time.sleep(random.uniform(0, longest_pause_s))
+        if result is None:
+            return self.claims.wait(self.queues, (), min(left_s, RETRY_S))
+        return self.claims.wait(self.queues, result.empty, min(left_s, POLL_S))
 
     def _maintain(self) -> None:
         self.heartbeat()
@@ -163,29 +191,29 @@ class ClaimingWorker(_RQWorker):
         if self.should_run_maintenance_tasks:
             self.run_maintenance_tasks()
 
-    def _report_idle(self, found: RQClaimResult | None) -> None:
-        if found is None:
+    def _report_idle(self, result: RQClaimResult | None) -> None:
+        if result is None:
             return
-        state = WorkerStatus.SUSPENDED if found.suspended else WorkerStatus.IDLE
+        state = WorkerStatus.SUSPENDED if result.suspended else WorkerStatus.IDLE
         if self.get_state() != state:
             self.set_state(state)
-            if found.suspended:
+            if result.suspended:
                 _log.info("RQ is suspended: no job starts until `rq resume`")
         self.on_idle()
 
     def _load(self) -> tuple[Job, Queue] | None:
-        """The job of the new claim; None if its task has ended without a run."""
+        """Returns the job of the new claim; None if its task has ended without a run."""
         claim = self.claims.held
         assert claim is not None
         try:
             args = read_job_args(claim.args)
-            queue = {one.name: one for one in self.queues}[args.queue]
+            queue = {queue.name: queue for queue in self.queues}[args.queue]
         except READ_ERRORS:
             self._end_without_job(UnreadableJob("The task names no job of this worker's queues."))
             return None
         if claim.version > FIRST_CLAIM_VERSION and self.claims.finish():
             # its outcome was committed before a crash
-            redo_steps_after_commit(queue, args.job)
+            redo_work_after_commit(queue, args.job)
             return None
         if queue.serializer is not self.serializer:  # in RQ that of the worker counts
             options: dict[str, Any] = {"job_class": self.job_class, "serializer": self.serializer}
@@ -207,7 +235,7 @@ class ClaimingWorker(_RQWorker):
         return job, queue
 
     def log_start(self, job: Job, queue: Queue) -> None:
-        """Log a claimed job, as RQ does."""
+        """Logs a claimed job, as RQ does."""
         shown = f"{job.description} ({job.id})" if self.log_job_description else job.id
         self.log.info("Worker %s: %s: %s", self.name, queue.name, shown)
 
@@ -224,11 +252,13 @@ class ClaimingWorker(_RQWorker):
     # -- running -------------------------------------------------------------------------------
 
     def _run_of(self, job: Job) -> JobRun | None:
+        """Returns the present run if it is this job's; None for a job without a claim."""
         return self.job_run if self.job_run is not None and self.job_run.job is job else None
 
     def execute_job(self, job: Job, queue: Queue) -> None:
-        """Run a job in RQ's way. Then end its task, or give it back if nothing was committed."""
-        if (run := self._run_of(job)) is None:
+        """Runs a job in RQ's way. Then end its task, or give it back if nothing was committed."""
+        run = self._run_of(job)
+        if run is None:
             super().execute_job(job, queue)
             return
         default = b""
@@ -243,13 +273,15 @@ class ClaimingWorker(_RQWorker):
         finally:
             self._end_run(run)
         if not self.claims.finish(default):
-            self.claims.release(crashed=not run.redis_failed and run.kill_reason != "lost")
-            time.sleep(RETRY_S if run.redis_failed else 0)
+            is_blameless = run.redis_failed or run.kill_reason == "lost"
+            self.claims.release(crashed=not is_blameless)
+            if run.redis_failed:
+                time.sleep(RETRY_S)
         elif run.exit_status:
-            redo_steps_after_commit(queue, job.id)
+            redo_work_after_commit(queue, job.id)
 
     def _outcome_of_bypassed_job(self, run: JobRun) -> bytes:
-        """The outcome of a job that the worker class has put off, or has run in its own way.
+        """Returns the outcome of a job that the worker class has put off, or has run itself.
 
         If RQ still has it as started, its entry stays, so that RQ fails it as abandoned.
         """
@@ -260,6 +292,7 @@ class ClaimingWorker(_RQWorker):
         return outcomes.cancelled(SKIPPED, "the worker class has dealt with the job")
 
     def _end_run(self, run: JobRun) -> None:
+        """Makes sure that the horse has ended, and resets what RQ and we keep for one run."""
         if run.horse_pid:  # an error has ended the wait for it
             run.kill("lost")
             self.wait_for_horse()
@@ -268,13 +301,16 @@ class ClaimingWorker(_RQWorker):
         self._horse_pid = 0
 
     def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
-        """RQ enters a run in the started registry with "busy". That replaces the claim's entry."""
+        """Sets the worker's state, and with "busy" removes the claim's entry as started.
+
+        RQ enters the run in its started registry in the same transaction.
+        """
         super().set_state(state, pipeline)
         if state == WorkerStatus.BUSY and pipeline is not None and (run := self.job_run):
             pipeline.zrem(run.job.started_job_registry.key, started_entry(run.job.id, run.claim))
 
     def fork_work_horse(self, job: Job, queue: Queue) -> None:
-        """Fork, and tell the parent which process group to kill if this process dies."""
+        """Forks, and tells the parent which process group to kill if this process dies."""
         self._forked_by = os.getpid()
         super().fork_work_horse(job, queue)
         self._set_horse(self.horse_pid)
@@ -285,22 +321,23 @@ class ClaimingWorker(_RQWorker):
             self.claims.claim_table.put(CounterField.PROCESS_GROUP, pid)
 
     def main_work_horse(self, job: Job, queue: Queue) -> None:
-        """The entry of the horse."""
+        """Runs in the new horse, and first ties its life to that of the worker."""
         if self._forked_by:  # not if it is called in a process that somebody else has started
             horse.die_with_parent(self._forked_by)
         super().main_work_horse(job, queue)
 
     def perform_job(self, *args: Any, **kwargs: Any) -> bool:
-        """Run a job, in a horse or in a worker without horses."""
+        """Runs a job, in a horse or in a worker without horses."""
         in_horse = self.is_horse
-        if (run := self.job_run) is not None:  # a subclass may fork for some jobs only
+        run = self.job_run
+        if run is not None:  # a subclass may fork for some jobs only
             run.in_worker = os.getpid() == run.worker_pid
             in_horse = not run.in_worker
         self.death_penalty_class = horse.timeout_class(self.death_penalty_class, in_horse=in_horse)
         return super().perform_job(*args, **kwargs)
 
     def monitor_work_horse(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
-        """Wait for the horse. If it was killed for a timeout, a new horse fails the job."""
+        """Waits for the horse. If it was killed for a timeout, a new horse fails the job."""
         run = self._run_of(job)
         execution = self.execution
         while True:
@@ -322,7 +359,7 @@ class ClaimingWorker(_RQWorker):
         return run.kill_reason == "timeout" and run.timeouts < TIMEOUTS_MAX
 
     def _prepare_timeout(self, run: JobRun) -> None:
-        """Let the job raise its timeout, so that RQ's own code calls callbacks and handlers."""
+        """Lets the job raise its timeout, so that RQ's own code calls callbacks and handlers."""
         job = run.job
         started_at = run.job.started_at
 
@@ -340,21 +377,24 @@ class ClaimingWorker(_RQWorker):
         run.timeouts = run.timeouts + 1
 
     def wait_for_horse(self) -> Any:
-        """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
+        """Waits until the horse has ended. A job whose task was cancelled counts as stopped."""
         ended = super().wait_for_horse()
-        if ended[0] and ended[1]:
-            kill_group(ended[0])  # what it has started would go on beside the job's next run
+        pid, exit_status, _ = ended
+        if pid and exit_status:
+            kill_group(pid)  # what it has started would go on beside the job's next run
         self._set_horse(0)
-        if (run := self.job_run) is not None:
-            run.exit_status = ended[1]
+        run = self.job_run
+        if run is not None:
+            run.exit_status = exit_status
             if run.kill_reason == "cancelled":
                 self._stopped_job_id = run.job.id
         return ended
 
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
-        """Kill the horse for RQ. Its job does not run again."""
+        """Kills the horse for RQ. Its job does not run again."""
         pid = self.horse_pid
-        if (run := self.job_run) is not None:
+        run = self.job_run
+        if run is not None:
             run.kill("rq", sig)
         elif pid:
             horse.kill_horse(pid, sig)
@@ -365,7 +405,11 @@ class ClaimingWorker(_RQWorker):
 
     @contextmanager
     def _writing_records(self, outcome: bytes = b"") -> Iterator[None]:
-        """RQ would fail the job for an error of Redis in here. It runs again instead."""
+        """Surrounds RQ's writes for a run, and sets the outcome that they commit.
+
+        RQ would fail the job for an error of Redis in the block. This notes the outage, so that the
+        job runs again instead.
+        """
         run = self.job_run
         if run is not None:
             run.outcome = outcome
@@ -382,7 +426,7 @@ class ClaimingWorker(_RQWorker):
             super().prepare_job_execution(*args, **kwargs)
 
     def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
-        """Wait until Redis takes writes. Raises CommitRefused.
+        """Waits until Redis takes writes. Raises CommitRefused.
 
         The commit is fenced too, but callbacks come before it, and so do some of RQ's writes.
         """
@@ -412,11 +456,12 @@ class ClaimingWorker(_RQWorker):
     def handle_job_retry(self, job: Job, queue: Queue, retry: Any, *args: Any, **kw: Any) -> None:
         is_last = job.number_of_retries and job.number_of_retries >= retry.max
         error = RuntimeError(f"The job returned Retry(max={retry.max}).")
-        with self._writing_records(outcomes.failed(error) if is_last else outcomes.retried(error)):
+        outcome = outcomes.failed(error) if is_last else outcomes.retried(error)
+        with self._writing_records(outcome):
             super().handle_job_retry(job, queue, retry, *args, **kw)
 
     def handle_exception(self, job: Job, *exc_info: Any) -> None:
-        """Log the error and call RQ's exception handlers, whose own errors are only logged."""
+        """Logs the error and calls RQ's exception handlers, whose own errors are only logged."""
         if run := self._run_of(job):
             run.error = exc_info[1]
         try:
@@ -432,7 +477,7 @@ class ClaimingWorker(_RQWorker):
         super().handle_work_horse_killed(job, retpid, ret_val, rusage)
 
     def handle_job_failure(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
-        """Record a failure, unless the job was only interrupted and may run again."""
+        """Records a failure, unless the job was only interrupted and may run again."""
         if run := self._run_of(job):
             if run.horse_died and self._arrange_rerun(run):
                 return
@@ -440,7 +485,10 @@ class ClaimingWorker(_RQWorker):
         super().handle_job_failure(job, queue, *args, **kwargs)
 
     def _arrange_rerun(self, run: JobRun) -> bool:
-        """Whether a job gets another horse after one has died, here or on another worker."""
+        """Returns whether a job runs again after its horse has died, here or elsewhere.
+
+        If this worker is shutting down, the job is put back in RQ's queue.
+        """
         has_attempts = run.claim.crashes + 1 < attempts_of(run.claim)
         may_rerun = has_attempts and not run.kill_reason and not run.timeouts
         if may_rerun and run.exit_status == signal.SIGTERM and not self._stop_requested:
@@ -452,7 +500,7 @@ class ClaimingWorker(_RQWorker):
         return may_rerun or run.kill_reason == "lost" or self._needs_another_horse(run)
 
     def _explain_failure(self, run: JobRun, text: str) -> str:
-        """Set the outcome of a run that has failed; returns the text for RQ's records."""
+        """Sets the outcome of a run that has failed. Returns the text for RQ's records."""
         job = run.job
         error = run.error or ChildProcessError(text)
         if run.kill_reason == "timeout":
@@ -468,7 +516,7 @@ class ClaimingWorker(_RQWorker):
         return text
 
     def return_to_rq(self, run: JobRun) -> None:
-        """Put a job at the front of its queue again, where RQ's own workers find it too."""
+        """Puts a job at the front of its queue again, where RQ's own workers find it too."""
         job = run.job
         queue = run.queue
         status = run.job.get_status()
@@ -488,7 +536,7 @@ class ClaimingWorker(_RQWorker):
         )
 
     def cleanup_execution(self, job: Job, pipeline: Pipeline, *args: Any, **kwargs: Any) -> None:
-        """RQ calls this in each transaction that ends a run: the place for the fence."""
+        """Adds the outcome and the fence to the transaction with which RQ ends a run."""
         if run := self._run_of(job):
             self.claims.add_outcome(pipeline, run.outcome)
         super().cleanup_execution(job, pipeline, *args, **kwargs)
@@ -496,24 +544,26 @@ class ClaimingWorker(_RQWorker):
     # -- RQ's records of the worker ------------------------------------------------------------
 
     def heartbeat(self, timeout: int | None = None, pipeline: Pipeline | None = None) -> None:
-        """In one round trip; and register again if Redis has forgotten this worker."""
+        """Sends RQ's heartbeat in one round trip, and registers again if Redis has lost us."""
         if pipeline is not None:
             super().heartbeat(timeout, pipeline)
             return
         with suppress(RedisError), self.connection.pipeline() as transaction:
             super().heartbeat(timeout, transaction)
-            if transaction.execute()[0] and self.birth_date is not None:
+            # The first reply is that of HSET, which adds a field only if the hash was gone.
+            was_forgotten, *_ = transaction.execute()
+            if was_forgotten and self.birth_date is not None:
                 transaction.hset(self.key, mapping={**self.serialize(), "state": self._state})
                 worker_registration.register(self, transaction)
                 transaction.execute()
 
     def maintain_heartbeats(self, *args: Any, **kwargs: Any) -> None:
-        """A running job goes on while Redis is away."""
+        """Sends the heartbeats of a running job, which goes on while Redis is away."""
         with suppress(RedisError):
             super().maintain_heartbeats(*args, **kwargs)
 
     def run_maintenance_tasks(self) -> None:
-        """Clean RQ's registries, but for the jobs that will run again. An error is only logged."""
+        """Cleans RQ's registries, but for the jobs that will run again. An error is only logged."""
         try:
             for queue in self.queues:
                 self.claims.renew_started(queue)

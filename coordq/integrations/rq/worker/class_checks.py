@@ -54,7 +54,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 def check_worker_class(worker_class: type[BaseWorker], mixin: type) -> None:
-    """Raise InvalidOption for the first method that would be ignored, or would be unsafe."""
+    """Raises InvalidOption for the first method that would be ignored, or would be unsafe."""
     our_names = set(dir(mixin)) - set(dir(Worker)) - {"__annotations__"}
     for owner, name, method in _overrides(worker_class):
         if name in EXTEND_ONLY and not _calls_inherited(name, method):
@@ -76,7 +76,7 @@ def check_worker_class(worker_class: type[BaseWorker], mixin: type) -> None:
 
 
 def check_queue_class(queue_class: type[Queue]) -> None:
-    """Raise InvalidOption if the class has its own way to take jobs."""
+    """Raises InvalidOption if the class has its own way to take jobs."""
     for owner, name, _ in _overrides(queue_class):
         if name in {"dequeue_any", "lpop", "lmove"}:
             raise InvalidOption(
@@ -87,16 +87,17 @@ def check_queue_class(queue_class: type[Queue]) -> None:
 
 
 def _overrides(subclass: type) -> Iterator[tuple[str, str, Any]]:
-    """The owner, name and value of each attribute that is added to or patched into RQ's classes."""
+    """Yields owner, name and value of each attribute added to or patched into RQ's classes."""
     for owner in subclass.__mro__:
         for name, value in vars(owner).items():
-            is_patched = name in NEVER_CALLED and getattr(value, "__module__", "")[:3] != "rq."
+            is_from_rq = name in NEVER_CALLED and getattr(value, "__module__", "").startswith("rq.")
+            is_patched = name in NEVER_CALLED and not is_from_rq
             if owner not in _RQ_CLASSES or is_patched:
                 yield owner.__name__, name, value
 
 
 def _calls_inherited(name: str, method: Any) -> bool:
-    """Whether a method is RQ's own, or names the method that it overrides."""
+    """Returns whether a method is RQ's own, or names the method that it overrides."""
     method = inspect.unwrap(method)
     if method in (inspect.unwrap(getattr(Worker, name)), inspect.unwrap(SimpleWorker.execute_job)):
         return True
@@ -104,8 +105,9 @@ def _calls_inherited(name: str, method: Any) -> bool:
 
 
 def _mentions(code: CodeType, name: str) -> bool:
-    inner = (one for one in code.co_consts if isinstance(one, CodeType))
-    return name in code.co_names or any(_mentions(one, name) for one in inner)
+    """Returns whether a function, or one that is nested in it, uses an attribute or global."""
+    nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return name in code.co_names or any(_mentions(inner, name) for inner in nested)
 
 
 def _refuse_plain_worker() -> NoReturn:
@@ -118,14 +120,16 @@ def _refuse_plain_worker() -> NoReturn:
 
 
 def _check_command(event: str, args: tuple[Any, ...]) -> None:
+    """Stops an application that starts `rq worker` as a program. It is an audit hook."""
     if event in _STARTS_PROGRAM and get_current_job() is None and _RQ_WORKER.search(str(args[:2])):
         _refuse_plain_worker()
 
 
 def forbid_plain_workers(*, as_programs: bool) -> None:
-    """Keep the application from starting RQ's own worker, except within a job.
+    """Keeps the application from starting RQ's own worker, except within a job.
 
-    as_programs: also by running `rq worker` or `manage.py rqworker`.
+    Args:
+        as_programs: Also by running `rq worker` or `manage.py rqworker`.
     """
 
     def guarded(start: Any) -> Any:

@@ -16,13 +16,18 @@ _log = logging.getLogger("coordq.worker")
 
 
 def find_sqlalchemy_pools() -> list[Any]:
-    """The pools of the SQLAlchemy engines that exist by now. SQLAlchemy keeps no list of them."""
+    """Returns the pools of the SQLAlchemy engines that exist by now.
+
+    SQLAlchemy keeps no list of them.
+    """
     module = sys.modules.get("sqlalchemy.pool")
-    return [one for one in gc.get_objects() if type(one) is module.QueuePool] if module else []
+    if module is None:
+        return []
+    return [value for value in gc.get_objects() if type(value) is module.QueuePool]
 
 
 def close_connections(sqlalchemy_pools: list[Any]) -> None:
-    """Close Django's connections and pools, whoever has set Django up, and those of SQLAlchemy."""
+    """Closes Django's connections and pools, whoever has set Django up, and those of SQLAlchemy."""
     closers: list[Callable[[], object]] = [pool.dispose for pool in sqlalchemy_pools]
     database = sys.modules.get("django.db")
     conf = sys.modules.get("django.conf")

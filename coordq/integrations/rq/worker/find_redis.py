@@ -25,7 +25,7 @@ from coordq.work.worker.rq_settings import RQSettings
 
 
 def find_url(settings: RQSettings, given_url: str | None, namespace: str | None) -> str | None:
-    """The given URL, or else that of the first queue; None if there is neither.
+    """Returns the given URL, or else that of the first queue; None if there is neither.
 
     Raises InvalidSetting unless all queues are there; InvalidOption; the errors of `open_engine`.
     """
@@ -40,12 +40,12 @@ def find_url(settings: RQSettings, given_url: str | None, namespace: str | None)
     url = url_of(queues[0].connection) if queues and given_url is None else given_url
     if url is None:
         return None
-    with open_engine(url, namespace=namespace) as engine, open_rq_redis(engine) as ours:
-        check_rq_keys(ours, engine.namespace)
+    with open_engine(url, namespace=namespace) as engine, open_rq_redis(engine) as connection:
+        check_rq_keys(connection, engine.namespace)
         if not queues and (other_url := rq_url()):
-            check_same_database(ours, other_url, shown=engine.address.shown)
+            check_same_database(connection, other_url, shown=engine.address.shown)
         for queue in queues:
-            if why := compare_databases(ours, queue.connection):
+            if why := compare_databases(connection, queue.connection):
                 advice = (
                     f"Start one worker for {queues[0].name!r} and another for {queue.name!r}"
                     if queue is not queues[0]
@@ -60,7 +60,7 @@ def find_url(settings: RQSettings, given_url: str | None, namespace: str | None)
 
 
 def main() -> None:
-    """Read the request from stdin, and write the answer to stdout, both as JSON."""
+    """Reads the request from stdin, and writes the answer to stdout, both as JSON."""
     request = json.loads(sys.stdin.read())
     with os.fdopen(os.dup(1), "w") as reply:
         os.dup2(2, 1)  # what the project prints is no part of the answer

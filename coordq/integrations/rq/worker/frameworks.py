@@ -22,7 +22,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 def django_queues(settings: RQSettings) -> list[Queue]:
-    """Set Django up, and return the worker's queues as django-rq makes them.
+    """Sets Django up, and returns the worker's queues as django-rq makes them.
 
     Returns no queues for a project without RQ_QUEUES. Raises InvalidSetting, and whatever the
     project raises.
@@ -33,10 +33,10 @@ def django_queues(settings: RQSettings) -> list[Queue]:
     if known is None:
         return []
     _check_names(settings, known)
-    given = {
+    overrides = {
         name: getattr(settings, name) or None for name in ("job_class", "queue_class", "serializer")
     }
-    queues = [import_module("django_rq").get_queue(name, **given) for name in settings.queues]
+    queues = [import_module("django_rq").get_queue(name, **overrides) for name in settings.queues]
     for queue in queues:
         if (type(queue), queue.serializer) != (type(queues[0]), queues[0].serializer):
             raise InvalidSetting(
@@ -47,8 +47,9 @@ def django_queues(settings: RQSettings) -> list[Queue]:
 
 
 def django_defaults(settings: RQSettings) -> dict[str, Any]:
-    """Set Django up, and return the classes and handlers that its settings give a worker."""
-    if not (queues := django_queues(settings)):
+    """Sets Django up, and returns the classes and handlers that its settings give a worker."""
+    queues = django_queues(settings)
+    if not queues:
         return {}
     workers = import_module("django_rq.workers")
     return {
@@ -61,7 +62,7 @@ def django_defaults(settings: RQSettings) -> dict[str, Any]:
 
 
 def flask_queues(settings: RQSettings) -> list[Queue]:
-    """Load the Flask application, and return the worker's queues; none without Flask-RQ."""
+    """Loads the Flask application, and returns the worker's queues; none without Flask-RQ."""
     app = _flask_app(settings.flask)
     if "rq" not in app.extensions:
         return []
@@ -90,7 +91,7 @@ def _flask_app(path: str) -> Any:
 
 @contextmanager
 def flask_context(path: str) -> Iterator[None]:
-    """Load the application, and enter its context.
+    """Loads the application, and enters its context.
 
     Each horse loads it anew, as in Flask-RQ, so jobs share none of the connections that it opens.
     """
@@ -104,7 +105,7 @@ def flask_context(path: str) -> Iterator[None]:
 
 
 def flask_job_class(path: str, base: type[Job] | None) -> type[Job]:
-    """A job class whose callbacks have the application's context also where there is no horse.
+    """Returns a job class whose callbacks have Flask's context even without a horse.
 
     That is so for a job that was stopped, or that one of RQ's workers has abandoned.
     """
@@ -112,14 +113,17 @@ def flask_job_class(path: str, base: type[Job] | None) -> type[Job]:
     worker_pid = os.getpid()
 
     def call(name: str, job: Job, *args: Any) -> None:
+        """Calls the job's own callback, the property `name` of the base class, in the context."""
         with flask_context(path):
             getattr(base, name).fget(job)(job, *args)
 
     def callback(name: str, job: Job) -> Callable[..., Any] | None:
+        """Returns a job's callback. Outside a horse it forks, to keep Flask out of the worker."""
         if os.getpid() == worker_pid and getattr(job, f"_{name}_name"):
             return partial(horse.call_in_fork, call, name)
-        found: Callable[..., Any] | None = getattr(base, name).fget(job)
-        return found
+        original: Callable[..., Any] | None = getattr(base, name).fget(job)
+        return original
 
     names = ("stopped_callback", "failure_callback")
-    return type(base.__name__, (base,), {one: property(partial(callback, one)) for one in names})
+    properties = {name: property(partial(callback, name)) for name in names}
+    return type(base.__name__, (base,), properties)

@@ -1,4 +1,8 @@
-"""Ends work horses that RQ would leave running. A work horse is RQ's process for one job."""
+"""Ends work horses that RQ would leave running. A work horse is RQ's process for one job.
+
+A *death penalty* is RQ's context manager for a timeout. The horse writes its deadline and its stage
+to shared memory, where a thread of the worker reads them (`child_main.py`).
+"""
 
 from __future__ import annotations
 
@@ -48,12 +52,12 @@ class Stage(IntEnum):
 
 
 def stage() -> Stage:
-    """The stage of the present run."""
+    """Returns the stage of the present run."""
     return Stage(_shared_stage[0])
 
 
 def set_stage(reached: Stage) -> None:
-    """Record the stage of the present run."""
+    """Records the stage of the present run."""
     _shared_stage[0] = reached
 
 
@@ -102,17 +106,17 @@ def timeout_class(death_penalty: Any, *, in_horse: bool) -> Any:
 
 
 def deadline() -> float:
-    """By when the running job must have noticed its timeout, on the monotonic clock; 0: never."""
+    """Returns by when the job must have noticed its timeout, in monotonic seconds; 0: never."""
     return float(_DEADLINE.unpack_from(_shared_deadline)[0])
 
 
 def clear_deadline() -> None:
-    """Forget the deadline."""
+    """Forgets the deadline."""
     _DEADLINE.pack_into(_shared_deadline, 0, 0.0)
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Have Linux kill this process when its parent dies, so that no job runs without a lease."""
+    """Has Linux kill this process when its parent dies, so that no job runs without a lease."""
     if _prctl is not None:
         _prctl(_PR_SET_PDEATHSIG, _SIGKILL)
     if os.getppid() != parent_pid:
@@ -120,9 +124,10 @@ def die_with_parent(parent_pid: int) -> None:
 
 
 def call_in_fork(callback: Callable[..., object], *args: Any) -> None:
-    """Call a job's callback in a fork, and wait for it. Its error is only logged."""
+    """Calls a job's callback in a fork, and waits for it. Its error is only logged."""
     parent_pid = os.getpid()
-    if (pid := os.fork()) == 0:
+    pid = os.fork()
+    if pid == 0:
         try:
             die_with_parent(parent_pid)
             callback(*args)
@@ -139,7 +144,7 @@ def call_in_fork(callback: Callable[..., object], *args: Any) -> None:
 
 
 def kill_horse(pid: int, number: int = signal.SIGKILL) -> None:
-    """Signal a horse and what it has started. RQ's way hits the worker if the horse is new."""
+    """Signals a horse and what it has started. RQ's way hits the worker if the horse is new."""
     try:
         os.killpg(pid, number)
     except (ProcessLookupError, PermissionError):

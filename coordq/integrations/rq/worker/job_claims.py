@@ -54,7 +54,9 @@ class CommitRefused(Exception):
 class JobClaims:
     """The claim of one child. Its parent finds it in the claim table, and extends its lease.
 
-    name: the child's. attempts: as in `RQSettings`.
+    Args:
+        name: The child's.
+        attempts: As in `RQSettings`.
     """
 
     def __init__(
@@ -90,7 +92,7 @@ class JobClaims:
     # -- claiming ------------------------------------------------------------------------------
 
     def claim(self, queues: Sequence[Queue]) -> RQClaimResult | None:
-        """Claim the next job of the first queue that has one. Raises the errors of the engine.
+        """Claims the next job of the first queue that has one. Raises the errors of the engine.
 
         None if no heartbeat was answered within half a lease: this worker may be cut off.
         """
@@ -104,14 +106,15 @@ class JobClaims:
             job_prefix=queues[0].job_class.redis_job_namespace_prefix,
             suspended_key=WORKERS_SUSPENDED,
         )
-        found = self._engine.run(call)
-        self._log_problems(found)
-        if found.claim is not None:
-            self.claim_table.write(0, found.claim.key.encode())
-            self.held, self._claimed_at = found.claim, clock.monotonic()
+        result = self._engine.run(call)
+        self._log_problems(result)
+        if result.claim is not None:
+            self.claim_table.write(0, result.claim.key.encode())
+            self.held = result.claim
+            self._claimed_at = clock.monotonic()
             self.started += 1
             self._times.set_held(1)
-        return found
+        return result
 
     def _keys_of(self, queue: Queue) -> RQQueueKeys:
         if queue.name not in self._queue_keys:
@@ -120,25 +123,29 @@ class JobClaims:
             self._queue_keys[queue.name] = RQQueueKeys(spec, queue.name, queue.key, started)
         return self._queue_keys[queue.name]
 
-    def _log_problems(self, found: RQClaimResult) -> None:
-        for job_id in found.dropped:
+    def _log_problems(self, result: RQClaimResult) -> None:
+        for job_id in result.dropped:
             _log.warning("job %s is skipped: it has expired, or was deleted", job_id)
-        for key in set(found.not_lists) - set(self._not_lists):
+        for key in set(result.not_lists) - set(self._not_lists):
             _log.error("the key %s is no queue of RQ, since it is no list: delete it", key)
             self._not_lists += (key,)
 
     def wait(self, queues: Sequence[Queue], empty: Collection[str], timeout_s: float) -> bool:
-        """Wait until a job may be there; false after `wake` or the timeout. empty: as claimed."""
-        markers = [keys.marker(self._root, task_queue_of(one), TASK_NAME) for one in queues]
+        """Waits until a job may be there. Returns False after `wake` or the timeout.
+
+        Args:
+            empty: The keys of the queues that the last claim found empty.
+        """
+        markers = [keys.marker(self._root, task_queue_of(queue), TASK_NAME) for queue in queues]
         commands = [*map(wait_for_list, empty), wait_for_markers(markers)] if empty else []
         return self._blocking.wait(commands, timeout_s)
 
     def wake(self) -> None:
-        """End the present or the next `wait`. Any thread may call this."""
+        """Ends the present or the next `wait`. Any thread may call this."""
         self._blocking.wake()
 
     def renew_started(self, queue: Queue) -> None:
-        """Keep RQ from failing the jobs of a queue that wait to run again."""
+        """Keeps RQ from failing the jobs of a queue that wait to run again."""
         prefix = queue.job_class.redis_job_namespace_prefix
         key = queue.started_job_registry.key
         while self._engine.run(calls.renew_started(prefix, key)):
@@ -147,14 +154,14 @@ class JobClaims:
     # -- committing ----------------------------------------------------------------------------
 
     def confirm(self, connection: Redis) -> None:
-        """Wait until Redis answers. Raises CommitRefused unless the claim is held and open."""
+        """Waits until Redis answers. Raises CommitRefused unless the claim is held and open."""
         while True:
             with suppress(RedisError):
                 return self._require_held(*connection.mget(self._fence_keys()))
             time.sleep(RETRY_S)
 
     def add_outcome(self, transaction: Pipeline, outcome: bytes) -> None:
-        """Add the outcome to RQ's transaction, which then commits only while the claim is held.
+        """Adds the outcome to RQ's transaction, which then commits only while the claim is held.
 
         Raises CommitRefused.
         """
@@ -163,16 +170,21 @@ class JobClaims:
         transaction.set(outcome_key, outcome, ex=OUTCOME_TTL_S)
 
     def _fence_keys(self) -> tuple[str, str]:
+        """Returns the keys of the held task's record and of its outcome."""
         assert self.held is not None
         return keys.task(self._root, self.held.id), keys.rq_outcome(self._root, self.held.id)
 
     def _require_held(self, record: Any, outcome: Any) -> None:
+        """Raises CommitRefused if the run has an outcome, or the record shows another claim."""
         assert self.held is not None
         if outcome is not None or not calls.is_held(self.held, record):
             raise CommitRefused
 
     def finish(self, default: bytes = b"") -> bool:
-        """End the task with its committed outcome, else with `default`; false without either."""
+        """Ends the task with its committed outcome, else with `default`.
+
+        Returns False without either.
+        """
         assert self.held is not None
         state = self._run_or_log(calls.finish_job(self.held, default))
         if state == b"open":
@@ -180,13 +192,15 @@ class JobClaims:
         if state == b"stale":
             _log.warning("task %s: its claim was lost, and another worker goes on", self.held.id)
         counters = self._counters[TASK_NAME]
-        counters.succeeded += state == calls.SUCCEEDED
-        counters.failed += state == calls.FAILED
+        if state == calls.SUCCEEDED:
+            counters.succeeded += 1
+        elif state == calls.FAILED:
+            counters.failed += 1
         self._clear()
         return True
 
     def release(self, *, crashed: bool) -> None:
-        """Give the task back, so that its job runs again."""
+        """Gives the task back, so that its job runs again."""
         assert self.held is not None
         self._run_or_log(release(0, [self.held.key], reason="crash" if crashed else "shutdown"))
         self._clear()
@@ -199,6 +213,7 @@ class JobClaims:
             return None
 
     def _clear(self) -> None:
+        """Forgets the held claim, and counts the time of its run."""
         took_s = clock.monotonic() - self._claimed_at
         self.held = None
         self.claim_table.clear(0)
@@ -207,7 +222,7 @@ class JobClaims:
         self._counters[TASK_NAME].worked_s += took_s
 
     def write_counters(self) -> None:
-        """Write what was done into the claim table, for the parent's heartbeats."""
+        """Writes what was done into the claim table, for the parent's heartbeats."""
         table = self.claim_table
         counters = self._counters[TASK_NAME]
         running = [] if self.held is None else [self._claimed_at]
@@ -218,10 +233,10 @@ class JobClaims:
         table.put(CounterField.RUNNING, len(running))
 
     def close(self) -> None:
-        """Close the connections that wait."""
+        """Closes the connections that wait."""
         self._blocking.close()
 
 
 def task_queue_of(queue: Queue) -> str:
-    """The name of the queue in coordq that has the tasks of this one."""
+    """Returns the name of the queue in coordq that has the tasks of this one."""
     return calls.task_queue(queue.name, KEY_PREFIX)

@@ -32,10 +32,11 @@ _log = logging.getLogger("coordq.worker")
 class JobScheduler:
     """The scheduler of one process.
 
-    queues: on a connection of their own, which the forked processes of jobs do not use.
-    name: unique among all schedulers; it is the value of the lock.
-    lease_s: how long a lock lasts unless it is renewed.
-    on_lead: called by each `run_once` with each queue whose lock this scheduler holds.
+    Args:
+        queues: On a connection of their own, which the forked processes of jobs do not use.
+        name: Unique among all schedulers; it is the value of the lock.
+        lease_s: How long a lock lasts unless it is renewed.
+        on_lead: Called by each `run_once` with each queue whose lock this scheduler holds.
     """
 
     def __init__(
@@ -50,16 +51,22 @@ class JobScheduler:
         self._name = name
         self._lock_s = max(3, math.ceil(lease_s))
         self._on_lead = on_lead
-        self._outages = {one.name: OutageLog(_log, where=f" (queue {one.name})") for one in queues}
+        self._outages = {
+            queue.name: OutageLog(_log, where=f" (queue {queue.name})") for queue in queues
+        }
 
     def run_once(self) -> bool:
-        """Enqueue up to PAGE due jobs of each queue that it leads; true if more may be due."""
+        """Enqueues up to PAGE due jobs of each queue that it leads.
+
+        Returns True if more may be due.
+        """
         more = False
         for queue in self._queues:
             try:
                 if self._lead(queue):
                     self._on_lead(queue)
-                    more |= self._enqueue_due(queue) == PAGE
+                    if self._enqueue_due(queue) == PAGE:
+                        more = True
                 self._outages[queue.name].answered()
             except WatchError:
                 more = True
@@ -68,13 +75,13 @@ class JobScheduler:
         return more
 
     def resign(self) -> None:
-        """Release the locks, so that another scheduler goes on at once."""
+        """Releases the locks, so that another scheduler goes on at once."""
         with suppress(RedisError):
             for queue in self._queues:
                 release_lock(queue.connection, _lock_key(queue), self._name)
 
     def _lead(self, queue: Queue) -> bool:
-        """Take or renew the lock of a queue; false if another scheduler holds it."""
+        """Takes or renews the lock of a queue. Returns False if another scheduler holds it."""
         connection = queue.connection
         lock = acquire_or_refresh_lock(connection, _lock_key(queue), self._name, self._lock_s)
         if lock == "taken":
@@ -87,14 +94,18 @@ class JobScheduler:
         return True
 
     def _enqueue_due(self, queue: Queue) -> int:
-        """Returns how many jobs were due. Raises WatchError if the lock or a job has changed."""
+        """Enqueues a page of due jobs in one transaction, and returns how many were due.
+
+        Raises:
+            WatchError: The lock or a job has changed meanwhile.
+        """
         registry = queue.scheduled_job_registry
         prefix = queue.job_class.redis_job_namespace_prefix
         due: Any = queue.connection.zrangebyscore(registry.key, 0, current_timestamp(), 0, PAGE)
         if not due:
             return 0
         with queue.connection.pipeline() as transaction:
-            transaction.watch(_lock_key(queue), *(prefix.encode() + one for one in due))
+            transaction.watch(_lock_key(queue), *(prefix.encode() + job_id for job_id in due))
             if transaction.get(_lock_key(queue)) != self._name.encode():
                 return 0
             scores = transaction.zmscore(registry.key, due)
@@ -112,7 +123,7 @@ def _lock_key(queue: Queue) -> str:
 
 
 def _enqueue(queue: Queue, job_id: bytes, transaction: Pipeline) -> None:
-    """Enqueue a job in the way of RQ's scheduler, which uses these private methods too."""
+    """Enqueues a job in the way of RQ's scheduler, which uses these private methods too."""
     try:
         job: Job = queue.job_class.fetch(job_id.decode(), queue.connection, queue.serializer)
         at_front = job.should_enqueue_at_front()

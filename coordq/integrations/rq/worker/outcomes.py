@@ -22,23 +22,23 @@ FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
 
 
 def failed(error: BaseException) -> bytes:
-    """The job has failed, and RQ does not retry it."""
+    """Returns the outcome of a job that has failed, and that RQ does not retry."""
     return FAILED + error_body(error, "rq-failed")
 
 
 def retried(error: BaseException) -> bytes:
-    """RQ retries the job. This task is cancelled, and the next run gets a new one."""
+    """Returns the outcome of a job that RQ retries. Its next run gets a new task."""
     return CANCELLED + error_body(error, RETRIED)
 
 
 def cancelled(reason: str, message: str) -> bytes:
-    """The task ends without a failure of its job."""
+    """Returns the outcome of a task that ends without a failure of its job."""
     body = {"type": reason, "message": message, "reason": reason}
     return CANCELLED + json.dumps(body, separators=(",", ":")).encode()
 
 
 def advice(job: Job, error: BaseException) -> str:
-    """What to do about a job that could not be started; "" if the job itself has failed."""
+    """Returns what to do about a job that could not be started; "" if the job itself has failed."""
     if isinstance(error, DeserializationError):
         return _advice_on_data(job, error.__cause__)
     for frame, _ in traceback.walk_tb(error.__traceback__):

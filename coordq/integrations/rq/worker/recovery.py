@@ -47,7 +47,7 @@ class UnreadableJob(Exception):
 
 
 def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
-    """The job of a claim.
+    """Returns the job of a claim.
 
     If the job is unreadable or has no attempts left, its `perform` raises an error that says so.
     Raises JobNotWanted; RunLost; UnreadableJob if RQ cannot even record a failure; RedisError.
@@ -69,7 +69,8 @@ def _load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
             raise
         return _replace_unreadable(queue, claim, args, error)
     job.origin = queue.name
-    if claim.version > FIRST_CLAIM_VERSION:
+    was_claimed_before = claim.version > FIRST_CLAIM_VERSION
+    if was_claimed_before:
         try:
             _check_still_wanted(job, queue, args)
         except JobNotWanted:
@@ -85,7 +86,7 @@ def _load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
 
 
 def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exception) -> Job:
-    """Rename the job's damaged hash, and store a job in its place that RQ's tools can list."""
+    """Renames the job's damaged hash, and stores a job in its place that RQ's tools can list."""
     key = queue.job_class.redis_job_namespace_prefix + args.job
     if not queue.connection.exists(key):
         raise JobNotWanted("it was deleted")
@@ -109,14 +110,14 @@ def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exce
 
 
 def _describe(error: Exception) -> str:
-    """The error, and the line of RQ that reads the damaged field: most errors do not name it."""
+    """Describes an error with the line of RQ that raised it, which names the damaged field."""
     frames = traceback.extract_tb(error.__traceback__)
     lines = "".join(f", in `{frame.line}`" for frame in frames if frame.name == "restore")
     return f"{type(error).__name__}: {error!s:.200}{lines}"
 
 
 def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
-    """Raise JobNotWanted if RQ or its user has dealt with the job since it was taken."""
+    """Raises JobNotWanted if RQ or its user has dealt with the job since it was taken."""
     status = job.get_status(refresh=False)
     when_taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
     # "finished" alone may be from the interrupted run: a callback that saves its job stores it.
@@ -129,21 +130,21 @@ def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
 
 
 def record_lost_run(job: Job, transaction: Pipeline) -> None:
-    """Record a failure as RQ does for a killed horse, but leave the job's next run as it is."""
+    """Records a failure as RQ does for a killed horse, but leaves the job's next run as it is."""
     ttl = job.failure_ttl or DEFAULT_FAILURE_TTL
     Result.create(job, Result.Type.FAILED, ttl, None, str(RunLost()), "", transaction)
-    transaction.zadd(
-        job.failed_job_registry.key, {job.id: current_timestamp() + ttl if ttl > 0 else "+inf"}
-    )
+    expires_at = current_timestamp() + ttl if ttl > 0 else "+inf"
+    transaction.zadd(job.failed_job_registry.key, {job.id: expires_at})
 
 
 def _remove_earlier_executions(job: Job, queue: Queue) -> bool:
-    """Remove RQ's records of earlier runs: when one expires, RQ fails the job as abandoned.
+    """Removes RQ's records of earlier runs: when one expires, RQ fails the job as abandoned.
 
     Returns whether there was a run whose end nobody has recorded, and that nobody has cancelled.
     """
     status = job.get_status(refresh=False)
     is_lost = False
+    # If the job runs again elsewhere, the executions since it was enqueued belong to that run.
     since = job.enqueued_at if status == JobStatus.STARTED else None
     started = {entry.decode() for entry in _started_entries(job, queue)}
     # RQ raises ValueError for an execution that ends while it is read.
@@ -162,7 +163,7 @@ def _started_entries(job: Job, queue: Queue) -> list[bytes]:
 
 
 def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
-    """Remove what an interrupted run has left, and note it among the job's results."""
+    """Removes what an interrupted run has left, and notes it among the job's results."""
     worker = job.worker_name or "unknown"
     is_exhausted = claim.crashes >= attempts_of(claim)
     is_failed = job.get_status(refresh=False) == JobStatus.FAILED
@@ -192,8 +193,8 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
 
 
-def redo_steps_after_commit(queue: Queue, job_id: str) -> None:
-    """Enqueue the jobs that wait for an ended job, and release its slot in a rate limit.
+def redo_work_after_commit(queue: Queue, job_id: str) -> None:
+    """Enqueues the jobs that wait for an ended job, and releases its slot in a rate limit.
 
     RQ does both after it has stored the job's outcome, and the process may have died in between.
     """
@@ -209,7 +210,7 @@ def redo_steps_after_commit(queue: Queue, job_id: str) -> None:
 
 
 def _release_rate_limit_slot(queue: Queue, job_id: str) -> None:
-    """Free the slot in a rate limit that a killed run has kept, unless the job still needs it."""
+    """Frees the slot in a rate limit that a killed run has kept, unless the job still needs it."""
     try:
         from rq.rate_limit import RateLimitRegistry
     except ImportError:  # rq 2 has no rate limits

@@ -1,5 +1,8 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""`client.limits`: how often tasks start, how many run at once, and how much they use."""
+"""`client.limits`: how often tasks start, how many run at once, and how much they use.
+
+A *slot* is the stored name of a limit or of one of its keys: `openai` or `openai:gpt-4`.
+"""
 
 from __future__ import annotations
 
@@ -43,13 +46,14 @@ class LimitsAPI(APIBase):
             InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`).
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        made = make_limit(name, **options)
+        limit = make_limit(name, **options)
         for shard in range(self._shards):
-            self._engine.run(calls.set_limit(shard, made, shards=self._shards))
-        self._wake(made.name)
+            self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
+        self._wake(limit.name)
         return self.get(name)
 
     def _wake(self, name: str) -> None:
+        """Lets the tasks that wait for a limit try again, on all shards."""
         for shard in range(self._shards):
             self._engine.run(calls.release_waiting(shard, name))
 
@@ -61,6 +65,7 @@ class LimitsAPI(APIBase):
         return view
 
     def _unknown(self, name: str) -> NotFound:
+        """Returns the error for a limit that does not exist."""
         views = list_limits(self._engine)
         names = ", ".join(view.slot for view in views if view.is_exact) or "none yet"
         return NotFound(
@@ -78,7 +83,7 @@ class LimitsAPI(APIBase):
         slot = encode_limit_name(name)
         known = False
         for shard in range(self._shards):
-            known = self._engine.run(calls.delete_limit(shard, slot)) or known
+            known |= self._engine.run(calls.delete_limit(shard, slot))
         self._wake(slot)
         if not known:
             raise self._unknown(name)
@@ -92,7 +97,7 @@ class LimitsAPI(APIBase):
             InvalidInput: A value is not valid (`invalid-limit`).
         """
         slot = encode_limit_name(name)
-        ms = _ms(duration)
+        ms = _pause_ms(duration)
         for shard in range(self._shards):
             self._engine.run(calls.pause_limit(shard, slot, ms))
 
@@ -104,7 +109,8 @@ class LimitsAPI(APIBase):
         self._wake(slot)
 
 
-def _ms(seconds: Any) -> int | None:
+def _pause_ms(seconds: Any) -> int | None:
+    """Returns the length of a pause in ms; None for one without an end. Raises InvalidInput."""
     if seconds is None:
         return None
     length = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
@@ -122,9 +128,10 @@ def list_limits(engine: Engine, *slots: str) -> list[LimitView]:
     """Reads these limits, or all that are set, paused or waited for."""
     wanted = set(slots)
     parts = []
-    for shard in range(0 if slots else engine.shards):
-        wanted.update(engine.run(calls.list_slots(shard)))
+    if not slots:
+        for shard in range(engine.shards):
+            wanted.update(engine.run(calls.list_slots(shard)))
     for shard in range(engine.shards):
-        for some in chunks(sorted(wanted), SMALL_PAGE):
-            parts += engine.run(calls.get_limits(shard, *some))
+        for page in chunks(sorted(wanted), SMALL_PAGE):
+            parts += engine.run(calls.get_limits(shard, *page))
     return calls.merge_limits(parts)

@@ -30,7 +30,8 @@ class BalancedCall:
     def __enter__(self) -> AgentView:
         """Picks an agent. Raises AgentNotFound when none fits, or all breakers are open."""
         agent = self._pick()
-        self._agent, self._began_s = agent.name, monotonic()
+        self._agent = agent.name
+        self._began_s = monotonic()
         return agent
 
     def __exit__(

@@ -1,5 +1,10 @@
 # Generated from ../order.py by scripts/generate_sync_client.py: do not edit.
-"""Causal order of messages, for publishers and consumers."""
+"""Causal order of messages, for publishers and consumers.
+
+A publisher attaches a clock to each message, which names the message's *predecessors* (`clock.py`).
+A subscription with order="causal" reserves its group, and holds messages back until their
+predecessors were delivered (`buffer.py`). `bus/api.py` calls both halves.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ from coordq.fleet.bus._sync.operations import publish_messages
 from coordq.fleet.bus.calls.consumer_group import (
     CHANNELS_MAX,
     LATER,
+    LEASE_S,
     NOTHING,
     ConsumerGroup,
     ExclusiveConsumerReply,
@@ -68,17 +74,18 @@ def publish_in_order(
     causal: CausalContext,
 ) -> list[PublishResult]:
     """Publishes messages, each after the one before. After a failed one, none is published."""
-    done: list[PublishResult] = []
+    results: list[PublishResult] = []
     for _, group in groupby(messages, lambda message: (message.channel, message.lane)):
         run = list(group)
-        for _, places in publishing.batches(run, engine.shards):
-            some = [run[at] for at in places]
+        for _, indexes in publishing.batches(run, engine.shards):
+            batch = [run[index] for index in indexes]
             try:
-                done += _publish_run(engine, some, policy, causal)
+                results += _publish_run(engine, batch, policy, causal)
             except ChannelFull as error:
-                first = [each.id for each in messages].index(error.facts["ids"][0])
+                first_refused_id = error.facts["ids"][0]
+                first = [message.id for message in messages].index(first_refused_id)
                 raise publishing.channel_full(messages[first:], len(messages)) from error
-    return done
+    return results
 
 
 def _publish_run(
@@ -89,7 +96,9 @@ def _publish_run(
 ) -> list[PublishResult]:
     """Publishes messages of one channel and priority in one call, which takes the first ones."""
     reserved = causal.draw(run[0].channel, len(run))
-    clocked = [each.with_clock(clock) for each, clock in zip(run, reserved.clocks, strict=True)]
+    clocked = [
+        message.with_clock(clock) for message, clock in zip(run, reserved.clocks, strict=True)
+    ]
     try:
         results = publish_messages(engine, clocked, policy)
     except ChannelFull as error:
@@ -98,7 +107,7 @@ def _publish_run(
     except (InvalidInput, NotFound, Refused):
         causal.undo(reserved)
         raise
-    sent = sum(each.receivers > 0 and not each.shed for each in results)
+    sent = sum(result.receivers > 0 and not result.shed for result in results)
     for message, clock in zip(run[:sent], reserved.clocks, strict=False):
         _clock_log.debug("published %s in %s: %s", message.id, message.channel, clock)
     if sent < len(run):
@@ -125,6 +134,7 @@ def claim_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
     for shard in range(engine.shards):
         reply = engine.run(acquire_exclusive_consumer(shard, group.name, consumer))
         if reply.owner:
+            # Give up the shards that were reserved so far.
             for earlier in range(shard):
                 engine.run(acquire_exclusive_consumer(earlier, group.name, consumer, lease_s=0))
             raise _conflict(group, reply)
@@ -155,6 +165,7 @@ def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
 
 
 def _receives(group: ConsumerGroup, channel: str) -> bool:
+    """Returns whether the messages of a channel go to a group."""
     if group.name[:1] == "@" and channel in {group.name, BROADCAST}:
         return True
     return any(matches(pattern, channel) for pattern in group.patterns)
@@ -201,8 +212,10 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         """Fetches messages and asks for missing ones. Returns for how many seconds to wait."""
         wait_s = super().fetch(limit, settled)
         wait_s = min(wait_s, self._find_all_missing())
-        overdue_s = self._waiting.next_expiry_s()
-        return wait_s if overdue_s is None else min(wait_s, max(0.0, overdue_s - monotonic()))
+        expires_at_s = self._waiting.next_expiry_s()
+        if expires_at_s is None:
+            return wait_s
+        return min(wait_s, max(0.0, expires_at_s - monotonic()))
 
     def take_ready(self, limit: int) -> list[PrefetchedMessage]:
         """Takes none: `take` has to check the order first."""
@@ -223,9 +236,9 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         self._release(self._waiting.add(prefetched, message.channel, message.clock, monotonic()))
 
     def _release(self, released: Sequence[ReleasedMessage[PrefetchedMessage]]) -> None:
-        for each in released:
-            each.item.missing = each.missing
-            self.messages.append(each.item)
+        for message in released:
+            message.item.missing = message.missing
+            self.messages.append(message.item)
 
     def delivered(self, prefetched: PrefetchedMessage) -> None:
         """Lets what is published with the context depend on a delivered message."""
@@ -240,33 +253,36 @@ class CausalPrefetchBuffer(PrefetchBuffer):
     def update(self) -> None:
         """Releases messages that have waited too long, and restores the order after returns."""
         if self._returned:
-            again = list(self.messages)
+            # Released messages may depend on a returned one, so all go through the buffer again.
+            undelivered = list(self.messages)
             self.messages.clear()
             returned = [self._returned.popleft() for _ in range(len(self._returned))]
-            for each in chain(returned, again):
-                self._waiting.wait_for_redelivery(each.message.channel, each.message.clock)
-            for each in again:
-                self.accept(each)
+            for prefetched in chain(returned, undelivered):
+                self._waiting.wait_for_redelivery(
+                    prefetched.message.channel, prefetched.message.clock
+                )
+            for prefetched in undelivered:
+                self.accept(prefetched)
         self._release(self._waiting.release_expired(monotonic()))
 
     def drain(self) -> Settled:
         """Empties the buffer, also of waiting messages. Returns how to give them back."""
-        waiting = [each.entry for each in self._waiting if each.entry.finish()]
+        waiting = [prefetched.entry for prefetched in self._waiting if prefetched.entry.finish()]
         settled = super().drain()
-        for shard, each in settlements("r", waiting).items():
-            settled.setdefault(shard, []).extend(each)
+        for shard, returns in settlements("r", waiting).items():
+            settled.setdefault(shard, []).extend(returns)
         return settled
 
     # -- missing predecessors ------------------------------------------------------------------
 
     def missing_channels(self) -> dict[int, list[str]]:
         """Returns the channels of missing predecessors by shard, as many as one call takes."""
-        found: dict[int, list[str]] = {}
+        by_shard: dict[int, list[str]] = {}
         for channel in sorted(self._waiting.incomplete_channels()):
-            channels = found.setdefault(shard_of_channel(channel, self._shards), [])
+            channels = by_shard.setdefault(shard_of_channel(channel, self._shards), [])
             if len(channels) < CHANNELS_MAX:
                 channels.append(channel)
-        return found
+        return by_shard
 
     def _find_all_missing(self) -> float:
         """Asks for missing predecessors. Returns in how many seconds to fetch again."""
@@ -282,11 +298,13 @@ class CausalPrefetchBuffer(PrefetchBuffer):
             for shard, channels in missing.items():
                 asked.update(channels)
                 again_s = self._find_missing(shard, channels)
-                wait_s = wait_s if again_s is None else min(wait_s, again_s)
+                if again_s is not None:
+                    wait_s = min(wait_s, again_s)
 
     def _report_gaps(self) -> None:
         """Records an event for each predecessor that was given up."""
-        losses, self._waiting.losses = self._waiting.losses, []
+        losses = self._waiting.losses
+        self._waiting.losses = []
         for missing, prefetched, why in losses:
             shard = shard_of_channel(missing.channel, self._shards)
             detail = f"{missing} before {prefetched.message.id} ({why})"
@@ -303,7 +321,7 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         )
         if reply.owner:
             raise _conflict(self.group, reply)
-        lost = {channel for channel, what in reply.remaining.items() if what == NOTHING}
+        lost = {channel for channel, remaining in reply.remaining.items() if remaining == NOTHING}
         if lost:
             self._release(self._waiting.give_up_missing(lost))
         coming = set(reply.remaining.values()) - {NOTHING}
@@ -318,16 +336,23 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         return min(super().maintain_every_s(), self.group.visibility_s / 6)
 
     def _maintain_messages(self) -> None:
-        """Keeps all messages, as there is no other consumer, and the claim. Raises Conflict."""
-        if monotonic() - self._renewed_s < min(self.group.visibility_s, 30.0) / 3:
+        """Renews the visibility of all buffered messages, and the reservation of the group.
+
+        Unlike the base class it gives nothing back, since the group has no other consumer.
+
+        Raises:
+            Conflict: Another consumer has taken the group.
+        """
+        renew_every_s = min(self.group.visibility_s, LEASE_S) / 3
+        if monotonic() - self._renewed_s < renew_every_s:
             return
         entries: dict[int, dict[int, EntryAck]] = {shard: {} for shard in range(self._shards)}
         for prefetched in (*self._waiting, *self.messages):
             entries[prefetched.entry.shard][id(prefetched.entry)] = prefetched.entry
-        for shard, found in entries.items():
+        for shard, of_shard in entries.items():
             self._find_missing(shard)
-            for some in chunks(list(found.values())):
+            for page in chunks(list(of_shard.values())):
                 self._engine.run(
-                    extend_visibility(shard, self.consumer, [entry.given for entry in some])
+                    extend_visibility(shard, self.consumer, [entry.received for entry in page])
                 )
         self._renewed_s = monotonic()

@@ -116,7 +116,13 @@ class Session(APIBase):
         reply: bool = False,
         **envelope: Any,
     ) -> SentTurn:
-        """Sends the next turn."""
+        """Sends the next turn.
+
+        Args:
+            nonce: Identifies the turn, so that a repeated call adds none. By default, the speaker's
+                next one.
+            reply: Whether the turn is a question, and so needs an address for replies.
+        """
         speaker_name(self._speaker)
         if kind in calls.SYSTEM:
             raise invalid_message(f"kind={kind!r} is reserved for the session's own notices.")
@@ -129,15 +135,15 @@ class Session(APIBase):
             header["reply_to"] = reply_address(shard, message_id)
         to = [check_name("agent", name) for name in to]
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
-        with tracing.sending("say", f"~{self.id}") as note:
-            made = encode_message(f"~{self.id}", body, id=message_id, **header)
+        with tracing.sending("say", f"~{self.id}") as add_to_span:
+            message = encode_message(f"~{self.id}", body, id=message_id, **header)
             nonce = nonce or self._speaker.nonce(kind, to, body)
             sent = self._engine.run(
                 calls.append_turn(
-                    self.id, self.agent, made, nonce=nonce, to=to, expected_turn=expected
+                    self.id, self.agent, message, nonce=nonce, to=to, expected_turn=expected
                 )
             )
-            note([sent])
+            add_to_span([sent])
         return sent
 
     def ask(
@@ -163,31 +169,45 @@ class Session(APIBase):
         shard = shard_of(self.id)
         key = bus_keys.replies(keys.root(self._namespace, shard), sent.id)
         deadline = monotonic() + limit_s
-        after = "0"
-        read = sent.turn
+        last_entry_id = "0"
+        # The answer is looked for in two places. Its parts come in the reply stream, and its end
+        # is also a turn, which a handler that runs again still finds.
+        last_turn = sent.turn
         with waiting():
             while True:
-                for turn in self.transcript(after=read):
-                    read = turn.number
+                for turn in self.transcript(after=last_turn):
+                    last_turn = turn.number
                     is_reply = turn.kind == "reply" and turn.speaker == to
                     if is_reply and turn.message.correlation_id == sent.id:
                         # parts of it may not have been read yet
-                        entries = self._engine.execute(shard, "XREAD", "STREAMS", key, after)
-                        _take_parts(collector, entries, on_part)
+                        streams = self._engine.execute(
+                            shard, "XREAD", "STREAMS", key, last_entry_id
+                        )
+                        _take_parts(collector, streams, on_part)
                         return turn.body
-                block = detector.block_s(min(BLOCK_S, deadline - monotonic()))
-                if block <= 0:
+                block_s = detector.block_s(min(BLOCK_S, deadline - monotonic()))
+                if block_s <= 0:
                     raise WaitTimeout(
                         f"{to!r} did not answer turn {sent.turn} of session {self.id} "
                         f"within {limit_s:g} s.",
                         id=sent.id,
                     )
-                words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
-                entries = self._engine.execute(shard, *words, timeout_s=block)
-                if (last := _take_parts(collector, entries, on_part)) is not None:
+                words = (
+                    "XREAD",
+                    "BLOCK",
+                    max(1, int(block_s * 1000)),
+                    "STREAMS",
+                    key,
+                    last_entry_id,
+                )
+                streams = self._engine.execute(shard, *words, timeout_s=block_s)
+                last = _take_parts(collector, streams, on_part)
+                if last is not None:
                     return last.body
-                if entries:
-                    after = entries[0][1][-1][0].decode()
+                if streams:
+                    _, entries = streams[0]
+                    entry_id, _ = entries[-1]
+                    last_entry_id = entry_id.decode()
                 else:
                     detector.check((turn_resource(self.id, to), mailbox(to)))
 
@@ -296,10 +316,10 @@ class Session(APIBase):
         turn = self._engine.run(calls.update_participants(self.id, "i", name, role=role))
         view = self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
-        letter = publishing.new_message(
+        invitation = publishing.new_message(
             self._shards, mailbox(name), body, {"kind": "invite", "sender": self.agent}
         )
-        publish_messages(self._engine, [letter], publishing.OverflowPolicy("reject"))
+        publish_messages(self._engine, [invitation], publishing.OverflowPolicy("reject"))
         return turn
 
     def leave(self) -> int:
@@ -337,15 +357,15 @@ class Session(APIBase):
         Raises:
             NotFound: The session does not exist (`session-not-found`).
         """
-        found: list[Turn] = []
-        while limit is None or len(found) < limit:
-            want = calls.PAGE if limit is None else min(calls.PAGE, limit - len(found))
+        turns: list[Turn] = []
+        while limit is None or len(turns) < limit:
+            want = calls.PAGE if limit is None else min(calls.PAGE, limit - len(turns))
             view, page = self._engine.run(calls.get_session(self.id, after=after, limit=want))
-            found += page
+            turns += page
             if len(page) < want or page[-1].number >= view.last_turn:
                 break
             after = page[-1].number
-        return found
+        return turns
 
     def follow(self, *, after: int = 0) -> Iterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
@@ -373,8 +393,10 @@ class Session(APIBase):
                 calls.get_session(self.id, after=after, limit=calls.PAGE)
             )
             ended = view.state != "open"
-            if turns or ended:
-                return turns, bool(turns) and (not ended or turns[-1].number < view.last_turn)
+            if turns:
+                return turns, not ended or turns[-1].number < view.last_turn
+            if ended:
+                return [], False
             words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{view.last_turn}-0")
             with waiting():
                 self._engine.execute(shard, *words, timeout_s=BLOCK_S)
@@ -467,7 +489,7 @@ class SessionsAPI(APIBase):
         whole("limit", limit)
         if agent:
             check_name("agent", agent)
-        found: list[SessionView] = []
+        sessions: list[SessionView] = []
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
@@ -475,17 +497,20 @@ class SessionsAPI(APIBase):
                 page = self._engine.run(
                     calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
-                found += [view for view in page if not agent or view.state == "open"]
+                sessions += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
                 if len(page) < calls.LIST_PAGE:
                     break
-        found.sort(key=lambda view: (-view.updated_ms, view.id))
-        return found[:limit]
+        sessions.sort(key=lambda view: (-view.updated_ms, view.id))
+        return sessions[:limit]
 
 
-def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None) -> Reply | None:
+def _take_parts(collector: ReplyCollector, streams: Any, on_part: OnPart | None) -> Reply | None:
     """Passes on the parts of an answer. Returns the last one if it has come."""
-    for _, fields in entries[0][1] if entries else []:
+    if not streams:
+        return None
+    _, entries = streams[0]  # the reply of XREAD for one stream
+    for _, fields in entries:
         for part in collector.take(read_reply(fields)):
             if part.kind == "last":
                 return part
@@ -495,6 +520,7 @@ def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None)
 
 
 def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> None:
+    """Raises unless `turns` begin with another agent's offer that is still open."""
     if not turns or turns[0].number != offer or turns[0].kind not in OFFERS:
         raise InvalidOption(
             f"Turn {offer} of session {speaker.session_id} is not an offer.", option="offer"
@@ -513,12 +539,14 @@ def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> 
 
 def _open_or_join(engine: Engine, call: Call[T]) -> T:
     """Opens or joins a session. If an agent has too many, closes those whose time is over."""
-    more = True
+    cleanup_may_help = True
     while True:
         try:
             return engine.run(call)
         except Refused as error:
-            if not (more and is_error(error, "session-full") and "name" in error.facts):
+            # Only the error for an agent with too many sessions has the fact "name".
+            has_too_many = is_error(error, "session-full") and "name" in error.facts
+            if not (has_too_many and cleanup_may_help):
                 raise
         page = engine.run(calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
-        more = page.more or page.closed > 0
+        cleanup_may_help = page.more or page.closed > 0

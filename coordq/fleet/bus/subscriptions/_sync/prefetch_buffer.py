@@ -1,5 +1,13 @@
 # Generated from ../prefetch_buffer.py by scripts/generate_sync_client.py: do not edit.
-"""Messages that a consumer has fetched and not delivered yet."""
+"""Messages that a consumer has fetched and not delivered yet.
+
+A subscription *fetches* entries from Redis into this buffer, *takes* their messages for its caller,
+and *settles* the entries, for example by acknowledging them. A message counts as delivered only if
+it is taken. One that waits here for longer than PREFETCH_S goes back to the group, so that a slow
+consumer does not keep work from idle ones.
+
+`accept`, `delivered` and `returned` are hooks for the subclass in `causal/order.py`.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +71,7 @@ class PrefetchBuffer:
         self.next_shard = 0
         """The shard that the next fetch asks first."""
         self._fetched = 0
+        """How many entries the last fetch brought."""
         self._fetched_s = self._heartbeat_s = monotonic()
 
     @property
@@ -81,12 +90,12 @@ class PrefetchBuffer:
 
     def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
-        for shard, each in settled.items():
-            if each:
+        for shard, of_shard in settled.items():
+            if of_shard:
                 nonce = uuid4().hex
                 self._engine.run(
                     ack_and_receive(
-                        shard, self.consumer, (), limit=0, nonce=nonce, settlements=each
+                        shard, self.consumer, (), limit=0, nonce=nonce, settlements=of_shard
                     )
                 )
 
@@ -102,19 +111,19 @@ class PrefetchBuffer:
 
     def extend_visibility(self, entry: EntryAck) -> bool:
         """Keeps an entry for another visibility timeout. False: another consumer has it."""
-        call = extend_visibility(entry.shard, self.consumer, [entry.given])
+        call = extend_visibility(entry.shard, self.consumer, [entry.received])
         if self._engine.run(call) == 0:
             return False
         entry.since = monotonic()
         return True
 
     def reply(
-        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+        self, message: Message, body: Any, number: int, kind: str, *, sender: str, nonce: str
     ) -> None:
         """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
         group = self.group.name
         self._engine.run(
-            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
+            reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
         )
 
     def fetch(self, limit: int, settled: Settled) -> float:
@@ -134,65 +143,76 @@ class PrefetchBuffer:
             amount = want - len(self.messages)
             taken = self.member.receive(shard, amount, settled.pop(shard, ()))
             self._fetched += len(taken.entries)
-            self.settle({shard: self.add(shard, taken)})
+            dead_letters = self.add(shard, taken)
+            self.settle({shard: dead_letters})
             if taken.entries or taken.more:
                 wait_s = 0
             elif taken.next_due_ms is not None:
                 wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
-        self.settle(settled)
+        self.settle(settled)  # for the shards that were not asked
         self._fetched_s = monotonic()
         return wait_s
 
     def _batch_size(self) -> int:
         """Returns how many messages the consumer takes in half of PREFETCH_S, by its last batch."""
-        growth = PREFETCH_S / 2 / max(monotonic() - self._fetched_s, PREFETCH_S / 4)
+        # The lower bound lets a batch be at most twice as large as the last one.
+        last_batch_took_s = max(monotonic() - self._fetched_s, PREFETCH_S / 4)
+        growth = PREFETCH_S / 2 / last_batch_took_s
         return min(self.prefetch, int(self._fetched * growth))
 
     def take_ready(self, limit: int) -> list[PrefetchedMessage]:
         """Like `take`, but takes none if one needs a call to Redis, which is rare."""
-        found = list(islice(self.messages, limit))
+        batch = list(islice(self.messages, limit))
         stale_since = self.stale_since()
-        for each in found:
-            if each.entry.since < stale_since or each.entry.lost or not each.entry.given.counted:
+        for prefetched in batch:
+            entry = prefetched.entry
+            if entry.since < stale_since or entry.lost or not entry.received.counted:
                 return []
-        for _ in found:
+        for _ in batch:
             if not self.messages:  # a signal handler has closed it
                 return []
             self.messages.popleft().entry.started = True
-        return found
+        return batch
 
     def take(self, limit: int) -> list[PrefetchedMessage]:
         """Takes up to `limit` messages for a handler. After an error all are still here.
 
         Each counts as delivered, and has its whole visibility timeout left.
         """
-        found = list(islice(self.messages, limit))
+        batch = list(islice(self.messages, limit))
         stale_since = self.stale_since()
+        # Redis must confirm entries that have waited too long, or whose delivery is not counted.
         unsure = [
-            each.entry
-            for each in found
-            if each.entry.since < stale_since or not each.entry.given.counted
+            prefetched.entry
+            for prefetched in batch
+            if prefetched.entry.since < stale_since or not prefetched.entry.received.counted
         ]
         if unsure:
             self._start(unsure)
-        for _ in range(min(len(found), len(self.messages))):  # a signal handler may have closed it
+        for _ in range(min(len(batch), len(self.messages))):  # a signal handler may have closed it
             prefetched = self.messages.popleft()
             if prefetched.entry.lost:
                 self.returned(prefetched)
             else:
                 prefetched.entry.started = True
                 self.delivered(prefetched)
-        return [each for each in found if each.entry.started and not each.entry.lost]
+        return [
+            prefetched
+            for prefetched in batch
+            if prefetched.entry.started and not prefetched.entry.lost
+        ]
 
     def _start(self, entries: Sequence[EntryAck]) -> None:
         """Begins deliveries in Redis. Marks the entries that it does not hold any more."""
         for shard in {entry.shard for entry in entries}:
-            held = [each for each in entries if each.shard == shard and each.given.place != GAP]
-            for some in chunks(held, START_PAGE):
+            held = [
+                entry for entry in entries if entry.shard == shard and entry.received.place != GAP
+            ]
+            for page in chunks(held, START_PAGE):
                 started = self._engine.run(
-                    start_deliveries(shard, self.consumer, [one.given for one in some])
+                    start_deliveries(shard, self.consumer, [entry.received for entry in page])
                 )
-                for entry, is_started in zip(some, started, strict=True):
+                for entry, is_started in zip(page, started, strict=True):
                     entry.lost = not is_started and not entry.settled
 
     def maintain_every_s(self) -> float:
@@ -209,34 +229,37 @@ class PrefetchBuffer:
     def _maintain_messages(self) -> None:
         """Gives messages that have waited for too long back to the group, uncounted."""
         if self.messages and self._fetched_s < monotonic() - PREFETCH_S:
+            # By id, since the events of one entry share it.
             unused = {
-                id(each.entry): each.entry
-                for each in self.messages
-                if not each.entry.started and each.entry.given.place != GAP
+                id(prefetched.entry): prefetched.entry
+                for prefetched in self.messages
+                if not prefetched.entry.started and prefetched.entry.received.place != GAP
             }
             self.settle(settlements("r", list(unused.values())))
-            self.messages = deque(each for each in self.messages if id(each.entry) not in unused)
+            self.messages = deque(
+                prefetched for prefetched in self.messages if id(prefetched.entry) not in unused
+            )
 
     def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
         """Keeps fetched messages. Returns how to settle entries that cannot be read."""
         unreadable: list[ReceivedEntry] = []
         now = monotonic()
         accept = self.accept
-        for given in fetched.entries:
-            entry = EntryAck(given, shard, 1, now)
+        for received in fetched.entries:
+            entry = EntryAck(received, shard, 1, now)
             try:
-                if given.place[0] != EVENTS:
-                    accept(PrefetchedMessage(given.message(), entry))
+                if received.place[0] != EVENTS:
+                    accept(PrefetchedMessage(received.message(), entry))
                     continue
-                found = [
-                    PrefetchedMessage(message, entry) for message in read_messages(shard, given)
+                events = [
+                    PrefetchedMessage(message, entry) for message in read_messages(shard, received)
                 ]
             except READ_ERRORS:
-                found = []
-            if not found:
-                unreadable.append(given)
-            entry.open_messages = len(found)
-            self.messages += found
+                events = []
+            if not events:
+                unreadable.append(received)
+            entry.open_messages = len(events)
+            self.messages += events
         return settle_all("d", unreadable, reason=UNREADABLE)
 
     def accept(self, prefetched: PrefetchedMessage) -> None:
@@ -255,6 +278,6 @@ class PrefetchBuffer:
 
     def drain(self) -> Settled:
         """Empties the buffer. Returns how to give the messages back."""
-        entries = {id(each.entry): each.entry for each in self.messages}
+        entries = {id(prefetched.entry): prefetched.entry for prefetched in self.messages}
         self.messages.clear()
         return settlements("r", [entry for entry in entries.values() if entry.finish()])

@@ -29,7 +29,7 @@ class Command(BaseCommand):
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--settings")
         parser.add_argument("--pythonpath")
-        words = parser.parse_known_args(argv[2:])[1]
+        _, words = parser.parse_known_args(argv[2:])  # after `manage.py coordq`
         try:
             self.check(tags=["coordq"])
         except CommandError as error:

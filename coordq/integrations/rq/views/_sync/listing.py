@@ -75,13 +75,14 @@ class _AsyncJobSearch(TaskSearch):
         self._jobs: dict[str, Task] = {}
         if queue != wanted.queue:  # ordinary tasks may be in a queue with the name of RQ's
             self.positions |= {f"{source} {queue}": "" for source in self.positions}
-        own = [one for one in rq_queues if wanted.queue in {"", queue_of_tasks(one)}]
-        states = [one for one in _WAITING_IN if wanted.state in {None, one} and not wanted.tenant]
-        self.positions = {
-            f"{state.letter} rq {one}": "" for state in states for one in own
-        } | self.positions
+        names = [name for name in rq_queues if wanted.queue in {"", queue_of_tasks(name)}]
+        states = [state for state in _WAITING_IN if wanted.state in {None, state}]
+        if not wanted.tenant:  # jobs have none
+            sources = [f"{state.letter} rq {name}" for state in states for name in names]
+            self.positions = dict.fromkeys(sources, "") | self.positions
 
     def _scan(self, source: str, position: str, want: int) -> Scan:
+        """Reads a page of one source. In RQ's lists and registries, the position is an index."""
         letter, place, *queues = source.split(" ", 2)
         if place != "rq":
             return super()._scan(source, position, want)
@@ -98,14 +99,16 @@ class _AsyncJobSearch(TaskSearch):
                 if self._wanted.since_ms <= task.since_ms < self._wanted.until_ms:
                     self._jobs[task.id] = task
                     rows.append(ScanRow(task.id, task.since_ms, str(after), shard=_IN_RQ))
-        return Scan(rows, len(ids), str(first + amount) if len(ids) == amount else "")
+        next_position = str(first + amount) if len(ids) == amount else ""
+        return Scan(rows, len(ids), next_position)
 
     def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
+        """Loads the tasks of rows, without the earlier runs of jobs that went on in RQ."""
         tasks = super()._load([row for row in rows if row.shard != _IN_RQ])
-        runs = (one for one in tasks if not (job_id_of(one) and is_continued(one)))
+        runs = (task for task in tasks if not (job_id_of(task) and is_continued(task)))
         named = name_jobs(self._engine, runs)
         named += [self._jobs[row.id] for row in rows if row.shard == _IN_RQ]
-        return [one for one in named if _has_name(one, self._name)]
+        return [task for task in named if _has_name(task, self._name)]
 
 
 def _has_name(task: Task, name: str) -> bool:
@@ -119,7 +122,8 @@ def name_jobs(engine: Engine, listed: Iterable[Task]) -> list[Task]:
     """
     named = []
     for task in listed:
-        if not (job_id := job_id_of(task)):
+        job_id = job_id_of(task)
+        if not job_id:
             named.append(task)
             continue
         job = jobs.read_job(engine, job_id)
@@ -130,7 +134,7 @@ def name_jobs(engine: Engine, listed: Iterable[Task]) -> list[Task]:
 
 
 def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
-    """A row for a job that has no task yet."""
+    """Returns a row for a job that has no task yet."""
     spec = TaskSpec(queue_of_tasks(queue), TASK_NAME, max_attempts=1)
     args = {"job": job.id, "queue": queue, "description": job.description}
     return Task(
@@ -159,15 +163,20 @@ def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
         key = keys.queue(rq_queue)
         ready = try_command(engine, "LLEN", key) or 0
         scheduled = try_command(engine, "ZCARD", keys.scheduled(rq_queue)) or 0
-        oldest_ms = -1
-        if ready and (first := try_command(engine, "LINDEX", key, 0)):
-            at = try_command(
-                engine, "HGET", keys.job(first.decode(errors="replace")), "enqueued_at"
-            )
-            oldest_ms = max(0, redis_now_ms() - since) if (since := read_time(at)) else -1
+        oldest_ms = _age_of_first_job_ms(engine, key) if ready else -1
         backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
         queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
     return replace(stats, queues=tuple(queues[name] for name in sorted(queues)))
+
+
+def _age_of_first_job_ms(engine: Engine, queue_key: str) -> int:
+    """Returns how long the first job of one of RQ's queues has waited; -1 if that is unknown."""
+    job_id = try_command(engine, "LINDEX", queue_key, 0)
+    if not job_id:
+        return -1
+    job_key = keys.job(job_id.decode(errors="replace"))
+    enqueued_ms = read_time(try_command(engine, "HGET", job_key, "enqueued_at"))
+    return max(0, redis_now_ms() - enqueued_ms) if enqueued_ms else -1
 
 
 def _queue_names(engine: Engine) -> list[str]:
