@@ -36,6 +36,12 @@ def load(
         (load(3, None, 0.45, idle_s=999), 3, "two would have 0.68 to do: too close to 0.7"),
         (load(3, None, 0.40, idle_s=999), 2, "two would have 0.60 to do: room to spare"),
         (load(3, 60, 0.0, idle_s=999), 3, "something waits, for whatever reason"),
+        (load(2, 5, 1.0), 3, "they have waited exactly long enough"),
+        (load(3, 5, 0.0, idle_s=999), 3, "a wait that could grow it keeps it from shrinking"),
+        (load(3, 4, 0.0, idle_s=999), 2, "a shorter wait does not"),
+        (load(3, None, 0.0, idle_s=999, serving=2), 3, "no shrinking while one is starting"),
+        (load(2, None, 0.1, idle_s=999), 1, "the other one can take over"),
+        (load(4, 9, 0.7), 5, "at its target it grows by exactly one"),
         (load(0, None, 0.0), 1, "below the least, at once"),
         (load(12, None, 1.0), 8, "above the most, at once"),
     ],
@@ -51,8 +57,14 @@ def test_a_group_may_scale_to_zero() -> None:
 
     assert decide(load(1, None, 0.0, idle_s=30), rule) == 0
     assert decide(load(1, 0.1, 0.0, idle_s=30), rule) == 1, "something is ready"
+    assert decide(load(1, None, 0.01, idle_s=30), rule) == 1, "the last worker runs a task"
     assert decide(load(0, None, 0.0), rule) == 0
     assert decide(load(0, 0.0, 0.0), rule) == 1, "at once: nobody else is there"
+
+
+def test_a_group_at_most_doubles() -> None:
+    """A low target would otherwise ask for ten times as many workers at once."""
+    assert decide(load(2, 9, 1.0), ScalingRule(1, 100, utilisation=0.1)) == 4
 
 
 loads = st.builds(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
 from typing import Any
 from urllib.request import urlopen
 
@@ -11,8 +12,9 @@ import pytest
 
 from coordq import Client
 from coordq.engine.async_engine import open_async_engine
-from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
+from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint, measure
 from coordq.work.process.health_server import HealthServer
+from coordq.work.tasks.queues.calls import read_queue
 from tests.fixtures.processes import NewSupervisor
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
@@ -49,6 +51,17 @@ def test_load_counts_ready_and_running_tasks(url: str) -> None:
     assert set(seen["queues"]) == {"mail", "news", "later"}
     assert seen["queues"]["later"]["load"] == 0
     assert seen["oldest_ready_s"] > 0
+
+
+def test_a_paused_queue_adds_only_its_running_tasks_to_the_load() -> None:
+    """More workers could not start its other tasks, however old these are."""
+    active = replace(read_queue("a", [], 1500), ready=1, running=2, scheduled=4)
+    paused = replace(read_queue("b", [], 9000), ready=8, running=16, paused=True)
+
+    figures = measure([active, paused])
+
+    assert (figures["load"], figures["ready"], figures["scheduled"]) == (19, 9, 4)
+    assert figures["oldest_ready_s"] == 1.5
 
 
 def test_queues_can_be_selected(url: str) -> None:

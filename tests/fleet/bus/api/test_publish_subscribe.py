@@ -145,6 +145,8 @@ def test_task_events_are_topics(client: Client) -> None:
         for each in found:
             assert each is not None
             assert (each.topic, each.message.kind) == ("task.ready", "event")
+            # The three share one stream entry, which only the last ack may release.
+            assert client.bus.group(messages.group.name).in_flight == 1
             each.ack()
 
         assert {each.body["id"] for each in found if each} == {one.id for one in handles}

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from itertools import combinations
 from typing import Any, cast
 
 from coordq import Agent
-from coordq.fleet.bus.calls.receive import ReceivedEntry
+from coordq.fleet.bus.calls.receive import SUSPECT, ReceivedEntry
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.fleet.bus.model import Message
+from tests.waiting import wait_until_async
 
 NO_CONSUMER = cast("ShardConsumer", None)
 """Stands for the consumer that received a message."""
@@ -148,9 +151,7 @@ def test_handlers_take_turns() -> None:
 
 def test_critical_messages_start_before_those_taken_ahead() -> None:
     """Among themselves they keep their order."""
-    dispatcher = MessageDispatcher(
-        agent.listeners.values(), handle=cast("Any", None), on_room=lambda: None, slots=2
-    )
+    dispatcher = new_dispatcher(slots=2)
     for number, priority in enumerate(["normal", "critical", "normal", "critical"]):
         dispatcher.add(NO_CONSUMER, claim("a", number, priority))
 
@@ -168,9 +169,7 @@ def test_number_of_prefetched_messages_depends_on_the_duration() -> None:
         return True
 
     dispatcher, _ = run(slow, "a", slots=2)
-    fresh = MessageDispatcher(
-        agent.listeners.values(), handle=cast("Any", None), on_room=lambda: None, slots=2
-    )
+    fresh = new_dispatcher(slots=2)
 
     listener = agent.listeners["@ada.first"]
     assert dispatcher.room_of(listener) == fresh.room_of(listener) == 2
@@ -180,11 +179,98 @@ def test_number_of_prefetched_messages_depends_on_the_duration() -> None:
 
 def test_messages_that_have_not_started_can_be_released() -> None:
     """A draining worker leaves them to others."""
-    dispatcher = MessageDispatcher(
-        agent.listeners.values(), handle=cast("Any", None), on_room=lambda: None, slots=2
-    )
+    dispatcher = new_dispatcher(slots=2)
     for number in range(3):
         dispatcher.add(NO_CONSUMER, claim("a", number))
 
     assert [one.id for _, one in dispatcher.clear()] == ["0", "1", "2"]
     assert not dispatcher.busy
+
+
+def new_dispatcher(handle: Any = None, *, slots: int) -> MessageDispatcher:
+    return MessageDispatcher(
+        agent.listeners.values(), handle=handle, on_room=lambda: None, slots=slots
+    )
+
+
+def test_only_stale_prefetched_messages_are_given_back() -> None:
+    """Events stay however old they are, since several of them are settled as one."""
+    dispatcher = new_dispatcher(slots=2)
+    stale, event, fresh = claim("a", 0), claim("a", 1), claim("b", 2)
+    event.entry.received = event.entry.received._replace(place="etask.ready")
+    fresh.entry.taken_s = math.inf
+    for message in (stale, event, fresh):
+        dispatcher.add(NO_CONSUMER, message)
+
+    assert [message for _, message in dispatcher.remove_stale_prefetch()] == [stale]
+    assert [message for _, message in dispatcher.clear()] == [event, fresh]
+    assert not dispatcher.busy
+
+
+def test_slots_of_an_older_child_count_until_it_frees_them() -> None:
+    """A listener's concurrency must hold while its process is being replaced."""
+    dispatcher = new_dispatcher(slots=8)
+    listener = agent.listeners["@ada.second"]
+    for held, room in [(2, 0), (1, 1), (0, 2)]:
+        dispatcher.set_held_by_predecessors({listener.name: held})
+
+        assert dispatcher.room_of(listener) == room
+        assert dispatcher.slots_in_use()[listener.name] == 0
+
+
+def test_a_suspect_runs_alone() -> None:
+    """Otherwise a crash would be blamed on its neighbours too."""
+    log: list[str] = []
+
+    async def handle(_: ShardConsumer, message: MessageClaim) -> bool:
+        log.append(message.id)
+        for _turn in range(10):  # long enough for any other to begin
+            await asyncio.sleep(0)
+        log.append(message.id)
+        return True
+
+    async def play() -> None:
+        dispatcher = new_dispatcher(handle, slots=8)
+        suspect = claim("a", 1)
+        suspect.entry.received = suspect.entry.received._replace(suspicion=SUSPECT)
+        for message in (claim("a", 0), suspect, claim("a", 2)):
+            dispatcher.add(NO_CONSUMER, message)
+        dispatcher.start_ready()
+        await wait_until_async(lambda: not dispatcher.busy)
+
+    asyncio.run(play())
+
+    assert "".join(log) == "001122"
+
+
+def test_a_waiting_handler_lends_its_slot_once() -> None:
+    """It takes the slot back when it goes on, and frees it when it ends."""
+    free_slots: list[int] = []
+
+    async def handle(_: ShardConsumer, message: MessageClaim) -> bool:
+        for waiting in (True, True, False, True):
+            dispatcher.set_waiting(message, waiting=waiting)
+            free_slots.append(dispatcher.room())
+        return True
+
+    async def play() -> None:
+        dispatcher.add(NO_CONSUMER, claim("a", 0))
+        dispatcher.start_ready()
+        await wait_until_async(lambda: not dispatcher.busy)
+
+    dispatcher = new_dispatcher(handle, slots=1)
+    asyncio.run(play())
+
+    assert free_slots == [1, 1, 0, 1]
+    assert dispatcher.slots_in_use()["@ada.first"] == 0
+
+
+def test_an_entry_of_events_is_settled_last_and_by_its_worst_outcome() -> None:
+    """An event that must be retried is not lost with one that was acknowledged."""
+    for milder, worse in combinations("axdprn", 2):
+        for earlier, later in [(milder, worse), (worse, milder)]:
+            entry = ReceivedEntryState(claim("a", 0).entry.received, left=2)
+
+            assert not entry.end_message(earlier, reason=earlier)
+            assert entry.end_message(later, reason=later)
+            assert (entry.action, entry.reason) == (worse, worse)
