@@ -221,3 +221,219 @@ class DUE:
 
 
 # -- Messages and the other features --------------------------------------------------------------
+
+
+class LANE:
+    """The priority of a message. It is the first letter of the name of its stream."""
+
+    CRITICAL: Final = "c"
+    """It is delivered before all others."""
+    NORMAL: Final = "n"
+    """The default."""
+    LOW: Final = "l"
+    """It is delivered last, and may be shed."""
+    EVENTS: Final = "e"
+    """The name stands for the shard's stream of events. A topic follows."""
+
+
+class CHANNEL:
+    """The first character of a channel that is not a topic."""
+
+    MAILBOX: Final = "@"
+    """An agent's mailbox. Its group has the same name."""
+    BROADCAST: Final = "*"
+    """It reaches all mailboxes."""
+    SESSION: Final = "~"
+    """The turns of a session."""
+    ONE_GROUP: Final = "!"
+    """The dead letters that were requeued for one group."""
+
+
+class MEMBERSHIP:
+    """The state of a group in HASH `bus:channel-groups:<channel>`."""
+
+    ACTIVE: Final = "+"
+    """It subscribes to the channel."""
+    LEAVING: Final = "-"
+    """It no longer subscribes, but its messages have not all been dropped."""
+
+
+class CONSUMER:
+    """Reserved names of consumers."""
+
+    NOBODY: Final = "-"
+    """It holds the entries that were returned, until they are delivered again."""
+
+
+class ENTRY_FIELD:
+    """The fields of a stream entry that holds a message, a turn or events."""
+
+    COMPACT: Final = "m"
+    """The header, a newline and the body. The entry has no other field."""
+    HEADER: Final = "h"
+    """The header, as JSON."""
+    BODY: Final = "b"
+    """The body."""
+    EXPIRES: Final = "x"
+    """When the message expires, in milliseconds."""
+    ORIGINAL_CHANNEL: Final = "c"
+    """The channel to which a requeued message was first published."""
+    RECIPIENTS: Final = "t"
+    """Whom a turn is for: `*`, or names with a space before and after each."""
+    SPEAKER: Final = "f"
+    """Who has spoken a turn."""
+    EVENTS: Final = "e"
+    """The text that `lib/event` writes."""
+
+
+class CHANNEL_FIELD:
+    """The short fields of HASH `bus:ch:<channel>`."""
+
+    VERSION: Final = "v"
+    """The value of `bus:version` when its groups were last matched."""
+    USED_BYTES: Final = "b"
+    """The size of all its messages."""
+    FULL_AT: Final = "w"
+    """When a publisher last found it full, in milliseconds. A lane follows."""
+
+
+class GROUP_FIELD:
+    """The short fields of HASH `bus:g:<group>`."""
+
+    LAST_EVENT: Final = "e"
+    """The last entry of the stream of events that the group has read."""
+
+
+class DEAD_FIELD:
+    """The fields of an entry of STREAM `bus:dead`."""
+
+    GROUP: Final = "g"
+    """The group that did not handle the message. Empty for all that had not read it."""
+    CHANNEL: Final = "c"
+    """The channel to which it was published."""
+    LANE: Final = "l"
+    """Its lane."""
+    REASON: Final = "r"
+    """Why it is a dead letter."""
+    DELIVERIES: Final = "n"
+    """How often it was delivered."""
+    HEADER: Final = "h"
+    """Its header."""
+    BODY: Final = "b"
+    """Its body."""
+    TRACEBACK: Final = "t"
+    """The traceback of its listener, if there is one."""
+
+
+class REPLY_FIELD:
+    """The fields of an entry of STREAM `bus:replies:<asker>`."""
+
+    REQUEST: Final = "a"
+    """The id of the message that is answered."""
+    NUMBER: Final = "n"
+    """Which part of the answer it is, from 1."""
+    KIND: Final = "w"
+    """`part`, `last` or `error`."""
+    SENDER: Final = "f"
+    """Who answers."""
+    BODY: Final = "b"
+    """The body, as JSON."""
+    GROUP: Final = "g"
+    """The group that answers."""
+    DELIVERY: Final = "d"
+    """A nonce that all parts of one answer share."""
+    QUESTION: Final = "q"
+    """The number of the question among those of the asker."""
+
+
+class SETTLEMENT:
+    """What a consumer does with a message that it holds."""
+
+    ACK: Final = "a"
+    """It has handled the message."""
+    NACK: Final = "n"
+    """It has failed, so the message is delivered again after a delay."""
+    RETURN: Final = "r"
+    """It has not begun, so the delivery does not count."""
+    DEFER: Final = "p"
+    """As `RETURN`, but the message then waits for one listener."""
+    DEAD_LETTER: Final = "d"
+    """The message becomes a dead letter."""
+    DROP: Final = "x"
+    """The message ends without a dead letter."""
+    RUN_ALONE: Final = "s"
+    """It keeps a message that is suspected of crashes, and begins to run it alone."""
+
+
+class RECEIVE_MODE:
+    """What may follow the digit in the argument `join` of `bus/ack_and_receive`."""
+
+    PREFETCH: Final = "p"
+    """The consumer fetches messages before a handler is free for them."""
+
+
+class SUSPICION:
+    """Whether a message is suspected of crashing workers."""
+
+    NONE: Final = "-"
+    """It is not."""
+    SUSPECT: Final = "s"
+    """It has to run alone."""
+    RUNS_ALONE: Final = "r"
+    """It is running alone."""
+    CRASHED_ALONE: Final = "c"
+    """Its worker crashed while it ran alone."""
+
+
+class BUS_CLEANUP:
+    """The phase of `bus/cleanup`, which is the first letter of its cursor."""
+
+    GROUPS: Final = "g"
+    """It removes abandoned groups."""
+    CHANNELS: Final = "c"
+    """It drops the messages of removed groups, and deletes unused channels."""
+    END: Final = "e"
+    """It deletes the keys of removed groups."""
+
+
+class PARTICIPANT:
+    """The state of a participant of a session, and the change that leads to it."""
+
+    JOINED: Final = "j"
+    """The participant reads the session and may speak."""
+    INVITED: Final = "i"
+    """A place is reserved for the participant."""
+    LEFT: Final = "l"
+    """The participant has left."""
+
+
+class AGENT_KIND:
+    """Where a registered agent runs."""
+
+    HOSTED: Final = "w"
+    """Workers host it."""
+    EXTERNAL: Final = "o"
+    """It runs outside workers, and sends its own heartbeats."""
+
+
+class BREAKER_FIELD:
+    """The prefixes of fields of HASH `breaker:<subject>`."""
+
+    BUCKET: Final = "b"
+    """The counts of a tenth of the window. A digit follows."""
+    TRIAL: Final = "@"
+    """Until when a trial call may take. Its token follows."""
+
+
+class TOPOLOGY_FIELD:
+    """The short fields of HASH `topology`."""
+
+    VERSION: Final = "v"
+    """How often the topology was changed."""
+
+
+class DELTA_FIELD:
+    """The fields of an entry of STREAM `plan-deltas:<name>`."""
+
+    DELTA: Final = "d"
+    """A replica's edits. Empty in an entry that only wakes the replicas."""

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    who has counted: one start of a worker, or one claim of an agent outside workers
 ARGV[2]  keep_ms   for so long the source may repeat this call
-ARGV[3...]         agents, at most 100, each:
+ARGV[3...] agents  at most 100, each:
          name      of the agent
          counts    "<succeeded> <failed> <worked_ms>": all that the source has counted
          saved     the same of its last call that got a reply; used when Redis has forgotten the source
@@ -26,19 +26,25 @@ local function parse(text)
   return succeeded and { tonumber(succeeded), tonumber(failed), tonumber(worked_ms) }
 end
 
+local function count_runs(counts)
+  local succeeded, failed = unpack(counts)
+  return succeeded + failed
+end
+
 -- first, as Redis allows it at maxmemory: work that was accepted is counted when Redis is full
 redis.call('PEXPIRE', source_key, ARG.keep_ms)
-for at = 3, #ARGV, 3 do
-  local name, counts = ARGV[at], parse(ARGV[at + 1])
-  local saved = parse(redis.call('HGET', source_key, name)) or parse(ARGV[at + 2])
-  if counts[1] + counts[2] > saved[1] + saved[2] then
+for at = ARG_INDEX.agents, #ARGV, 3 do
+  local name, counts_text, saved_text = unpack(ARGV, at, at + 2)
+  local counts = parse(counts_text)
+  local saved = parse(redis.call('HGET', source_key, name)) or parse(saved_text)
+  if count_runs(counts) > count_runs(saved) then
     local total = parse(redis.call('HGET', totals_key, name)) or { 0, 0, 0 }
     for i = 1, 3 do
       total[i] = string.format('%.0f', total[i] + math.max(0, counts[i] - saved[i]))
     end
     redis.call('ZADD', updated_key, now, name)
     redis.call('HSET', totals_key, name, table.concat(total, ' '))
-    redis.call('HSET', source_key, name, ARGV[at + 1])
+    redis.call('HSET', source_key, name, counts_text)
     if redis.call('ZCARD', updated_key) > AGENTS_MAX then
       redis.call('HDEL', totals_key, redis.call('ZPOPMIN', updated_key)[1])
     end

@@ -11,9 +11,9 @@ Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they st
 --- @include agents/lib/agents
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local left = {} -- removed pairs are gone, so the cursor only has to be other than ""
+local offline = {} -- removed pairs are gone, so the cursor only has to be other than ""
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARG.worker, 100)) do
-  if work_left <= 0 then return { ARG.cursor .. '+', left } end
-  if remove_host(ARG.worker, name) then left[#left + 1] = name end
+  if budget <= 0 then return { ARG.cursor .. '+', offline } end
+  if remove_host(ARG.worker, name) then offline[#offline + 1] = name end
 end
-return { '', left }
+return { '', offline }

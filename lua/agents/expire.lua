@@ -16,19 +16,18 @@ Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local left, added = 0, 0
+local went_offline, stand_ins_added = 0, 0
 
 -- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes on, or "".
 local function check_workers(from)
-  while work_left > 0 do
+  while budget > 0 do
     local pair =
       redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
     if not pair then return '' end
     local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
     local alive = is_alive(worker)
-    if not alive and remove_host(worker, name) then left = left + 1 end
-    from = '(' .. (alive and worker .. '!' or pair)
-    spend_work(2)
+    if not alive and remove_host(worker, name) then went_offline = went_offline + 1 end
+    from, budget = '(' .. (alive and worker .. '!' or pair), budget - 2
   end
   return from
 end
@@ -38,14 +37,13 @@ local function check_external(name)
     return
   end
   note_offline(name, 'its heartbeats stopped')
-  left = left + 1
-  spend_work(10)
+  went_offline, budget = went_offline + 1, budget - 10
 end
 
 local function named_stand_ins(name)
   local agent = load_agent(name)
   if not agent then return {} end
-  spend_work(10 + #agent.profile / WORK.BYTES_PER_UNIT)
+  budget = budget - 10 - #agent.profile / COMMAND_BYTES
   for _, text in ipairs({ agent.override, agent.profile }) do
     if string.find(text, '"stand_ins"', 1, true) then
       local _, facts = pcall(cjson.decode, text)
@@ -62,7 +60,7 @@ local function check_offline(name)
   end
   for _, by in ipairs(named_stand_ins(name)) do
     if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
-      added = added + 1
+      stand_ins_added = stand_ins_added + 1
       return
     end
   end
@@ -74,4 +72,4 @@ if state.from ~= '' then state.from = check_workers(state.from) end
 local stopped = state.from ~= ''
   or scan_members('HSCAN', KEYS[1] .. 'external-agents', state.external, check_external)
   or scan_members('HSCAN', KEYS[1] .. 'offline-agents', state.offline, check_offline)
-return { stopped and cjson.encode(state) or '', { left }, { added } }
+return { stopped and cjson.encode(state) or '', { went_offline }, { stand_ins_added } }

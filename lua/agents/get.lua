@@ -19,48 +19,76 @@ Returns  {cursor, now_ms, revision, all, {name, record, ...}, {name, text, ...},
 --- @include lib/clock
 --- @include supervisor/lib/scan_fleet
 local since, moved_key = tonumber(ARG.since), KEYS[1] .. 'agents:moved'
-local revision = tonumber(
-  string.sub(string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*'), 1, 16)
-) or 0
-local oldest = tonumber(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES')[2] or '0')
-local CHANGES_MAX, cursors, records = 200, ARG.cursor ~= '' and cjson.decode(ARG.cursor), {}
-local all = since == 0 or since > revision or since < oldest
-if not cursors then
-  local changed = not all
-      and since < revision
-      and redis.call('ZRANGEBYSCORE', moved_key, '(' .. ARG.since, '+inf', 'LIMIT', 0, CHANGES_MAX)
-    or {}
-  all = all or #changed == CHANGES_MAX
-  for i, name in ipairs(all and {} or changed) do
-    records[2 * i - 1], records[2 * i] = name, redis.call('HGET', KEYS[1] .. 'agents', name)
+local revision_digits = string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*')
+local revision = tonumber(string.sub(revision_digits, 1, 16)) or 0
+
+-- Whether ZSET agents:moved has every change since the caller's revision.
+local function knows_changes()
+  local _, oldest = unpack(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES'))
+  return since ~= 0 and since <= revision and since >= tonumber(oldest or '0')
+end
+
+-- Returns {name, record, ...} of the agents that have changed, or nil if they are too many.
+local function read_changed()
+  local CHANGES_MAX = 200
+  if since == revision then return {} end
+  local names =
+    redis.call('ZRANGEBYSCORE', moved_key, '(' .. ARG.since, '+inf', 'LIMIT', 0, CHANGES_MAX)
+  if #names == CHANGES_MAX then return nil end
+  local records = {}
+  for i, name in ipairs(names) do
+    records[2 * i - 1] = name
+    records[2 * i] = redis.call('HGET', KEYS[1] .. 'agents', name)
   end
-  local live = ARG.live == '1' and '0' or nil
-  local presence = (live or all or since < revision) and '0' or nil
-  cursors = {
-    agents = all and '0' or nil,
-    ['stand-ins'] = '0',
-    ['external-agents'] = presence,
-    ['offline-agents'] = presence,
-    workers = live,
-    ['agent-totals'] = live,
-  }
+  return records
+end
+
+-- Returns the first cursor of each key that has to be read.
+local function first_cursors(all)
+  local cursors = { ['stand-ins'] = '0' }
+  if all then cursors.agents = '0' end
+  if ARG.live == '1' or all or since < revision then
+    cursors['external-agents'] = '0'
+    cursors['offline-agents'] = '0'
+  end
+  if ARG.live == '1' then
+    cursors.workers = '0'
+    cursors['agent-totals'] = '0'
+  end
+  return cursors
+end
+
+-- Returns a page of totals without the agents that are not registered.
+local function only_registered(page)
+  if not page then return false end
+  local totals = {}
+  for i = 1, #page, 2 do
+    if redis.call('HEXISTS', KEYS[1] .. 'agents', page[i]) == 1 then
+      totals[#totals + 1], totals[#totals + 2] = page[i], page[i + 1]
+    end
+  end
+  return totals
+end
+
+local all = not knows_changes()
+local changed, cursors
+if ARG.cursor == '' then
+  if not all then changed = read_changed() end
+  all = changed == nil
+  cursors = first_cursors(all)
+else
+  cursors = cjson.decode(ARG.cursor)
 end
 local cursor, pages = scan_fleet(cursors)
-local stored, totals = pages['agent-totals'], pages['agent-totals'] and {}
-for i = 1, stored and #stored or 0, 2 do
-  if redis.call('HEXISTS', KEYS[1] .. 'agents', stored[i]) == 1 then
-    totals[#totals + 1], totals[#totals + 2] = stored[i], stored[i + 1]
-  end
-end
 return {
   cursor,
   now,
   string.format('%d', revision),
   all and 1 or 0,
-  pages.agents or records,
+  pages.agents or changed or {},
   pages['stand-ins'] or false,
   pages['external-agents'] or false,
   pages['offline-agents'] or false,
   pages.infos,
-  totals or false,
+  only_registered(pages['agent-totals']),
 }

@@ -15,11 +15,10 @@ local name = ARG.name
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local agent = load_agent(name)
 if not agent then return 0 end
-if agent.kind == 'w' then return -1 end
+if agent.kind == AGENT_KIND.HOSTED then return -1 end
 local known = redis.call('HGET', KEYS[1] .. 'external-agents', name)
-local ttl_ms = tonumber(
-  known and string.match(known, '^%d+ (%d+)') or cjson.decode(agent.profile).ttl_ms or 30000
-)
+local last_ttl_ms = known and string.match(known, '^%d+ (%d+)')
+local ttl_ms = tonumber(last_ttl_ms or cjson.decode(agent.profile).ttl_ms or 30000)
 local was_online = is_external(name)
 redis.call(
   'HSET',

@@ -8,7 +8,7 @@ ARGV[2]  expected  the version it must have
 ARGV[3]  override  JSON on one line: replaces the override before; {} for none
 ARGV[4]  who       the operator: one word
 
-Returns  {verdict, number}
+Returns  {status, number}
          ok        number: its version now; unchanged when the override was the same
          conflict  number: its version, which is not the expected one; nothing was changed
          unknown   there is no such agent

@@ -9,7 +9,7 @@ ARGV[3]  ttl_ms    how long it counts as online without a heartbeat, see agents/
 ARGV[4]  load      0 idle to 1 busy, as text; "" when unknown
 ARGV[5]  expected  the version it must have, 0: it must be new; "" any
 
-Returns  {verdict, number}
+Returns  {status, number}
          ok        number: its version
          conflict  number: its version, which is not the expected one, 0 for none; nothing was changed
          hosted    number: so many workers host it, and describe it; nothing was changed
@@ -23,7 +23,7 @@ redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it 
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
 local agent = load_agent(name)
-local same = agent and agent.profile == profile and agent.kind == 'o'
+local same = agent and agent.profile == profile and agent.kind == AGENT_KIND.EXTERNAL
 if expected ~= '' and not same and tonumber(expected) ~= (agent and agent.version or 0) then
   return { 'conflict', agent and agent.version or 0 }
 end
@@ -35,6 +35,6 @@ redis.call(
   name,
   string.format('%.0f', now + tonumber(ARG.ttl_ms)) .. ' ' .. ARG.ttl_ms .. ' ' .. ARG.load
 )
-agent = set_profile(name, agent, profile, 'o', 'itself')
+agent = set_profile(name, agent, profile, AGENT_KIND.EXTERNAL, 'itself')
 if not was_online then note_online(name, (known and 'again, ' or '') .. 'outside workers') end
 return { 'ok', agent.version }

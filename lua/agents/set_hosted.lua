@@ -4,7 +4,7 @@ agents/set_hosted: replaces the list of agents that a worker hosts; shard 0 only
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    its name; it has sent a heartbeat before
-ARGV[2...]         its agents, each:
+ARGV[2...] agents  each:
          name      of the agent
          profile   JSON on one line
 last     cursor    "" to begin, then what the last call returned; "" again at the end
@@ -15,20 +15,21 @@ When two workers describe an agent differently, the last call counts: this happe
 is rolled out.
 ]]
 --- @include agents/lib/agents
-local from, worker, names, mine = tonumber(table.remove(ARGV)), ARG.worker, {}, {}
+local from, worker, names, is_hosted = tonumber(table.remove(ARGV)), ARG.worker, {}, {}
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-for i = 2, #ARGV, 2 do
-  names[#names + 1], mine[ARGV[i]] = ARGV[i], true
+for i = ARG_INDEX.agents, #ARGV, 2 do
+  names[#names + 1], is_hosted[ARGV[i]] = ARGV[i], true
 end
 if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
-for i = from or 2, #ARGV, 2 do
-  if work_left <= 0 then return { tostring(i), { changed } } end
-  local name = ARGV[i]
-  spend_work(15 + #ARGV[i + 1] / WORK.BYTES_PER_UNIT)
+for i = from or ARG_INDEX.agents, #ARGV, 2 do
+  if budget <= 0 then return { tostring(i), { changed } } end
+  local name, profile = ARGV[i], ARGV[i + 1]
+  budget = budget - 15 - #profile / COMMAND_BYTES
   local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
-  local _, is_changed = set_profile(name, load_agent(name), ARGV[i + 1], 'w', 'worker ' .. worker)
+  local _, is_changed =
+    set_profile(name, load_agent(name), profile, AGENT_KIND.HOSTED, 'worker ' .. worker)
   if is_changed then changed = changed + 1 end
   redis.call('HDEL', KEYS[1] .. 'external-agents', name)
   redis.call('ZADD', KEYS[1] .. 'agent-workers', 0, name .. ' ' .. worker)
@@ -38,7 +39,7 @@ for i = from or 2, #ARGV, 2 do
   end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
-  if work_left <= 0 then return { tostring(#ARGV + 1), { changed } } end
-  if not mine[name] then remove_host(worker, name) end
+  if budget <= 0 then return { tostring(#ARGV + 1), { changed } } end
+  if not is_hosted[name] then remove_host(worker, name) end
 end
 return { '', { changed } }

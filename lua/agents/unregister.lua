@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  name      of the agent
 ARGV[2]  forget    1: delete it | 0: it is offline
 
-Returns  {verdict, number}
+Returns  {status, number}
          gone      number: 1 when something was changed, else 0
          hosted    number: so many workers host it; nothing was changed
          unknown   there is no such agent

@@ -17,8 +17,8 @@ local breaker = load_breaker(ARG.subject)
 local why = ARG.why ~= '' and ': ' .. ARG.why or ''
 local changed = 0
 if what == 'reset' then
-  changed = (breaker.forced or breaker.state ~= 'closed' or breaker.window_totals()[1] > 0) and 1
-    or 0
+  local calls = breaker.window_totals()
+  if breaker.forced or breaker.state ~= 'closed' or calls > 0 then changed = 1 end
   redis.call('HDEL', breaker.key(), 'forced', 'who')
   breaker.forced = nil
   if changed == 1 then breaker.change_state('closed', 'reset by ' .. ARG.who .. why) end

@@ -26,23 +26,29 @@ local subject, nonce, token, outcome = ARG.subject, ARG.nonce, ARG.token, ARG.ou
 local breaker = load_breaker(subject)
 local calls, failures = tonumber(ARG.calls), tonumber(ARG.failures)
 
-local function judge()
+local function open_if_failing()
   if breaker.forced or breaker.state ~= 'closed' or failures == 0 then return end
-  local sums = breaker.window_totals()
-  if sums[1] < breaker.least then return end
-  if sums[2] >= breaker.need_failures and sums[2] >= breaker.share * sums[1] and sums[2] > 0 then
+  local window_calls, window_failures = breaker.window_totals()
+  if window_calls < breaker.least then return end
+  local threshold = math.max(breaker.need_failures, breaker.share * window_calls)
+  if window_failures > 0 and window_failures >= threshold then
     breaker.change_state(
       'open',
-      string.format('%d of %d calls failed in %g s', sums[2], sums[1], breaker.window_ms / 1000)
+      string.format(
+        '%d of %d calls failed in %g s',
+        window_failures,
+        window_calls,
+        breaker.window_ms / 1000
+      )
     )
   end
 end
 
-local function end_try()
-  local was = breaker['@' .. token]
-  redis.call('HDEL', breaker.key(), '@' .. token)
-  breaker['@' .. token] = nil
-  if not was or breaker.state ~= 'half-open' or breaker.forced then return end
+local function end_trial()
+  local was_running = breaker[BREAKER_FIELD.TRIAL .. token]
+  redis.call('HDEL', breaker.key(), BREAKER_FIELD.TRIAL .. token)
+  breaker[BREAKER_FIELD.TRIAL .. token] = nil
+  if not was_running or breaker.state ~= 'half-open' or breaker.forced then return end
   if outcome == 'bad' then
     breaker.change_state('open', 'a trial call failed')
   elseif outcome == 'good' then
@@ -54,49 +60,43 @@ local function end_try()
   end
 end
 
-if
-  redis.call(
-    'SET',
-    KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce,
-    '1',
-    'NX',
-    'PX',
-    REMEMBERED_MS
-  )
-then
+local function count_outcomes()
   if calls > 0 then
     breaker.add_calls(calls, failures)
     redis.call('HINCRBY', breaker.key(), 'calls', calls)
     if failures > 0 then redis.call('HINCRBY', breaker.key(), 'failures', failures) end
   end
   if ARG.refused ~= '0' then redis.call('HINCRBY', breaker.key(), 'refused', ARG.refused) end
-  if token ~= '' then end_try() end
-  judge()
+  if token ~= '' then end_trial() end
+  open_if_failing()
 end
 
-local allowed, mine, wait = 0, '', breaker.wait_ms()
-if breaker.forced then
-  allowed = breaker.forced == 'closed' and 1 or 0
-elseif breaker.state == 'closed' then
-  allowed = 1
-elseif ARG.ask == '1' then
-  if breaker.state == 'open' and wait == 0 then
-    breaker.change_state('half-open', 'trial calls allowed')
-  end
-  if breaker.state == 'half-open' then
-    if
-      not breaker['@' .. nonce]
-      and breaker.count_probes() + (tonumber(breaker.good or '') or 0) < breaker.probes
-    then
-      breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARG.trial_ms))
-      breaker.set_fields('@' .. nonce, breaker['@' .. nonce])
-    end
-    if breaker['@' .. nonce] then
-      allowed, mine = 1, nonce
-    else
-      wait = math.min(ASK_AGAIN_MS, breaker.recovery_ms)
-    end
-  end
+-- Returns whether the caller may make a trial call. Its nonce is the token, so a repeat finds it.
+local function begin_trial()
+  local field = BREAKER_FIELD.TRIAL .. nonce
+  if breaker[field] then return true end
+  local begun = breaker.count_probes() + (tonumber(breaker.good) or 0)
+  if begun >= breaker.probes then return false end
+  breaker[field] = string.format('%.0f', now + tonumber(ARG.trial_ms))
+  breaker.set_fields(field, breaker[field])
+  return true
 end
+
+-- Returns wait_ms, allowed and token for the reply.
+local function decide()
+  local ALLOWED, REFUSED = 1, 0
+  local wait_ms = breaker.wait_ms()
+  if (breaker.forced or breaker.state) == 'closed' then return wait_ms, ALLOWED, '' end
+  if breaker.forced or ARG.ask ~= '1' or wait_ms > 0 then return wait_ms, REFUSED, '' end
+  if breaker.state == 'open' then breaker.change_state('half-open', 'trial calls allowed') end
+  if begin_trial() then return 0, ALLOWED, nonce end
+  return math.min(ASK_AGAIN_MS, breaker.recovery_ms), REFUSED, ''
+end
+
+local nonce_key = KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce
+local is_first_call = redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS)
+if is_first_call then count_outcomes() end
+local wait_ms, allowed, new_token = decide()
 if breaker.known or calls > 0 or ARG.refused ~= '0' then breaker.touch() end
-return { breaker.state, breaker.forced or '', wait, allowed, mine, breaker.set or THRESHOLDS }
+local thresholds = breaker.set or THRESHOLDS
+return { breaker.state, breaker.forced or '', wait_ms, allowed, new_token, thresholds }

@@ -24,7 +24,7 @@ else
   redis.call('HDEL', breaker.key(), 'set')
 end
 for i = 0, TENTHS - 1 do
-  redis.call('HDEL', breaker.key(), 'b' .. i)
+  redis.call('HDEL', breaker.key(), BREAKER_FIELD.BUCKET .. i)
 end
 if breaker.known or text then breaker.touch() end
 return 1

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  group     its name
 ARGV[2]  consumer  its name
 ARGV[3]  lease_ms  how long no other can get this; 0: gives it up
-ARGV[4...]         up to 64 channels
+ARGV[4...] channels  up to 64
 
 Returns  {holder, channel, ...}
          holder   "", or the consumer that has the group: then nothing was changed
@@ -19,6 +19,7 @@ Other consumers are not kept from receiving: this is for those that need to be a
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge
+--- @include bus/lib/pending_entry
 local group, consumer, lease_ms = ARG.group, ARG.consumer, tonumber(ARG.lease_ms)
 local key, HELD_MAX = KEYS[1] .. 'bus:exclusive-consumer:' .. group, 1000
 local holder = redis.call('GET', key)
@@ -32,32 +33,46 @@ end
 -- Whether an entry that the group holds, and that is due at a moment, is not with this consumer.
 local function is_elsewhere(stream, id, due)
   if due <= now then return true end
-  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
-  return pending_entry and pending_entry[2] ~= consumer
+  local entry_holder = find_holder(stream_key(stream), group, id)
+  return entry_holder ~= nil and entry_holder ~= consumer
 end
 
-local unread_key, held, later = KEYS[1] .. 'bus:unread-index:' .. group, nil, {}
+-- Returns the set of the channels with such entries, and whether there are too many to look at.
+local function find_held_elsewhere()
+  local held =
+    redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
+  if #held == 2 * HELD_MAX then return {}, true end
+  local names = {}
+  for i = 1, #held, 2 do
+    local stream, name, id = string.match(held[i], '^(.([^ ]*)) (.+)$')
+    if name and not names[name] then
+      names[name] = is_elsewhere(stream, id, tonumber(held[i + 1]))
+    end
+  end
+  return names, false
+end
+
 local announced = {} -- channels whose groups may not know of a message yet, see bus/lib/announcement
 for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do
   announced[string.match(name, '^.?([^ ]*)')] = true
 end
+
+local held_elsewhere, holds_too_many
 local function status_of(channel)
-  local unread = redis.call('ZMSCORE', unread_key, 'c' .. channel, 'n' .. channel, 'l' .. channel)
-  if announced[channel] or unread[1] or unread[2] or unread[3] then return 1 end
-  if not held then
-    held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
-    for i = 1, #held < 2 * HELD_MAX and #held or 0, 2 do
-      local stream, name, id = string.match(held[i], '^(.([^ ]*)) (.+)$')
-      if name and not later[name] then
-        later[name] = is_elsewhere(stream, id, tonumber(held[i + 1]))
-      end
-    end
+  local HAS_ALL, HAS_UNREAD, COMES_LATER = 0, 1, 2
+  local streams = { LANE.CRITICAL .. channel, LANE.NORMAL .. channel, LANE.LOW .. channel }
+  local critical, normal, low =
+    unpack(redis.call('ZMSCORE', KEYS[1] .. 'bus:unread-index:' .. group, unpack(streams)))
+  if announced[channel] or critical or normal or low then return HAS_UNREAD end
+  if not held_elsewhere then
+    held_elsewhere, holds_too_many = find_held_elsewhere()
   end
-  return (later[channel] or #held == 2 * HELD_MAX) and 2 or 0
+  if holds_too_many or held_elsewhere[channel] then return COMES_LATER end
+  return HAS_ALL
 end
 
 local reply = { '' }
-for i = 4, #ARGV do
+for i = ARG_INDEX.channels, #ARGV do
   reply[#reply + 1] = status_of(ARGV[i])
 end
 return reply

@@ -33,7 +33,7 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
 local limit, is_first = tonumber(ARG.limit), true -- is_first: this call has not read a channel yet
-local work = { left = limit }
+local drops = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped, removed_consumers, deleted_channels = {}, 0, 0
 local last_calls = {}
@@ -54,24 +54,25 @@ local function has_consumer(group)
     else
       redis.call('HDEL', key, consumer)
     end
-    spend_work(1)
+    budget = budget - 1
   end
   return has_live
 end
 
+-- Removes a group that has had no live consumer for too long.
 local function check_group(group)
   local settings = get_group_settings(group)
   if not settings then return end
-  spend_work(6)
-  local figures_key = KEYS[1] .. 'bus:g:' .. group
-  local seen_ms = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
+  budget = budget - 6
+  local counters_key = KEYS[1] .. 'bus:g:' .. group
+  local seen_ms = tonumber(redis.call('HGET', counters_key, 'seen') or nil)
   local has_messages = redis.call(
     'EXISTS',
     KEYS[1] .. 'bus:unread-index:' .. group,
     KEYS[1] .. 'bus:in-flight:' .. group
   ) > 0
   if not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
-    redis.call('HSET', figures_key, 'seen', string.format('%.0f', now))
+    redis.call('HSET', counters_key, 'seen', string.format('%.0f', now))
   elseif settings.ephemeral then
     if now - seen_ms > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
   elseif settings.abandon > 0 and now - seen_ms > settings.abandon then
@@ -88,11 +89,11 @@ local function remove_dead_consumers(group, stream)
       facts[fields[i]] = fields[i + 1]
     end
     local name = facts.name
-    spend_work(2)
-    if name and name ~= '-' and not is_alive(name) then
+    budget = budget - 2
+    if name and name ~= CONSUMER.NOBODY and not is_alive(name) then
       if tonumber(facts.pending) > 0 then
         for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
-          spend_work(1)
+          budget = budget - 1
           redis.call(
             'ZADD',
             KEYS[1] .. 'bus:in-flight:' .. group,
@@ -111,7 +112,7 @@ local function remove_dead_consumers(group, stream)
 end
 
 local function delete_channel(channel)
-  for lane in string.gmatch('cnl', '.') do
+  for lane in string.gmatch(LANE.CRITICAL .. LANE.NORMAL .. LANE.LOW, '.') do
     redis.call(
       'UNLINK',
       KEYS[1] .. 'bus:s:' .. lane .. channel.name,
@@ -125,8 +126,32 @@ local function delete_channel(channel)
     KEYS[1] .. 'bus:pending-acks:' .. channel.name
   )
   redis.call('ZREM', KEYS[1] .. 'bus:channels', channel.name)
-  channels[channel.name] = nil
+  -- Otherwise write_channels would create its HASH again.
+  channel.freed = false
   deleted_channels = deleted_channels + 1
+end
+
+-- Removes a group's dead consumers from a channel, and corrects its index of unread streams.
+local function check_streams(channel, group)
+  for lane in string.gmatch(channel.lanes, '.') do
+    local stream = lane .. channel.name
+    remove_dead_consumers(group, stream)
+    if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. stream) > 0 then
+      mark_unread(group, stream, 1)
+    else
+      redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, stream)
+    end
+  end
+  budget = budget - 1 - 4 * #channel.lanes
+end
+
+local function delete_if_unused(channel, active_groups, used_ms)
+  local is_empty = count_entries(channel) == 0
+  if is_empty and channel.used_bytes > 0 then
+    channel.used_bytes, channel.freed = 0, true
+  end
+  if string.sub(channel.name, 1, 1) == CHANNEL.SESSION then return end
+  if active_groups == 0 or (is_empty and now - used_ms > FORGET_MS) then delete_channel(channel) end
 end
 
 -- Returns true when there is more to do for this channel; then `progress.checked` says how many of its groups are done.
@@ -134,39 +159,24 @@ local function clean_up_channel(name, progress)
   local used_ms = redis.call('ZSCORE', KEYS[1] .. 'bus:channels', name)
   if not used_ms then return end
   local LEAST, size = 50, redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if work_left < size and not is_first then return true end
-  local channel, staying = load_channel(name), 0
+  if budget < size and not is_first then return true end
+  local channel, active_groups = load_channel(name), 0
   local groups = update_channel_groups(channel, version)
   if not groups then return true end
-  set_work_left(math.max(is_first and LEAST or 0, work_left - size / 6)) -- each call gets further, however many groups it had to read
+  budget = math.max(is_first and LEAST or 0, budget - size / 6) -- each call gets further, however many groups it had to read
   is_first = false
   for group, status in pairs(groups) do
-    if status == '+' then staying = staying + 1 end
-    if status == '-' then
-      if not detach_group(channel, group, work) then return true end
-    elseif staying > (progress.checked or 0) then
-      if work_left <= 0 then return true end
-      for lane in string.gmatch(channel.lanes, '.') do
-        remove_dead_consumers(group, lane .. name)
-        if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then
-          mark_unread(group, lane .. name, 1)
-        else
-          redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. name)
-        end
-      end
-      progress.checked = staying
-      spend_work(1 + 4 * #channel.lanes)
+    if status == MEMBERSHIP.ACTIVE then active_groups = active_groups + 1 end
+    if status == MEMBERSHIP.LEAVING then
+      if not detach_group(channel, group, drops) then return true end
+    elseif active_groups > (progress.checked or 0) then
+      if budget <= 0 then return true end
+      check_streams(channel, group)
+      progress.checked = active_groups
     end
   end
-  spend_work(10)
-  local session = string.sub(name, 1, 1) == '~'
-  local empty = count_entries(channel) == 0
-  if empty and channel.b > 0 then
-    channel.b, channel.freed = 0, true
-  end
-  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then
-    delete_channel(channel)
-  end
+  budget = budget - 10
+  delete_if_unused(channel, active_groups, tonumber(used_ms))
 end
 
 -- A scan of all channels that begins after a group was removed finds all of its messages.
@@ -181,15 +191,16 @@ local function mark_walked(removed_groups)
       unpack(removed_groups, i, math.min(i + 1999, #removed_groups))
     )
   end
-  spend_work(#removed_groups / 2)
+  budget = budget - #removed_groups / 2
 end
 
+-- Deletes the keys of the removed groups whose messages are all dropped. Returns the next cursor.
 local function finish_removals(removed_groups)
   for i = 1, #removed_groups, 2 do
     local group, why = removed_groups[i], string.match(removed_groups[i + 1], '^(%S+) walked$')
     if why then
-      if work_left <= 0 then return 'e' end
-      spend_work(10)
+      if budget <= 0 then return BUS_CLEANUP.END end
+      budget = budget - 10
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       add_leader_event(
         ARG.epoch ~= '' and ARG.epoch or '0',
@@ -222,20 +233,21 @@ local function finish_removals(removed_groups)
   return ''
 end
 
-local cursor = 'e' -- the phases: g groups, c channels, e the end
-if ARG.cursor == 'c0' then mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
-if phase == 'c' then
+local cursor = BUS_CLEANUP.END
+if ARG.cursor == BUS_CLEANUP.CHANNELS .. '0' then
+  mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups'))
+end
+if phase == BUS_CLEANUP.CHANNELS then
   if scan_members('ZSCAN', KEYS[1] .. 'bus:channels', state, clean_up_channel) then
-    cursor = 'c' .. cjson.encode(state)
+    cursor = BUS_CLEANUP.CHANNELS .. cjson.encode(state)
   end
-elseif phase ~= 'e' then
-  cursor = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, check_group)
-      and 'g' .. cjson.encode(state)
-    or 'c0'
+elseif phase ~= BUS_CLEANUP.END then
+  local has_more = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, check_group)
+  cursor = has_more and BUS_CLEANUP.GROUPS .. cjson.encode(state) or BUS_CLEANUP.CHANNELS .. '0'
 end
 write_channels()
 write_counters()
-if cursor == 'e' then
+if cursor == BUS_CLEANUP.END then
   cursor = finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups'))
 end
-return { cursor, dropped, limit - work.left, removed_consumers, deleted_channels }
+return { cursor, dropped, limit - drops.left, removed_consumers, deleted_channels }

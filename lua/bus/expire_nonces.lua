@@ -3,7 +3,7 @@ bus/expire_nonces: lets the nonces of what listeners have published expire in fi
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         up to 500 owners, see bus/lib/publish_deduplication
+ARGV[1...] owners  up to 500, see bus/lib/publish_deduplication
 
 Returns  1
 ]]

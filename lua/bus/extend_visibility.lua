@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  that holds them
 ARGV[2]  hold_ms   for so long at least, whatever the visibility time of the group is
-ARGV[3...]         of one group and stream each:
+ARGV[3...] batches  entries of one group and stream each:
          group, stream
          amount    how many ids follow, 1 to 500
 
@@ -14,11 +14,11 @@ Returns  how many were extended; the others were delivered to another consumer, 
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge
-local consumer, held, at = ARG.consumer, 0, 3
+--- @include bus/lib/pending_entry
+local consumer, extended, at = ARG.consumer, 0, ARG_INDEX.batches
 
 local function extend(group, stream, id, moment)
-  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
-  if not pending_entry or pending_entry[2] ~= consumer then return 0 end
+  if find_holder(stream_key(stream), group, id) ~= consumer then return 0 end
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment, stream .. ' ' .. id)
   return 1
 end
@@ -27,11 +27,13 @@ redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', n
 while at <= #ARGV do
   local group, stream, amount = ARGV[at], ARGV[at + 1], tonumber(ARGV[at + 2])
   local settings = get_group_settings(group)
-  local moment = settings
-    and string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
-  for i = at + 3, at + 2 + amount do
-    if settings then held = held + extend(group, stream, ARGV[i], moment) end
+  local ids_at = at + 3
+  if settings then
+    local moment = string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
+    for i = ids_at, ids_at + amount - 1 do
+      extended = extended + extend(group, stream, ARGV[i], moment)
+    end
   end
-  at = at + 3 + amount
+  at = ids_at + amount
 end
-return held
+return extended

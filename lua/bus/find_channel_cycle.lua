@@ -12,25 +12,25 @@ ZSET bus:room-waits:<source>: target -> when a listener last waited for it. Thos
 least; a wait counts for five. At most 200 waits are read.
 ]]
 --- @include lib/clock
-local FRESH_MS, left, prefix = 5000, 200, KEYS[1] .. 'bus:room-waits:'
-local key, fresh = prefix .. ARG.source, string.format('%.0f', now - FRESH_MS)
+local FRESH_MS, reads_left, prefix = 5000, 200, KEYS[1] .. 'bus:room-waits:'
+local key, fresh_from = prefix .. ARG.source, string.format('%.0f', now - FRESH_MS)
 redis.call('ZADD', key, string.format('%.0f', now), ARG.target)
 redis.call('PEXPIRE', key, FRESH_MS)
-local old = redis.call('ZCOUNT', key, '-inf', fresh)
-if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
+local old = redis.call('ZCOUNT', key, '-inf', fresh_from)
+if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, reads_left) - 1) end
 local reached, seen = { ARG.target }, { [ARG.target] = true }
 for _, channel in ipairs(reached) do -- grows meanwhile
   if channel == ARG.source then
     redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock channels', 1)
     return 1
   end
-  for _, target in
-    ipairs(
-      left > 0 and redis.call('ZRANGEBYSCORE', prefix .. channel, fresh, '+inf', 'LIMIT', 0, left)
-        or {}
-    )
-  do
-    left = left - 1
+  local targets = {}
+  if reads_left > 0 then
+    targets =
+      redis.call('ZRANGEBYSCORE', prefix .. channel, fresh_from, '+inf', 'LIMIT', 0, reads_left)
+  end
+  for _, target in ipairs(targets) do
+    reads_left = reads_left - 1
     if not seen[target] then
       seen[target], reached[#reached + 1] = true, target
     end

@@ -4,7 +4,7 @@ bus/find_question_cycle: records that a listener waits for an answer, and finds 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since_ms  what the first call for this wait has returned; 0 in that call
-ARGV[2...]         JSON for each thing that the listener holds: the fields of QuestionWait and of HeldResource
+ARGV[2...] held    JSON for each thing that the listener holds: the fields of QuestionWait and of HeldResource
 
 Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none. With a cycle the wait is removed,
          so that no other wait of it is refused.
@@ -14,18 +14,18 @@ Only older waits count that were confirmed after this one began, so a wait that 
 needs no removal. At most 200 waits are read.
 ]]
 --- @include lib/clock
-local FRESH_MS, KEPT_MS, left = 3000, 10000, 200
+local FRESH_MS, KEPT_MS, reads_left = 3000, 10000, 200
 local prefix, moment = KEYS[1] .. 'bus:question-waits:', string.format('%.0f', now)
-for at = 2, #ARGV do
+for at = ARG_INDEX.held, #ARGV do
   local key = prefix .. cjson.decode(ARGV[at]).name
   redis.call('ZADD', key, moment, ARGV[at])
   local old = redis.call('ZCOUNT', key, '-inf', string.format('%.0f', now - KEPT_MS))
-  if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
+  if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, reads_left) - 1) end
   redis.call('PEXPIRE', key, KEPT_MS)
 end
 if ARG.since_ms == '0' then return { moment, {} } end
-local mine = cjson.decode(ARGV[2])
-local fresh = string.format('%.0f', math.max(tonumber(ARG.since_ms), now - FRESH_MS))
+local mine = cjson.decode(ARGV[ARG_INDEX.held])
+local fresh_from = string.format('%.0f', math.max(tonumber(ARG.since_ms), now - FRESH_MS))
 local waits, stuck, holders = { mine }, { [mine.id] = true }, {}
 
 -- Returns a stored wait if its resource delays questions of this kind; fails for what coordq did not write.
@@ -40,24 +40,24 @@ end
 
 -- Returns the waits of those who have a resource, and adds new ones to `waits`.
 local function holders_of(name, kind)
-  local found = holders[name .. ' ' .. kind]
-  if found then return found end
-  found = {}
-  holders[name .. ' ' .. kind] = found
-  if left == 0 then return found end
+  local holding = holders[name .. ' ' .. kind]
+  if holding then return holding end
+  holding = {}
+  holders[name .. ' ' .. kind] = holding
+  if reads_left == 0 then return holding end
   for _, text in
-    ipairs(redis.call('ZRANGEBYSCORE', prefix .. name, fresh, '+inf', 'LIMIT', 0, left))
+    ipairs(redis.call('ZRANGEBYSCORE', prefix .. name, fresh_from, '+inf', 'LIMIT', 0, reads_left))
   do
-    left = left - 1
+    reads_left = reads_left - 1
     local readable, wait = pcall(read_holder, text, kind)
     if readable and wait then
-      found[#found + 1] = wait
+      holding[#holding + 1] = wait
       if not stuck[wait.id] then
         waits[#waits + 1], stuck[wait.id] = wait, true
       end
     end
   end
-  return found
+  return holding
 end
 
 -- Whether stuck runs have all of a resource.
@@ -79,7 +79,8 @@ for _, wait in ipairs(waits) do -- grows meanwhile
 end
 
 -- All count as stuck at first. A wait that needs no exhausted resource will end, which may free others.
-repeat
+-- Returns whether it has found such a wait.
+local function free_unblocked_waits()
   local changed = false
   for _, list in pairs(holders) do
     list.exhausted = nil
@@ -95,32 +96,43 @@ repeat
       stuck[wait.id], changed = false, true
     end
   end
+  return changed
+end
+
+-- Removes the caller's wait, and returns the agents on the way that has led back to it.
+local function break_cycle(wait)
+  local agents = {}
+  while wait do
+    table.insert(agents, 1, wait.agent)
+    wait = wait.asker
+  end
+  for at = ARG_INDEX.held, #ARGV do
+    redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at])
+  end
+  redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock questions', 1)
+  return agents
+end
+
+-- Returns the shortest way back to the caller. A wait that is only behind a cycle has none.
+local function find_cycle()
+  local reached = { mine }
+  for _, wait in ipairs(reached) do -- grows meanwhile
+    if wait ~= mine and wait.id == mine.id then return break_cycle(wait) end
+    for _, name in ipairs(wait.needs) do
+      local list = holders_of(name, wait.kind)
+      for _, holder in ipairs(list.exhausted and list or {}) do
+        if stuck[holder.id] then
+          reached[#reached + 1], holder.asker = holder, wait
+        end
+      end
+      list.exhausted = false -- visited
+    end
+  end
+  return {}
+end
+
+repeat
+  local changed = free_unblocked_waits()
   if not stuck[mine.id] then return { ARG.since_ms, {} } end
 until not changed
-
--- The shortest way back. There is none for a wait that is only behind a cycle of others.
-local reached = { mine }
-for _, wait in ipairs(reached) do -- grows meanwhile
-  if wait ~= mine and wait.id == mine.id then
-    local cycle, step = {}, wait
-    while step do
-      table.insert(cycle, 1, step.agent)
-      step = step.asker
-    end
-    for at = 2, #ARGV do
-      redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at])
-    end
-    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock questions', 1)
-    return { ARG.since_ms, cycle }
-  end
-  for _, name in ipairs(wait.needs) do
-    local list = holders_of(name, wait.kind)
-    for _, holder in ipairs(list.exhausted and list or {}) do
-      if stuck[holder.id] then
-        reached[#reached + 1], holder.asker = holder, wait
-      end
-    end
-    list.exhausted = false -- visited
-  end
-end
-return { ARG.since_ms, {} }
+return { ARG.since_ms, find_cycle() }

@@ -12,7 +12,7 @@ Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {cons
          held      messages that its consumers hold, or that were returned and wait
 ]]
 --- @include lib/pages
-local state, found = read_cursor(ARG.cursor), {}
+local state, groups = read_cursor(ARG.cursor), {}
 
 local function describe(group)
   local settings, consumers = redis.call('HGET', KEYS[1] .. 'bus:groups', group), {}
@@ -22,8 +22,8 @@ local function describe(group)
     consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
       or '0'
   end
-  spend_work(8 + #consumers / 2)
-  found[#found + 1] = {
+  budget = budget - 8 - #consumers / 2
+  groups[#groups + 1] = {
     group,
     settings,
     redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
@@ -35,4 +35,4 @@ end
 
 if ARG.group ~= '' then describe(ARG.group) end
 local stopped = ARG.group == '' and scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, describe)
-return { stopped and cjson.encode(state) or '', found }
+return { stopped and cjson.encode(state) or '', groups }

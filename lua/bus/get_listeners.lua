@@ -14,15 +14,20 @@ If no lease is left, not even that of the worker that asks, Redis was away: all 
 --- @include bus/lib/group_versions
 local live, silent, restarting = {}, {}, {}
 for _, version in ipairs(read_versions(ARG.group)) do
-  local list = version.live and live
-    or ARG.left == '1' and version.kept and restarting
-    or not version.left and silent
-  if list and has_listeners(version.text) then table.insert(list, version.text) end
+  if has_listeners(version.text) then
+    if version.live then
+      table.insert(live, version.text)
+    elseif ARG.left == '1' and version.kept then
+      table.insert(restarting, version.text)
+    elseif not version.left then
+      table.insert(silent, version.text)
+    end
+  end
 end
-local found = #live > 0 and live or silent
-table.sort(found)
+local texts = #live > 0 and live or silent
+table.sort(texts)
 table.sort(restarting)
 for _, text in ipairs(restarting) do
-  table.insert(found, text)
+  table.insert(texts, text)
 end
-return found
+return texts

@@ -5,31 +5,34 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  stream    <lane><channel>, see bus/lib/channel
 ARGV[2]  entry     its id in the stream
-ARGV[3...]         up to 100 groups
+ARGV[3...] groups  up to 100
 
 Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
 ]]
 --- @include bus/lib/group
 --- @include bus/lib/listener_delivery
 --- @include bus/lib/unread_groups
+--- @include bus/lib/pending_entry
 local key, id, reply, unread = KEYS[1] .. 'bus:s:' .. ARG.stream, ARG.entry, {}, {}
 if not redis.call('XRANGE', key, id, id)[1] then return reply end
 for _, group in ipairs(unread_groups(key, id)) do
   unread[group] = true
 end
-for i = 3, #ARGV do
+for i = ARG_INDEX.groups, #ARGV do
   local group, consumer = ARGV[i], ''
-  local pending = not unread[group] and redis.pcall('XPENDING', key, group, id, id, 1)[1]
-  if pending and pending[2] ~= '-' then
+  local holder, deliveries
+  if not unread[group] then
+    holder, deliveries = find_holder(key, group, id)
+  end
+  if holder and holder ~= CONSUMER.NOBODY then
     local due = redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, ARG.stream .. ' ' .. id)
     local settings = get_group_settings(group)
-    if tonumber(due or 0) > now or settings and extended_until(pending[2], settings) > now then
-      consumer = pending[2]
+    if tonumber(due or 0) > now or settings and extended_until(holder, settings) > now then
+      consumer = holder
     end
   end
-  if pending or unread[group] then
-    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] =
-      group, consumer, pending and pending[4] or 0
+  if holder or unread[group] then
+    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = group, consumer, deliveries or 0
   end
 end
 return reply

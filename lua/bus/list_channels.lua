@@ -17,46 +17,49 @@ Capacities are those that apply to the next message, even if the channel has not
 ]]
 --- @include lib/clock
 --- @include bus/lib/channel
-local index_ranges = {}
 --- @include bus/lib/find_patterns
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 
 local function describe(name, used)
   local channel, counts = load_channel(name), {}
-  if channel.v ~= version and string.sub(name, 1, 1) ~= '~' then
-    channel.max, channel.bytes = capacity_of(name)
+  if channel.version ~= version and string.sub(name, 1, 1) ~= CHANNEL.SESSION then
+    channel.max_entries, channel.max_bytes = capacity_of(name)
   end
-  for lane in string.gmatch('cnl', '.') do
+  for lane in string.gmatch(LANE.CRITICAL .. LANE.NORMAL .. LANE.LOW, '.') do
     counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name)
   end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
-  spend_work(15 + #groups / 4)
+  budget = budget - 15 - #groups / 4
   return {
     name,
     used,
-    counts.c,
-    counts.n,
-    counts.l,
-    channel.b,
-    channel.max,
-    channel.bytes,
+    counts[LANE.CRITICAL],
+    counts[LANE.NORMAL],
+    counts[LANE.LOW],
+    channel.used_bytes,
+    channel.max_entries,
+    channel.max_bytes,
     channel.published,
     channel.removed,
     groups,
-    math.max(channel.c, channel.n, channel.l),
+    math.max(
+      channel.full_at[LANE.CRITICAL],
+      channel.full_at[LANE.NORMAL],
+      channel.full_at[LANE.LOW]
+    ),
   }
 end
 
 -- the cursor is the names that are left, so a channel that is published to meanwhile is listed once
-local found, key, names =
+local views, key, names =
   {}, KEYS[1] .. 'bus:channels', ARG.cursor ~= '' and ARG.cursor or ARG.names
 if names == '' then
   names = table.concat(redis.call('ZREVRANGE', key, ARG.offset, ARG.offset + ARG.limit - 1), ' ')
 end
 for at, name in string.gmatch(names, '()([^ ]+)') do
-  if work_left <= 0 then return { string.sub(names, at), found } end
+  if budget <= 0 then return { string.sub(names, at), views } end
   local used = redis.call('ZSCORE', key, name)
-    or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 and '0'
-  if used then found[#found + 1] = describe(name, used) end
+  if not used and redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 then used = '0' end
+  if used then views[#views + 1] = describe(name, used) end
 end
-return { '', found }
+return { '', views }

@@ -7,9 +7,9 @@ ARGV[1]  nonce     new for every call, the same when a call is repeated after a 
                    with ! is remembered for five minutes, for callers that may repeat it much later;
                    "!<message id>:<channel> <owner>" for longer, see bus/lib/publish_deduplication
 ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
-ARGV[3...]         batches for one channel and lane, each:
+ARGV[3...] batches  each for one channel and lane:
          channel   a topic, @<agent>, *, ~<session> or !<group>
-         lane      c critical, n normal, l low
+         lane      a LANE
          amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small message that never
                    expires is cheaper to deliver as: "", "<header>\n<body>", ""
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
@@ -26,6 +26,10 @@ loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own mess
 Groups that are gone keep no channel full: see bus/lib/drop_inactive_groups.
 
 A message is stored for all its groups in one call. If they are many, further calls tell them: see bus/lib/announcement.
+
+The cursor is "<index of a batch in ARGV> <its messages that were taken>[+][ <full stream>...]". It
+has the + if the last call only prepared that batch's channel. An announcement that is not done
+follows on a second line.
 ]]
 --- @include lib/layout
 --- @include lib/clock
@@ -33,192 +37,242 @@ A message is stored for all its groups in one call. If they are many, further ca
 --- @include bus/lib/group
 --- @include bus/lib/match_groups
 --- @include bus/lib/delivery_log
---- @include bus/lib/dead_letter_message
-local REMEMBERED_MS = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or '60000'
-local position, announcement = string.match(table.remove(ARGV), '^([^\n]*)\n?(.*)$')
-if announcement ~= '' then
-  redis.call('PERSIST', KEYS[1] .. 'bus:channels') -- first, as Redis allows it at maxmemory: the messages are stored
-  --- @include bus/lib/announcement
-  return { continue_announcement(announcement) and position or position .. '\n' .. announcement, {} }
+
+-- Few calls need the following libraries, so their functions are only created on demand.
+local function get_room_makers()
+  --- @include bus/lib/evict_messages
+  --- @include bus/lib/drop_inactive_groups
+  return { evict_low = evict_low, drop_inactive_groups = drop_inactive_groups }
 end
--- the batch at which this call begins, how many of its messages were taken before, + if the last call has only prepared
--- its channel, and the streams that were full
-local at, done, prepared, were_full = string.match(position, '^(%d*) ?(%d*)(%+?)(.*)$')
-at, done = tonumber(at) or 3, tonumber(done) or 0
-local nonce = at + done == 3 and ARG.nonce or at .. ':' .. done .. ':' .. ARG.nonce
-local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
-local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. nonce)
-local save_nonce = nil
-if owner then
+
+local function get_handler_nonces()
   --- @include bus/lib/publish_deduplication
-  previous, save_nonce =
-    previous or redis.call('HGET', nonces_key(owner), 'm:' .. message_id), save_handler_nonce
-end
-if previous then
-  return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } }
-end
-local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local mode, full, paused, only_prepared, WORK_AT_START = ARG.mode, {}, false, false, work_left
-local used_channels, moment = {}, now_text -- channels, and when
-for stream in string.gmatch(were_full, '[^ ]+') do
-  full[stream] = true
+  return { find = find_handler_nonce, save = save_handler_nonce }
 end
 
--- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
--- Returns false if the next call must go on with that.
-local function load_groups(channel)
-  if channel.group_states then return true end
-  channel.group_states = update_channel_groups(channel, version)
-  if not channel.group_states then return false end
-  local names, count, active = {}, 0, 0
-  for group, status in pairs(channel.group_states) do
-    count = count + 1
-    if status == '+' then
-      active, names[active + 1] = active + 1, group
-    end
-  end
-  channel.group_count, channel.active_groups, channel.group_names =
-    count, active, table.concat(names, ',')
-  channel.entries = count_entries(channel)
-  if channel.entries == 0 then channel.b = 0 end
-  return true
-end
+local BATCH_FIELDS, MESSAGE_FIELDS = 3, 3
+local ALL_WORK = budget
 
--- Lists a stream as unread for all groups of its channel, or begins that. Then the call ends with this batch.
-local function announce(channel, stream, added)
-  if channel.group_count > MANY_GROUPS or announcement ~= '' then
-    if announcement == '' then announcement = stream .. ' ' .. added[1] end
-    return redis.call('HSET', KEYS[1] .. 'bus:announcements', announcement, '0')
+-- Lists a stream as unread for the groups of its channel. For many groups it only begins an
+-- announcement, and the call ends with this batch.
+local function announce(call, channel, stream, ids)
+  if channel.group_count > MANY_GROUPS or call.announcement ~= '' then
+    if call.announcement == '' then call.announcement = stream .. ' ' .. ids[1] end
+    return redis.call('HSET', KEYS[1] .. 'bus:announcements', call.announcement, '0')
   end
   for group in pairs(channel.group_states) do
-    mark_unread(group, stream, #added)
+    mark_unread(group, stream, #ids)
   end
 end
 
-local function has_room(channel, lane, size)
-  local share = capacity_share(lane)
+-- Returns up to how many entries and bytes a lane may fill a channel.
+local function lane_capacity(channel, lane)
+  local share = 1
+  if lane == LANE.CRITICAL then share = 1.1 end
+  if lane == LANE.LOW then share = 0.8 end
+  local entries_max, bytes_max = channel.max_entries * share, channel.max_bytes * share
+  if ARG.mode == 'loop' then return entries_max + 10000, bytes_max + 32 * 1024 * 1024 end
+  return entries_max, bytes_max
+end
+
+-- Returns whether a message that exceeds the capacity can be added after all.
+local function make_room(call, channel, lane, size)
   if channel.entries == 0 then return true end
-  return channel.entries + 1 <= channel.max * share and channel.b + size <= channel.bytes * share
-end
-
-local function make_room(channel, lane, size)
-  if mode ~= 'shed' or lane == 'l' then return false end
-  --- @include bus/lib/evict_messages
-  local found = evict_low(channel, lane, size, has_room)
-  paused = found == nil
-  return found
-end
-
--- Adds messages from `at` on until one finds no room; returns their ids.
-local function append(channel, lane, at, amount)
-  local key, added, call = KEYS[1] .. 'bus:s:' .. lane .. channel.name, {}, redis.call
-  local entries_max, bytes_max =
-    channel.max * capacity_share(lane), channel.bytes * capacity_share(lane)
-  if mode == 'loop' then
-    entries_max, bytes_max = entries_max + 10000, bytes_max + 33554432
+  if ARG.mode ~= 'shed' or lane == LANE.LOW then return false end
+  local entries_max, bytes_max = lane_capacity(channel, lane)
+  local function has_room()
+    if channel.entries == 0 then return true end
+    return channel.entries + 1 <= entries_max and channel.used_bytes + size <= bytes_max
   end
+  local result = get_room_makers().evict_low(channel, has_room)
+  call.paused = result == 'paused'
+  return result == 'room'
+end
+
+-- Adds the messages from ARGV[at] on, until one finds no room. Returns their entry ids and headers.
+local function append(call, channel, lane, at, amount)
+  local key, ids, headers = KEYS[1] .. 'bus:s:' .. lane .. channel.name, {}, {}
+  local entries_max, bytes_max = lane_capacity(channel, lane)
   for i = 1, amount do
-    local expires, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
-    local size = #header + #body + ENTRY_BYTES - (expires == '' and 1 or 0)
-    local fits = channel.entries + 1 <= entries_max and channel.b + size <= bytes_max
-    if not fits and not has_room(channel, lane, size) and not make_room(channel, lane, size) then
-      break
-    end
-    if expires == '' then
-      added[i] = call('XADD', key, '*', 'm', header)
-    elseif expires == '0' then
-      added[i] = call('XADD', key, '*', 'h', header, 'b', body)
+    local expires_ms, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
+    local is_compact = expires_ms == ''
+    local size = #header + #body + ENTRY_BYTES
+    if is_compact then size = size - 1 end -- the newline does not count
+    local fits = channel.entries + 1 <= entries_max and channel.used_bytes + size <= bytes_max
+    if not fits and not make_room(call, channel, lane, size) then break end
+    if is_compact then
+      ids[i] = redis.call('XADD', key, '*', ENTRY_FIELD.COMPACT, header)
+    elseif expires_ms == '0' then
+      ids[i] = redis.call('XADD', key, '*', ENTRY_FIELD.HEADER, header, ENTRY_FIELD.BODY, body)
     else
-      added[i] =
-        call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%d', now + expires))
-      channel.largest = math.max(channel.largest, 16384) -- each may become a dead letter
+      ids[i] = redis.call(
+        'XADD',
+        key,
+        '*',
+        ENTRY_FIELD.HEADER,
+        header,
+        ENTRY_FIELD.BODY,
+        body,
+        ENTRY_FIELD.EXPIRES,
+        string.format('%d', now + expires_ms)
+      )
+      -- Each may become a dead letter when it is read, so make read_limit allow only a few at once.
+      channel.largest = math.max(channel.largest, 16384)
     end
-    channel.entries, channel.b = channel.entries + 1, channel.b + size
+    headers[i] = header
+    channel.entries, channel.used_bytes = channel.entries + 1, channel.used_bytes + size
     if size > channel.largest then channel.largest = size end
-    at = at + 3
+    at = at + MESSAGE_FIELDS
   end
-  return added
+  return ids, headers
 end
 
-local function publish_batch(name, lane, at, amount)
-  local channel = load_channel(name)
-  load_groups(channel)
-  if channel.active_groups == 0 then return string.sub(name, 1, 1) == '@' and -1 or 0, amount end
-  local stream = lane .. name
-  if full[stream] then return channel.active_groups, 0 end
+-- Publishes `amount` messages from ARGV[at] on. Returns <receivers> and <taken> for the reply.
+local function publish_batch(call, channel, lane, at, amount)
+  load_groups(channel, call.version)
+  if channel.active_groups == 0 then
+    local is_mailbox = string.sub(channel.name, 1, 1) == CHANNEL.MAILBOX
+    return is_mailbox and -1 or 0, amount
+  end
+  local stream = lane .. channel.name
+  if call.full[stream] then return channel.active_groups, 0 end
   create_lane(channel, lane, channel.group_states)
-  local added = append(channel, lane, at, amount)
-  if #added < amount and not paused then
-    full[stream] = true
-    if mode == 'wait' or mode == 'loop' then
-      redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment)
-    end
+  local ids, headers = append(call, channel, lane, at, amount)
+  if #ids > 0 then
+    log_deliveries('published', stream, channel.group_names, ids, headers)
+    set_pending_acks(channel, lane, ids, channel.group_count)
+    channel.published, channel.filled = channel.published + #ids, true
+    announce(call, channel, stream, ids)
+    table.insert(call.used_channels, now_text)
+    table.insert(call.used_channels, channel.name)
   end
-  if #added > 0 then
-    local headers = {}
-    for i = 1, #added do
-      headers[i] = ARGV[at + 3 * i - 2]
-    end
-    log_deliveries('published', stream, channel.group_names, added, headers)
-    set_pending_acks(channel, lane, added, channel.group_count)
-    channel.published, channel.filled = channel.published + #added, true
-    announce(channel, stream, added)
-    used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
+  if #ids == amount or call.paused then return channel.active_groups, #ids end
+
+  -- The channel is full. If inactive groups were the reason, try the rest again without them.
+  if ARG.mode == 'wait' or ARG.mode == 'loop' then
+    redis.call(
+      'HSET',
+      KEYS[1] .. 'bus:ch:' .. channel.name,
+      CHANNEL_FIELD.FULL_AT .. lane,
+      now_text
+    )
   end
-  if #added == amount or paused then return channel.active_groups, #added end
-  --- @include bus/lib/drop_inactive_groups
-  if not drop_inactive_groups(channel) then return channel.active_groups, #added end
-  channel.group_states, full[stream], paused = nil, nil, work_left <= 0
-  if paused then return channel.active_groups, #added end
-  local receivers, taken = publish_batch(name, lane, at + 3 * #added, amount - #added)
-  return receivers, #added + taken
+  if not get_room_makers().drop_inactive_groups(channel) then
+    call.full[stream] = true
+    return channel.active_groups, #ids
+  end
+  channel.group_states = nil -- so that load_groups reads them again
+  call.paused = budget <= 0
+  if call.paused then return channel.active_groups, #ids end
+  local receivers, taken =
+    publish_batch(call, channel, lane, at + MESSAGE_FIELDS * #ids, amount - #ids)
+  return receivers, #ids + taken
 end
 
--- Returns what a batch costs, or nil if it must wait for the next call. Each step costs something for each group, so
--- adding the groups to a new channel, creating its stream and publishing may take a call each. After such a call
--- the next one goes on even if it has to match the groups again, as subscriptions may change all the time.
-local function prepare(name, lane, amount)
-  local channel, is_first = load_channel(name), work_left == WORK_AT_START
-  if load_groups(channel) then
+-- Returns what a batch costs, or nil if it must wait for the next call. Adding the groups to a new
+-- channel, creating its stream and publishing all cost work for each group, and may each take a call.
+local function prepare(call, channel, lane, amount)
+  local is_first_batch = budget == ALL_WORK
+  if load_groups(channel, call.version) then
     if channel.active_groups == 0 then return 8 end
-    local cost, before = 25 + 1.5 * amount + 2 * channel.group_count, work_left
-    if
-      work_left == WORK_AT_START
-      or work_left >= cost
-      or is_first and prepared == '+' and work_left > 0
-    then
+    local cost = 25 + 1.5 * amount + 2 * channel.group_count
+    local work_before = budget
+    -- Subscriptions may change all the time, so matching the groups again must not stop every call.
+    local must_go_on = is_first_batch and call.was_prepared and work_before > 0
+    if work_before == ALL_WORK or work_before >= cost or must_go_on then
       create_lane(channel, lane, channel.group_states)
-      if work_left == before or work_left >= cost then return cost end
+      local lane_existed = budget == work_before
+      if lane_existed or budget >= cost then return cost end
     end
-    only_prepared = is_first
+    call.only_prepared = is_first_batch
   end
-  redis.call('ZADD', KEYS[1] .. 'bus:channels', 'NX', moment, name) -- for bus/cleanup, if no call follows
+  -- bus/cleanup must find the channel, even if no call follows.
+  redis.call('ZADD', KEYS[1] .. 'bus:channels', 'NX', now_text, channel.name)
+  return nil
 end
 
-local reply = {}
-while at <= #ARGV and work_left > 0 and announcement == '' do
-  local amount = tonumber(ARGV[at + 2])
-  local cost = prepare(ARGV[at], ARGV[at + 1], amount - done)
-  if not cost then break end
-  local receivers, taken = publish_batch(ARGV[at], ARGV[at + 1], at + 3 + 3 * done, amount - done)
-  done = done + taken
-  spend_work(cost)
-  if paused then break end
-  reply[#reply + 1] = string.format('%d %d', receivers, done)
-  at, done = at + 3 + 3 * amount, 0
+-- Publishes the batches from ARGV[at] on, without the first `done` messages. Returns the next
+-- cursor, and the text for the reply.
+local function publish_all(call, at, done)
+  local results = {}
+  while at <= #ARGV and budget > 0 and call.announcement == '' do
+    local messages_at = at + BATCH_FIELDS
+    local name, lane, amount = unpack(ARGV, at, messages_at - 1)
+    amount = tonumber(amount)
+    local channel = load_channel(name)
+    local cost = prepare(call, channel, lane, amount - done)
+    if not cost then break end
+    local receivers, taken =
+      publish_batch(call, channel, lane, messages_at + MESSAGE_FIELDS * done, amount - done)
+    done = done + taken
+    budget = budget - cost
+    if call.paused then break end
+    results[#results + 1] = string.format('%d %d', receivers, done)
+    at, done = messages_at + MESSAGE_FIELDS * amount, 0
+  end
+  local cursor = ''
+  if at <= #ARGV then
+    cursor = at .. ' ' .. done
+    if call.only_prepared then cursor = cursor .. '+' end
+    for stream in pairs(call.full) do
+      cursor = cursor .. ' ' .. stream
+    end
+  end
+  if call.announcement ~= '' then cursor = cursor .. '\n' .. call.announcement end
+  return cursor, table.concat(results, ' ')
 end
-local cursor = at <= #ARGV and at .. ' ' .. done .. (only_prepared and '+' or '') or ''
-for stream in pairs(cursor ~= '' and full or {}) do
-  cursor = cursor .. ' ' .. stream
+
+-- Publishes a page of the batches, or repeats the reply of the call that has published it.
+local function publish_once(call, at, done)
+  local nonce = ARG.nonce
+  local is_first_page = at == ARG_INDEX.batches and done == 0
+  if not is_first_page then nonce = at .. ':' .. done .. ':' .. nonce end
+  local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. nonce
+  local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
+  local handler_nonces = owner and get_handler_nonces()
+  local stored = redis.call('GET', nonce_key)
+  if owner and not stored then stored = handler_nonces.find(owner, message_id) end
+  if stored then
+    local text, cursor = string.match(stored, '^([^\n]*)\n?(.*)$')
+    return { cursor, { text } }
+  end
+
+  local cursor, text = publish_all(call, at, done)
+  write_channels()
+  write_counters()
+  -- A call that stored nothing is not remembered: its repetition may find room, or a group.
+  if #call.used_channels == 0 then return { cursor, { text } } end
+  redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(call.used_channels))
+  stored = cursor == '' and text or text .. '\n' .. cursor
+  local is_remembered = owner and handler_nonces.save(owner, message_id, stored)
+  if not is_remembered then
+    local remembered_ms = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or '60000'
+    redis.call('SET', nonce_key, stored, 'PX', remembered_ms)
+  end
+  return { cursor, { text } }
 end
-if announcement ~= '' then cursor = cursor .. '\n' .. announcement end
-if #used_channels > 0 then redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(used_channels)) end
-write_channels()
-write_counters()
-reply = table.concat(reply, ' ')
-local stored = cursor == '' and reply or reply .. '\n' .. cursor
--- a call that did nothing may be repeated: there may be room by then, or a group
-if #used_channels > 0 and not (owner and save_nonce(owner, message_id, stored)) then
-  redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, stored, 'PX', REMEMBERED_MS)
+
+local last_cursor = table.remove(ARGV)
+local position, announcement = string.match(last_cursor, '^([^\n]*)\n?(.*)$')
+if announcement ~= '' then
+  -- first, as Redis allows it at maxmemory: the messages are stored, so their groups must be told
+  redis.call('PERSIST', KEYS[1] .. 'bus:channels')
+  --- @include bus/lib/announcement
+  local is_done = continue_announcement(announcement)
+  return { is_done and position or last_cursor, {} }
 end
-return { cursor, { reply } }
+
+local at, done, prepared, full_streams = string.match(position, '^(%d*) ?(%d*)(%+?)(.*)$')
+local call = {
+  version = redis.call('GET', KEYS[1] .. 'bus:version') or '0',
+  was_prepared = prepared == '+', -- the last call has only prepared a channel
+  only_prepared = false, -- the same for this call
+  paused = false, -- it ran out of work within a batch
+  announcement = '', -- the one that it has begun
+  full = {}, -- the streams in which a message found no room
+  used_channels = {}, -- scores and members for ZSET bus:channels
+}
+for stream in string.gmatch(full_streams, '[^ ]+') do
+  call.full[stream] = true
+end
+return publish_once(call, tonumber(at) or ARG_INDEX.batches, tonumber(done) or 0)

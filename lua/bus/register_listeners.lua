@@ -8,7 +8,7 @@ ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see bus/lib/group_versions
-ARGV[6...]         for a subscription that joins: the positions of the settings that it names, from 1
+ARGV[6...] named   for a subscription that joins: the positions of the settings that it names, from 1
 
 Returns  the max_deliveries that was named for the group itself (see bus/lib/save_group); 0 without one, and for leave and quit
 
@@ -29,6 +29,8 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/group_versions
 --- @include bus/lib/save_group
 local KEEP_MS, PAGE, LATE = 86400000, 100, '+'
+-- Positions among the numbers of a group's settings, see bus/lib/group.
+local DELIVERIES_AT, EVENTS_AT = 2, 6
 local action, worker, group = ARG.action, ARG.worker, ARG.group
 local versions_key, members =
   KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARG.version)
@@ -53,32 +55,43 @@ local function mark_replaced(version)
   version.replaced = true
 end
 
+local function have_all_left(versions)
+  for _, version in ipairs(versions) do
+    if not version.left then return false end
+  end
+  return true
+end
+
+-- Returns what a version adds to the group. Without its listeners, it adds only its patterns.
+local function text_to_merge(version)
+  if version.replaced then return string.match(version.text, '^[^\n]*') end
+  return version.text
+end
+
+-- Gives the workers of a version time to renew, since they may be late after an outage too.
+local function extend_lease(version)
+  if version.left then return end
+  local lease_end = string.format('%.0f', now + LEASE_MS / 2)
+  redis.call('ZADD', members_key(group, version.id), lease_end, LATE)
+end
+
 -- Removes the other versions that have ended. Returns the texts of the rest, and whether any was removed.
 local function remove_ended()
   local versions, texts, removed = read_versions(group), {}, false
   local in_time = action == 'renew'
     and tonumber(redis.call('ZSCORE', members, worker) or 0) > now + LEASE_MS / 2
-  local all_left = action == 'join'
+  local all_left = action == 'join' and have_all_left(versions)
   for _, version in ipairs(versions) do
-    all_left = all_left and version.left
-  end
-  for _, version in ipairs(versions) do
-    local replaced = all_left and not (version.kept and has_listeners(version.text))
-    if version.id ~= ARG.version and (replaced or in_time and not version.kept) then
-      redis.call('HDEL', versions_key, version.id)
-      redis.call('UNLINK', members_key(group, version.id))
-      removed = true
-    elseif version.id ~= ARG.version then
-      if all_left then mark_replaced(version) end
-      -- without its listeners, a version adds only its patterns
-      texts[#texts + 1] = version.replaced and string.match(version.text, '^[^\n]*') or version.text
-      if action == 'renew' and not in_time and not version.left then
-        redis.call(
-          'ZADD',
-          members_key(group, version.id),
-          string.format('%.0f', now + LEASE_MS / 2),
-          LATE
-        )
+    if version.id ~= ARG.version then
+      local may_restart = version.kept and has_listeners(version.text)
+      if (all_left and not may_restart) or (in_time and not version.kept) then
+        redis.call('HDEL', versions_key, version.id)
+        redis.call('UNLINK', members_key(group, version.id))
+        removed = true
+      else
+        if all_left then mark_replaced(version) end
+        if action == 'renew' and not in_time then extend_lease(version) end
+        texts[#texts + 1] = text_to_merge(version)
       end
     end
   end
@@ -90,7 +103,7 @@ local function keep_settings(numbers)
   local FORM = '^(%d+) (%d+) (%d) (%d) (%d+) '
   local own = { string.match(ARG.text, FORM) }
   local kept = { string.match(redis.call('HGET', KEYS[1] .. 'bus:groups', group) or '', FORM) }
-  for at = 6, #ARGV do
+  for at = ARG_INDEX.named, #ARGV do
     kept[tonumber(ARGV[at])] = false
   end
   for at = 1, #own do
@@ -100,11 +113,11 @@ end
 
 -- Whether settings are within the bounds of ConsumerGroup. A damaged version must not make the whole group unreadable.
 local function is_valid(line)
-  local DAY_MS, one = 86400000, parse_group_settings(line)
-  return one
-    and one.visibility <= DAY_MS
-    and one.deliveries <= 1000
-    and one.abandon <= 3650 * DAY_MS
+  local DAY_MS, settings = 86400000, parse_group_settings(line)
+  return settings
+    and settings.visibility <= DAY_MS
+    and settings.deliveries <= 1000
+    and settings.abandon <= 3650 * DAY_MS
     and string.find(line .. ' ', '^%d+ %d+ [01] [01] %d+ [01] [%w _.*-]*$')
     and not string.find(line, ' ' .. string.rep('%S', 201))
 end
@@ -131,7 +144,7 @@ local function merge(texts)
     for word in string.gmatch(is_valid(line) and line or '', '[^ ]+') do
       at = at + 1
       if at <= #numbers then
-        if at == #numbers or has_listeners(text) then
+        if at == EVENTS_AT or has_listeners(text) then
           numbers[at] = math.max(numbers[at], tonumber(word) or 0)
         end
       elseif not seen[word] then
@@ -145,7 +158,7 @@ local function merge(texts)
     replace_defaults(numbers, texts)
   end
   return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns),
-    numbers[6] == 1
+    numbers[EVENTS_AT] == 1
 end
 
 -- Whether the group is gone, or has lost a pattern of this worker.
@@ -167,8 +180,13 @@ if action == 'leave' or action == 'quit' then
   return 0
 end
 if is_subscription and action == 'renew' and not get_group_settings(group) then return 0 end
-if #ARGV > 5 then
-  save_explicit_settings(group, get_explicit_settings(group), ARG.text, { unpack(ARGV, 6) })
+if #ARGV >= ARG_INDEX.named then
+  save_explicit_settings(
+    group,
+    get_explicit_settings(group),
+    ARG.text,
+    { unpack(ARGV, ARG_INDEX.named) }
+  )
 end
 local texts, removed = remove_ended()
 add_member(worker, LEASE_MS)
@@ -178,4 +196,4 @@ if action == 'join' or added or removed or lacks_own_patterns() then
   texts[#texts + 1] = ARG.text
   save_group(group, merge(texts))
 end
-return get_explicit_settings(group)[2] or 0
+return get_explicit_settings(group)[DELIVERIES_AT] or 0

@@ -4,7 +4,7 @@ bus/renew_listeners: renews a worker's membership in all its groups that have on
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    its name
-ARGV[2...]         for each of its groups:
+ARGV[2...] groups  for each of its groups:
          group, version
 
 Returns  {group, ...}: the others, which need bus/register_listeners; that costs six times as many commands
@@ -14,11 +14,11 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/group_versions
 local others, moment = {}, string.format('%.0f', now + LEASE_MS)
-for at = 2, #ARGV, 2 do
-  local group = ARGV[at]
+for at = ARG_INDEX.groups, #ARGV, 2 do
+  local group, version = ARGV[at], ARGV[at + 1]
   if
     redis.call('HLEN', KEYS[1] .. 'bus:group-versions:' .. group) ~= 1
-    or redis.call('ZADD', members_key(group, ARGV[at + 1]), 'XX', 'CH', moment, ARG.worker) == 0
+    or redis.call('ZADD', members_key(group, version), 'XX', 'CH', moment, ARG.worker) == 0
   then
     others[#others + 1] = group
   end

@@ -4,7 +4,7 @@ bus/requeue_dead_letters: delivers dead letters again, to their group or to all 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[2...]         ids, up to 500
+ARGV[2...] ids     up to 500
 last     cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {how many were requeued}}; the others do not exist, or their group does not
@@ -17,7 +17,7 @@ here.
 --- @include bus/lib/group
 --- @include bus/lib/match_groups
 --- @include bus/lib/delivery_log
-local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or 2
+local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or ARG_INDEX.ids
 local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARG.nonce
 local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
 if previous then return { next_at, { tonumber(previous) } } end
@@ -31,8 +31,12 @@ local function requeue(id)
   for i = 1, #entry[2], 2 do
     letter[entry[2][i]] = entry[2][i + 1]
   end
-  spend_work(20 + 2 * size_of(entry[2]) / WORK.BYTES_PER_UNIT)
-  local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
+  budget = budget - 20 - 2 * size_of(entry[2]) / COMMAND_BYTES
+  local lane, header, body =
+    letter[DEAD_FIELD.LANE], letter[DEAD_FIELD.HEADER], letter[DEAD_FIELD.BODY]
+  local name = letter[DEAD_FIELD.CHANNEL]
+  if letter[DEAD_FIELD.GROUP] ~= '' then name = CHANNEL.ONE_GROUP .. letter[DEAD_FIELD.GROUP] end
+  local groups = {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
   if not group_states then return true end
@@ -40,21 +44,21 @@ local function requeue(id)
     groups[#groups + 1] = group
   end
   if #groups == 0 then return end
-  create_lane(channel, letter.l, group_states)
-  local stream = letter.l .. name
+  create_lane(channel, lane, group_states)
+  local stream = lane .. name
   local added = redis.call(
     'XADD',
     KEYS[1] .. 'bus:s:' .. stream,
     '*',
-    'h',
-    letter.h,
-    'b',
-    letter.b,
-    'c',
-    letter.c
+    ENTRY_FIELD.HEADER,
+    header,
+    ENTRY_FIELD.BODY,
+    body,
+    ENTRY_FIELD.ORIGINAL_CHANNEL,
+    letter[DEAD_FIELD.CHANNEL]
   )
-  set_pending_acks(channel, letter.l, { added }, #groups)
-  log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { letter.h })
+  set_pending_acks(channel, lane, { added }, #groups)
+  log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { header })
   if #groups > MANY_GROUPS then -- the consumers that wake up tell the others
     redis.call('HSET', KEYS[1] .. 'bus:announcements', stream .. ' ' .. added, '0')
   end
@@ -62,18 +66,17 @@ local function requeue(id)
     mark_unread(groups[i], stream, 1)
   end
   channel.published, channel.filled = channel.published + 1, true
-  local size = #letter.h + #letter.b + ENTRY_BYTES
-  channel.b, channel.largest = channel.b + size, math.max(channel.largest, size)
-  spend_work(3 * #groups)
+  local size = #header + #body + ENTRY_BYTES
+  channel.used_bytes, channel.largest = channel.used_bytes + size, math.max(channel.largest, size)
+  budget = budget - 3 * #groups
   redis.call('ZADD', KEYS[1] .. 'bus:channels', string.format('%.0f', now), name)
   redis.call('XDEL', KEYS[1] .. 'bus:dead', id)
   requeued = requeued + 1
 end
 
-while at <= #ARGV and work_left > 0 do
+while at <= #ARGV and budget > 0 do
   if requeue(ARGV[at]) then break end
-  at = at + 1
-  spend_work(1)
+  at, budget = at + 1, budget - 1
 end
 write_channels()
 next_at = at <= #ARGV and tostring(at) or ''

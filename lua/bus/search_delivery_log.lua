@@ -10,8 +10,9 @@ Returns  {cursor, {line, ...}}
          cursor  "" when the publication was found, or the log is at its end
          line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
 ]]
-local PAGES_MAX, key, wanted, lines =
-  8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARG.id, 1, 20), {}
+-- The log has the stem of an id once, and then the last two characters of each id with that stem.
+local stem, suffix = string.sub(ARG.id, 1, 20), string.sub(ARG.id, 21)
+local PAGES_MAX, key, wanted, lines = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. stem, {}
 
 -- Adds the lines of a page of the log. Returns whether the publication is among them.
 local function search(page)
@@ -21,10 +22,10 @@ local function search(page)
     at = string.find(page, wanted, at + 1, true)
   end
   for i = #places, 1, -1 do
-    local ends, ms, number, rest =
+    local suffixes, ms, number, rest =
       string.match(page, '^(%w+)\t(%d+)%-(%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
-    local nth = #(ends or '') / 2
-    while nth > 0 and string.sub(ends, 2 * nth - 1, 2 * nth) ~= string.sub(ARG.id, 21) do
+    local nth = #(suffixes or '') / 2
+    while nth > 0 and string.sub(suffixes, 2 * nth - 1, 2 * nth) ~= suffix do
       nth = nth - 1
     end
     if nth > 0 then

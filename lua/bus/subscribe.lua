@@ -7,7 +7,7 @@ ARGV[1]  group     its name; @<agent> is the group of an agent's mailbox
 ARGV[2]  settings  see bus/lib/group
 ARGV[3]  events    1 when it subscribes to events, too
 ARGV[4]  only_new  1: a group that exists is not changed
-ARGV[5...]         the positions of the settings that are no defaults, from 1
+ARGV[5...] named   the positions of the settings that are no defaults, from 1
 
 Returns  1 when it has these settings now, 0 when it exists with others and was not changed
 
@@ -21,19 +21,28 @@ restarting. bus/cleanup makes dead letters of messages that it no longer subscri
 local group, settings = ARG.group, ARG.settings
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
 if before and ARG.only_new == '1' then return before == settings and 1 or 0 end
-local FORM, wants_events = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)', ARG.events == '1'
-for _, version in ipairs(read_versions(group)) do
-  local counts = version.live or version.kept and has_listeners(version.text)
-  local _, events, patterns = string.match(counts and version.text or '', FORM)
-  if events == '1' then
-    wants_events, settings = true, string.gsub(settings, FORM, '%11%3')
+local wants_events = ARG.events == '1'
+
+-- Adds the patterns of a member's version to `settings`.
+local function keep_patterns(version)
+  local FORM = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)'
+  local _, version_events, version_patterns = string.match(version.text, FORM)
+  if not version_patterns then return end
+  local numbers, events, patterns = string.match(settings, FORM)
+  if version_events == '1' then
+    wants_events, events = true, '1'
   end
-  for pattern in string.gmatch(patterns or '', ' [%w_.*-]+') do
-    if not string.find(select(3, string.match(settings, FORM)) .. ' ', pattern .. ' ', 1, true) then
-      settings = settings .. pattern
+  for pattern in string.gmatch(version_patterns, ' [%w_.*-]+') do
+    if not string.find(patterns .. ' ', pattern .. ' ', 1, true) then
+      patterns = patterns .. pattern
     end
   end
+  settings = numbers .. events .. patterns
+end
+
+for _, version in ipairs(read_versions(group)) do
+  if version.live or (version.kept and has_listeners(version.text)) then keep_patterns(version) end
 end
 save_group(group, settings, wants_events)
-save_explicit_settings(group, {}, settings, { unpack(ARGV, 5) })
+save_explicit_settings(group, {}, settings, { unpack(ARGV, ARG_INDEX.named) })
 return 1

@@ -3,18 +3,19 @@ engine/check_rights: returns the commands that the caller may not run on a key. 
 
 KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  key       any key; it need not exist
-ARGV[2...]         commands in lower case, such as hset or xgroup|create
+ARGV[2...]         commands  in lower case, such as hset or xgroup|create
 
 Returns  {command, ...}  those that are denied. Empty before Redis 7, which cannot tell
 ]]
 local key, denied = ARG.key, {}
-for i = 2, redis.acl_check_cmd and #ARGV or 0 do
-  local words =
-    { string.match(ARGV[i], '^%l+'), string.match(ARGV[i], '|(%l+)') or key, key, key, key, key }
+if not redis.acl_check_cmd then return denied end
+for i = ARG_INDEX.commands, #ARGV do
+  local command, subcommand = string.match(ARGV[i], '^%l+'), string.match(ARGV[i], '|(%l+)')
+  local words = { command, subcommand or key, key, key, key, key }
   for amount = #words, 1, -1 do -- an unknown command raises, and a server may also check the number of arguments
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words, 1, amount))
     if is_known then
-      denied[#denied + 1] = not is_allowed and ARGV[i] or nil
+      if not is_allowed then denied[#denied + 1] = ARGV[i] end
       break
     end
   end

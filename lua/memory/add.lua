@@ -26,8 +26,8 @@ Returns  {'ok', new, state, body, warm, bytes, used, limit}
            body      '' unless the stored one is different
            warm, bytes  what Redis holds now
            used, limit  bytes of the memory's share of maxmemory; 0 without that
-         {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}:
+         {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for `supersedes` {'missing'} or {'superseded', by}:
            nothing was stored
 ]]
---- @include memory/lib/memory
 --- @include memory/lib/memory_add
+return add_entry(read_addition(ARGV, ARG_INDEX.nonce))

@@ -14,21 +14,21 @@ Returns  {found, since_us}
          since_us    no tombstone of the calls with this nonce is older
 ]]
 --- @include memory/lib/memory
-local ERASE_MAX = 20
+local ERASE_MAX, CALL_AGAIN = 20, -1
 local nonce, id = ARG.nonce, ARG.id
-local began = nonce .. ':began'
+local began_nonce = nonce .. ':began'
 
-local function reply(found)
-  local times = redis.call('ZMSCORE', memory.root .. 'nonces', began, nonce)
-  return { found, memory.whole(tonumber(times[1] or times[2] or now_us) - 1) }
+local function reply(was_known)
+  local times = redis.call('ZMSCORE', memory.root .. 'nonces', began_nonce, nonce)
+  return { was_known, memory.whole(tonumber(times[1] or times[2] or now_us) - 1) }
 end
 
-local function erase(each)
-  local state = memory.live(each)
-  memory.delete(each)
+local function erase(entry_id)
+  local state = memory.live(entry_id)
+  memory.delete(entry_id)
   if not state or state.tier ~= 'hot' then
-    local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(each))
-    redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), each)
+    local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(entry_id))
+    redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), entry_id)
   end
 end
 
@@ -47,15 +47,17 @@ local function erase_earlier()
   end
 end
 
-local found = memory.earlier_result(nonce)
-if found then return reply(found) end
+local was_known = memory.earlier_result(nonce)
+if was_known then return reply(was_known) end
 -- What an expired entry has superseded is current again, and stays.
-if memory.read(id) and not memory.live(id) and not memory.retire(id) then return reply(-1) end
-if not erase_earlier() then
-  if not memory.earlier_result(began) then memory.keep_result(began, 0) end
-  return reply(-1)
+if memory.read(id) and not memory.live(id) and not memory.retire(id) then
+  return reply(CALL_AGAIN)
 end
-found = memory.live(id) and 1 or 0
+if not erase_earlier() then
+  if not memory.earlier_result(began_nonce) then memory.keep_result(began_nonce, 0) end
+  return reply(CALL_AGAIN)
+end
+was_known = memory.live(id) and 1 or 0
 erase(id)
-memory.keep_result(nonce, found)
-return reply(found)
+memory.keep_result(nonce, was_known)
+return reply(was_known)

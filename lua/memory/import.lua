@@ -4,45 +4,40 @@ memory/import: stores an exported entry with its times, counters and successor, 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  known       what happens to a known entry: 'replace' if the cold store lacks its text; 'supersede' if
-                     ARGV[7] and all its successors were just imported, so that no circle can arise; else 'keep'
+                     `superseded_by` and all its successors were just imported, so that no circle can arise; else 'keep'
 ARGV[2]  created_us  0 for now
 ARGV[3]  count       of its adds
 ARGV[4]  uses        by searches
 ARGV[5]  used_ms     0 for now
 ARGV[6]  expires_ms  0 for an entry that stays
 ARGV[7]  superseded_by  an id, or ''; it is left out if the memory has no such entry
-ARGV[8...]           the 13 arguments of memory/add
+ARGV[8...] addition  the 13 arguments of memory/add
 
 Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing was stored
 ]]
---- @include memory/lib/memory
-local function add_entry(ARGV)
-  --- @include memory/lib/memory_add
+--- @include memory/lib/memory_add
+local addition = read_addition(ARGV, ARG_INDEX.addition)
+local id, expires_ms = addition.id, tonumber(ARG.expires_ms)
+
+local function link_to_successor(state)
+  if state.superseded_by ~= '' or not memory.live(ARG.superseded_by) then return end
+  state.superseded_by = ARG.superseded_by
+  memory.update(id, state)
+  memory.review(id, state)
 end
 
-local args, expires_ms = { unpack(ARGV, 8) }, tonumber(ARG.expires_ms)
-local nonce, id = args[1], args[2]
-if memory.earlier_result(nonce) then return add_entry(args) end
+if memory.earlier_result(addition.nonce) then return add_entry(addition) end
 if expires_ms > 0 and expires_ms <= now then return { 'expired' } end
 local known = memory.live(id)
-if
-  known
-  and ARG.known == 'supersede'
-  and known.superseded_by == ''
-  and memory.live(ARG.superseded_by)
-then
-  known.superseded_by = ARG.superseded_by
-  memory.update(id, known)
-  memory.review(id, known)
-end
+if known and ARG.known == 'supersede' then link_to_successor(known) end
 if known and (ARG.known ~= 'replace' or known.bytes > 0) then return { 'known', known.tier } end
 if known then
   redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0) -- a full Redis refuses only the first write
   memory.delete(id)
 end
 
-args[9] = math.max(0, expires_ms - now)
-local reply = add_entry(args)
+addition.ttl_ms = math.max(0, expires_ms - now)
+local reply = add_entry(addition)
 if reply[1] ~= 'ok' then return reply end
 local state = memory.read(id)
 if ARG.created_us ~= '0' then state.created_us = tonumber(ARG.created_us) end

@@ -9,7 +9,7 @@ ARGV[3]  action      'archive': the store has the entry now; for the store 'redi
                      'drop': a cold entry that Redis has no room for, or one that the store knows as forgotten
                      'purge': the store has the tombstone now
                      'review': a cold entry leaves memory:review
-ARGV[4...]           id, version and uses of each; at most 50
+ARGV[4...] entries   id, version and uses of each; at most 50
 
 Returns  how many were changed
 ]]
@@ -21,20 +21,25 @@ local root, action, in_redis, changed = memory.root, ARG.action, ARG.identity ==
 if (redis.call('HGET', root .. 'store', 'identity') or ARG.identity) ~= ARG.identity then
   return 0
 end
-for at = 4, #ARGV, 3 do
-  local id, version = ARGV[at], tonumber(ARGV[at + 1])
-  local state = memory.read(id)
-  local same = state and state.version == version
+
+-- Applies the action to one entry. Returns whether that has changed it.
+local function move(id, version, uses)
   if action == 'purge' then
-    if memory.forgotten(id) == version then
-      changed = changed + redis.call('ZREM', root .. 'forgotten', id)
-    end
-  elseif action == 'review' then
-    if same or not state then changed = changed + redis.call('ZREM', root .. 'review', id) end
-  elseif same and state.uses == tonumber(ARGV[at + 2]) then
-    if action == 'archive' then memory.unload(id, in_redis) end
-    if action == 'archive' or memory.retire(id) then changed = changed + 1 end
+    if memory.forgotten(id) ~= version then return false end
+    return redis.call('ZREM', root .. 'forgotten', id) == 1
   end
+  local state = memory.read(id)
+  if state and state.version ~= version then return false end
+  if action == 'review' then return redis.call('ZREM', root .. 'review', id) == 1 end
+  if not state or state.uses ~= uses then return false end
+  if action ~= 'archive' then return memory.retire(id) end
+  memory.unload(id, in_redis)
+  return true
+end
+
+for at = ARG_INDEX.entries, #ARGV, 3 do
+  local id, version, uses = unpack(ARGV, at, at + 2)
+  if move(id, tonumber(version), tonumber(uses)) then changed = changed + 1 end
 end
 if action == 'drop' and in_redis and changed > 0 then
   redis.pcall('HINCRBY', root .. 'totals', 'dropped', changed)

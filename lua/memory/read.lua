@@ -3,7 +3,7 @@ memory/read: returns entries by id, until the reply has 256 KiB; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1...]           ids, at most 50
+ARGV[1...] ids       at most 50
 
 Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memory/lib/memory
 ]]
@@ -12,7 +12,8 @@ Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memor
 local rows, bytes = {}, 0
 for at, id in ipairs(ARGV) do
   rows[at] = memory.row(id)
-  bytes = bytes + #rows[at][3] + #rows[at][4]
+  local _, _, body, vector = unpack(rows[at])
+  bytes = bytes + #body + #vector
   if bytes >= PAGE_BYTES then break end
 end
 return rows

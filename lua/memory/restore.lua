@@ -6,7 +6,7 @@ KEYS[1]  root        prefix of every key of the shard
 ARGV[1]  epoch       of the leader
 ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might be gone
 ARGV[3]  last_id     where the next page begins; '' at the end
-ARGV[4...]           id and state of each, see memory/lib/memory; at most 50
+ARGV[4...] entries   id and state of each, see memory/lib/memory; at most 50
 
 Returns  how many were restored
 ]]
@@ -16,12 +16,13 @@ local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 if now > tonumber(ARG.deadline_ms) then return 0 end
 local known, restored = memory.root .. 'known', 0
-for at = 4, #ARGV, 2 do
-  local id = ARGV[at]
-  if memory.forgotten(id) == 0 and redis.call('HSETNX', known, id, ARGV[at + 1]) == 1 then
+for at = ARG_INDEX.entries, #ARGV, 2 do
+  local id, text = ARGV[at], ARGV[at + 1]
+  if memory.forgotten(id) == 0 and redis.call('HSETNX', known, id, text) == 1 then
     local state = memory.read(id)
     if state then
-      state.counted, restored = nil, restored + 1
+      restored = restored + 1
+      state.counted = nil -- so that memory.write adds the entry to the counters
       memory.write(id, state)
     else
       redis.call('HDEL', known, id)

@@ -4,18 +4,18 @@ memory/set_vectors: stores vectors with the name of their embedder, for entries 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  embedder    its name
-ARGV[2...]           id and vector of each entry; at most 50
+ARGV[2...] vectors   id and vector of each entry; at most 50
 
 Returns  0 if they are stored, else the limit in bytes that they would exceed
 ]]
 --- @include memory/lib/memory
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
-for at = 2, #ARGV, 2 do
-  local id = ARGV[at]
+for at = ARG_INDEX.vectors, #ARGV, 2 do
+  local id, vector = ARGV[at], ARGV[at + 1]
   local key, state = memory.root .. 'entry:' .. id, memory.live(id)
   if state and redis.pcall('HEXISTS', key, 'body') == 1 then
-    redis.call('HSET', key, 'embedder', ARG.embedder, 'vector', ARGV[at + 1])
-    state.bytes = redis.call('HSTRLEN', key, 'body') + #ARGV[at + 1]
+    redis.call('HSET', key, 'embedder', ARG.embedder, 'vector', vector)
+    state.bytes = redis.call('HSTRLEN', key, 'body') + #vector
     memory.update(id, state, true)
   end
 end

@@ -13,11 +13,11 @@ Returns  {identity, shown, now_ms, used, warm, dropped, used_bytes, limit_bytes}
 local root = memory.root
 local used = redis.call('EXISTS', root .. 'known', root .. 'forgotten', root .. 'store')
 if used == 0 then return { '', '', now, 0, 0, 0, 0, 0 } end
-local store = redis.call('HMGET', root .. 'store', 'identity', 'shown')
+local identity, shown = unpack(redis.call('HMGET', root .. 'store', 'identity', 'shown'))
 local warm = redis.call('ZCARD', root .. 'warm')
 return {
-  store[1] or '',
-  store[2] or '',
+  identity or '',
+  shown or '',
   now,
   1,
   warm,

@@ -9,7 +9,7 @@ ARGV[1]  nonce       of this call; '' counts no use, and writes nothing
 ARGV[2]  limit       how many to confirm
 ARGV[3]  superseded  1 confirms superseded entries too, else 0
 ARGV[4]  tiers       in which they must be now, with spaces between them
-ARGV[5...]           id, version and tier of each result, best first; at most 50
+ARGV[5...] results   id, version and tier of each result, best first; at most 50
 
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]
@@ -17,12 +17,12 @@ Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has los
 local nonce, limit, rows = ARG.nonce, tonumber(ARG.limit), {}
 local counts = nonce ~= '' and not memory.earlier_result(nonce)
 if counts then memory.keep_result(nonce, 0) end
-for at = 5, #ARGV, 3 do
+for at = ARG_INDEX.results, #ARGV, 3 do
   if #rows == limit then break end
-  local id = ARGV[at]
+  local id, version, tier = unpack(ARGV, at, at + 2)
   local state = memory.live(id)
   local is_wanted = string.find(ARG.tiers, state and state.tier or 'cold', 1, true)
-  if is_wanted and tonumber(ARGV[at + 1]) > memory.forgotten(id) then
+  if is_wanted and tonumber(version) > memory.forgotten(id) then
     if state and (state.superseded_by == '' or ARG.superseded == '1') then
       if counts then
         state.uses, state.used_ms = state.uses + 1, now
@@ -31,7 +31,7 @@ for at = 5, #ARGV, 3 do
         redis.call('ZADD', memory.root .. 'warm', 'XX', memory.whole(now_us), id)
       end
       rows[#rows + 1] = { id, memory.encode(state) }
-    elseif not state and ARGV[at + 2] == 'cold' then
+    elseif not state and tier == 'cold' then
       rows[#rows + 1] = { id, '' }
     end
   end

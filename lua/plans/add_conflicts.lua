@@ -6,7 +6,7 @@ KEYS[1]  root       prefix of every key of the shard
 ARGV[1]  name       the plan
 ARGV[2]  id         its id
 ARGV[3]  base       the id of the snapshot that the caller has; after a trim nothing is stored
-ARGV[4...]            at most 100 conflicts, each: a hash of its id, JSON
+ARGV[4...] conflicts  at most 100, each: a hash of its id, JSON
 
 Returns  nothing
 
@@ -16,41 +16,38 @@ The 101st conflict of a minute is the event plan-conflicts-frequent.
 ]]
 --- @include plans/lib/plan
 --- @include lib/event
+local plan = load_plan(ARG.name)
 local KEPT, KEPT_BYTES, IDS_MAX, FREQUENT = 1000, 400000, 100000, 100
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return nil end
 local list, ids =
   KEYS[1] .. 'plan-conflicts:' .. ARG.name, KEYS[1] .. 'plan-conflict-ids:' .. ARG.name
 if redis.call('SCARD', ids) >= IDS_MAX then return nil end
-local bytes, length, added = plan_number('conflict_bytes'), 0, 0
-for at = 4, #ARGV, 2 do
-  if
-    redis.call('SADD', ids, ARGV[at]) == 1
-    and redis.call('SISMEMBER', KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name, ARGV[at]) == 0
-  then
-    length, bytes, added = redis.call('RPUSH', list, ARGV[at + 1]), bytes + #ARGV[at + 1], added + 1
-    redis.pcall(
-      'HINCRBY',
-      KEYS[1] .. 'counters',
-      'conflict ' .. (string.match(ARGV[at + 1], '"kind":"([%l-]+)"') or ''),
-      1
-    )
+local bytes, length, added = plan_number(plan, 'conflict_bytes'), 0, 0
+local old_ids = KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
+for at = ARG_INDEX.conflicts, #ARGV, 2 do
+  local id, conflict = ARGV[at], ARGV[at + 1]
+  local is_new = redis.call('SADD', ids, id) == 1
+  if is_new and redis.call('SISMEMBER', old_ids, id) == 0 then
+    length, bytes, added = redis.call('RPUSH', list, conflict), bytes + #conflict, added + 1
+    local kind = string.match(conflict, '"kind":"([%l-]+)"') or ''
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'conflict ' .. kind, 1)
   end
 end
 if added == 0 then return nil end
 while length > KEPT or (bytes > KEPT_BYTES and length > added) do
   length, bytes = length - 1, bytes - #redis.call('LPOP', list)
 end
-local since, recent = plan_number('conflicts_since'), plan_number('conflicts_recent')
+local since, recent = plan_number(plan, 'conflicts_since'), plan_number(plan, 'conflicts_recent')
 if math.abs(now - since) >= 60000 then
   since, recent = now, 0
 end
 redis.call(
   'HSET',
-  plan_key,
+  plan.key,
   'conflict_bytes',
   whole(bytes),
   'conflicts',
-  whole(plan_number('conflicts') + added),
+  whole(plan_number(plan, 'conflicts') + added),
   'conflicts_since',
   whole(since),
   'conflicts_recent',
@@ -64,7 +61,7 @@ if recent <= FREQUENT and recent + added > FREQUENT then
     '~',
     EVENT_ENTRIES_MAX,
     '*',
-    'e',
+    ENTRY_FIELD.EVENTS,
     'plan-conflicts-frequent - - more than 100 in a minute\n' .. ARG.name
   )
 end

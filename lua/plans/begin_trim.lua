@@ -14,14 +14,15 @@ The lease only saves work. When it has ended another replica starts too, and the
 ]]
 --- @include plans/lib/plan
 --- @include lib/read_only
+local plan = load_plan(ARG.name)
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end
-local left_ms = plan_number('trim_until') - now
+local left_ms = plan_number(plan, 'trim_until') - now
 if plan.trimmer ~= ARG.snapshot and left_ms > 0 and left_ms <= TRIM_LEASE_MS then return 0 end
 local refused = read_only_error()
 if refused then return refused end
 redis.call(
   'HSET',
-  plan_key,
+  plan.key,
   'sealed',
   '1',
   'trimmer',

@@ -14,11 +14,12 @@ The first difference at a position is the event plan-diverged.
 ]]
 --- @include plans/lib/plan
 --- @include lib/event
-if not plan.id or last_position() ~= ARG.position then return 0 end
+local plan = load_plan(ARG.name)
+if not plan.id or last_position(plan) ~= ARG.position then return 0 end
 if plan.digest_position ~= ARG.position or not plan.digest then
   redis.call(
     'HSET',
-    plan_key,
+    plan.key,
     'digest_position',
     ARG.position,
     'digest',
@@ -30,7 +31,10 @@ if plan.digest_position ~= ARG.position or not plan.digest then
 end
 if plan.digest == ARG.digest then return 0 end
 if plan.digest_reported ~= ARG.position then
-  redis.call('HSET', plan_key, 'digest_reported', ARG.position)
+  redis.call('HSET', plan.key, 'digest_reported', ARG.position)
+  local first = (plan.digest_by or '?') .. ' has ' .. string.sub(plan.digest, 1, 12)
+  local second = ARG.by .. ' has ' .. string.sub(ARG.digest, 1, 12)
+  local event = 'plan-diverged - - ' .. first .. ', ' .. second .. '\n' .. ARG.name
   redis.pcall(
     'XADD',
     KEYS[1] .. 'events',
@@ -38,17 +42,8 @@ if plan.digest_reported ~= ARG.position then
     '~',
     EVENT_ENTRIES_MAX,
     '*',
-    'e',
-    'plan-diverged - - '
-      .. (plan.digest_by or '?')
-      .. ' has '
-      .. string.sub(plan.digest, 1, 12)
-      .. ', '
-      .. ARG.by
-      .. ' has '
-      .. string.sub(ARG.digest, 1, 12)
-      .. '\n'
-      .. ARG.name
+    ENTRY_FIELD.EVENTS,
+    event
   )
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event plan-diverged', 1)
 end

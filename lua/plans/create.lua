@@ -15,6 +15,7 @@ A plan that was deleted is not created again with the same id.
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only
+local plan = load_plan(ARG.name)
 if not plan.id then
   if ARG.id == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then
     return { 0, 0 }
@@ -25,7 +26,7 @@ if not plan.id then
   plan.window = ARG.window_ms
   redis.call(
     'HSET',
-    plan_key,
+    plan.key,
     'id',
     ARG.id,
     'created',
@@ -38,6 +39,6 @@ if not plan.id then
 end
 if ARG.trim_after ~= '0' and ARG.trim_after ~= plan.trim_after then
   plan.trim_after = ARG.trim_after
-  redis.call('HSET', plan_key, 'trim_after', plan.trim_after)
+  redis.call('HSET', plan.key, 'trim_after', plan.trim_after)
 end
-return { plan_number('trim_after'), plan_number('window') }
+return { plan_number(plan, 'trim_after'), plan_number(plan, 'window') }

@@ -11,9 +11,15 @@ Returns  nothing
 Its id is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis has lost.
 ]]
 --- @include plans/lib/plan
+local plan = load_plan(ARG.name)
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARG.id then return nil end
-redis.call('UNLINK', plan_key, deltas_key, KEYS[1] .. 'plan-snapshot:' .. (plan.snapshot or ''))
+redis.call(
+  'UNLINK',
+  plan.key,
+  plan.deltas_key,
+  KEYS[1] .. 'plan-snapshot:' .. (plan.snapshot or '')
+)
 for _, kind in ipairs({
   'conflicts',
   'conflict-ids',

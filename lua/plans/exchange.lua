@@ -11,7 +11,7 @@ ARGV[5]  known      the last position of which the caller has heard
 ARGV[6]  delta      "" to read only
 ARGV[7]  edits      how many edits the delta has
 
-Returns  {verdict, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read, {delta, ...}}
+Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read, {delta, ...}}
          "stored": the delta is in the stream | "read": there was none, or the stream is sealed |
          "trimmed": the plan has another snapshot | "lost": Redis has lost the entry `known` |
          {"deleted"} | {"missing"}. After "trimmed" and "lost" the page is the first of the stream.
@@ -21,63 +21,81 @@ A repeat finds its delta in the page and stores nothing. Beyond the page it stor
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only
+local plan = load_plan(ARG.name)
 local PAGE_ENTRIES, PAGE_BYTES, STREAM_BYTES, TRIM_AFTER = 256, 262144, 2097152, 5000
 if plan.id ~= ARG.id then
   if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then return { 'deleted' } end
   if not plan.id then return { 'missing' } end
 end
-local verdict, position, known, delta, last =
-  'read', ARG.after, ARG.known, ARG.delta, last_position()
-if (plan.snapshot or '') ~= ARG.base then
-  verdict, position, delta = 'trimmed', '0-0', ''
-elseif
-  known ~= last
-  and known ~= '0-0'
-  and #redis.call('XRANGE', deltas_key, known, known) == 0
-then
-  verdict, position, delta = 'lost', '0-0', ''
+local START = '0-0'
+local last = last_position(plan)
+
+-- Returns why the caller must read the stream from its start, or nil.
+local function reason_to_restart()
+  if (plan.snapshot or '') ~= ARG.base then return 'trimmed' end
+  if ARG.known == last or ARG.known == START then return nil end
+  if #redis.call('XRANGE', plan.deltas_key, ARG.known, ARG.known) == 0 then return 'lost' end
+  return nil
 end
 
-local page, entries, bytes = {}, 0, 0
-while position ~= last and entries < PAGE_ENTRIES and bytes < PAGE_BYTES do
-  for _, entry in ipairs(redis.call('XRANGE', deltas_key, '(' .. position, '+', 'COUNT', 4)) do
-    local stored = entry[2][2]
-    position, bytes = entry[1], bytes + #stored
-    if stored ~= '' then
-      if stored == delta then
-        verdict = 'stored'
-      else
-        page[#page + 1] = stored
+-- Returns the deltas after a position without the caller's own, the position that it has reached,
+-- and whether the caller's own delta was there.
+local function read_page(position, own_delta)
+  local AT_ONCE = 4 -- few, because their sizes are not known
+  local page, entries, bytes, has_own = {}, 0, 0, false
+  while position ~= last and entries < PAGE_ENTRIES and bytes < PAGE_BYTES do
+    local read = redis.call('XRANGE', plan.deltas_key, '(' .. position, '+', 'COUNT', AT_ONCE)
+    for _, entry in ipairs(read) do
+      local id, fields = unpack(entry)
+      local delta = fields[2]
+      position, bytes = id, bytes + #delta
+      if delta ~= '' and delta == own_delta then
+        has_own = true
+      elseif delta ~= '' then
+        page[#page + 1] = delta
       end
     end
+    entries = entries + AT_ONCE
   end
-  entries = entries + 4
+  return page, position, has_own
 end
 
-if delta ~= '' and verdict == 'read' and not plan.sealed then
-  local refused = read_only_error()
-  if refused then return refused end
-  local appended = append_delta(last, delta)
-  if position == last then position = appended end
-  verdict, last = 'stored', appended
-  local edits, total = plan_number('edits') + tonumber(ARG.edits), plan_number('bytes') + #delta
-  redis.call('HSET', plan_key, 'edits', whole(edits), 'bytes', whole(total), 'updated', whole(now))
-  if
-    edits >= plan_number('trim_after', TRIM_AFTER)
-    or total >= math.max(STREAM_BYTES, plan_number('size'))
-  then
+-- Appends a delta, and seals the stream if it has to be trimmed. Returns the delta's position.
+local function store_delta(delta)
+  local position = append_delta(plan, last, delta)
+  local edits, bytes =
+    plan_number(plan, 'edits') + tonumber(ARG.edits), plan_number(plan, 'bytes') + #delta
+  redis.call('HSET', plan.key, 'edits', whole(edits), 'bytes', whole(bytes), 'updated', whole(now))
+  local bytes_max = math.max(STREAM_BYTES, plan_number(plan, 'size'))
+  if edits >= plan_number(plan, 'trim_after', TRIM_AFTER) or bytes >= bytes_max then
     plan.sealed = '1'
-    redis.call('HSET', plan_key, 'sealed', '1')
+    redis.call('HSET', plan.key, 'sealed', '1')
   end
+  return position
 end
-return {
-  verdict,
-  plan.id,
-  plan_number('generation'),
-  plan.snapshot or '',
-  plan_number('size'),
-  plan.sealed and 1 or 0,
-  last,
-  position,
-  page,
-}
+
+local function reply(status, page, position)
+  return {
+    status,
+    plan.id,
+    plan_number(plan, 'generation'),
+    plan.snapshot or '',
+    plan_number(plan, 'size'),
+    plan.sealed and 1 or 0,
+    last,
+    position,
+    page,
+  }
+end
+
+local reason = reason_to_restart()
+if reason then return reply(reason, read_page(START, '')) end
+local page, position, has_own = read_page(ARG.after, ARG.delta)
+if has_own then return reply('stored', page, position) end
+if ARG.delta == '' or plan.sealed then return reply('read', page, position) end
+local refused = read_only_error()
+if refused then return refused end
+local has_read_all = position == last
+last = store_delta(ARG.delta)
+if has_read_all then position = last end
+return reply('stored', page, position)

@@ -14,12 +14,13 @@ ARGV[7]  size       its bytes
 Returns  1: it is the plan's snapshot | 0: it is outdated or incomplete, and was deleted
 ]]
 --- @include plans/lib/plan
+local plan = load_plan(ARG.name)
 if plan.snapshot == ARG.snapshot then return 1 end
 local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot
 if
   plan.id ~= ARG.id
   or (plan.snapshot or '') ~= ARG.base
-  or last_position() ~= ARG.position
+  or last_position(plan) ~= ARG.position
   or redis.call('HLEN', staged) ~= tonumber(ARG.chunks)
 then
   redis.call('UNLINK', staged)
@@ -27,13 +28,13 @@ then
 end
 local ids, old_ids =
   KEYS[1] .. 'plan-conflict-ids:' .. ARG.name, KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
-redis.call('UNLINK', deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARG.base)
+redis.call('UNLINK', plan.deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARG.base)
 if redis.call('EXISTS', ids) == 1 then redis.call('RENAME', ids, old_ids) end
 redis.call('PERSIST', staged)
-redis.call('HDEL', plan_key, 'sealed', 'trimmer', 'trim_until', 'edits', 'bytes')
+redis.call('HDEL', plan.key, 'sealed', 'trimmer', 'trim_until', 'edits', 'bytes')
 redis.call(
   'HSET',
-  plan_key,
+  plan.key,
   'snapshot',
   ARG.snapshot,
   'size',
@@ -41,7 +42,7 @@ redis.call(
   'updated',
   whole(now),
   'generation',
-  whole(plan_number('generation') + 1)
+  whole(plan_number(plan, 'generation') + 1)
 )
-append_delta(ARG.position, '') -- wakes the replicas
+append_delta(plan, ARG.position, '') -- wakes the replicas
 return 1

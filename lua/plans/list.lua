@@ -8,7 +8,7 @@ ARGV[2]  limit      1 to 200
 
 Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see plans/lib/plan
 ]]
-local found, from = {}, ARG.after == '' and '-' or '(' .. ARG.after
+local rows, from = {}, ARG.after == '' and '-' or '(' .. ARG.after
 for at, name in
   ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'plans', from, '+', 'LIMIT', 0, ARG.limit))
 do
@@ -23,6 +23,6 @@ do
     'conflicts'
   )
   local deltas = redis.pcall('XLEN', KEYS[1] .. 'plan-deltas:' .. name)
-  found[at] = { name, type(deltas) == 'number' and deltas or 0, fields.err and {} or fields }
+  rows[at] = { name, type(deltas) == 'number' and deltas or 0, fields.err and {} or fields }
 end
-return found
+return rows

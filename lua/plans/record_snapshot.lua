@@ -7,7 +7,7 @@ ARGV[1]  row       "<entry> <plan> <bytes>" of the new snapshot; "" for none
 ARGV[2]  per_plan  how many snapshots of one plan are kept
 ARGV[3]  kept_max  how many are kept in all
 ARGV[4]  room      bytes that all may take
-ARGV[5...]         rows whose entries the caller has forgotten
+ARGV[5...] forgotten  rows whose entries the caller has forgotten
 
 Returns  {row, ...}  at most 100; the caller forgets their entries, and calls again
 
@@ -16,7 +16,7 @@ always stays, and the latest of each plan goes last.
 ]]
 local key, SURPLUS_MAX = KEYS[1] .. 'memory:plan-snapshots', 100
 local per_plan, kept_max, room = tonumber(ARG.per_plan), tonumber(ARG.kept_max), tonumber(ARG.room)
-for at = 5, #ARGV do
+for at = ARG_INDEX.forgotten, #ARGV do
   redis.call('ZREM', key, ARGV[at])
 end
 if ARG.row ~= '' then
@@ -24,15 +24,20 @@ if ARG.row ~= '' then
   redis.call('ZADD', key, 'NX', string.format('%.0f', last + 1), ARG.row)
 end
 
--- by_rank[1] has the latest snapshot of each plan, by_rank[2] the one before it, and so on
-local by_rank, counts, surplus, kept = {}, {}, {}, 0
-for _, row in ipairs(redis.call('ZREVRANGE', key, 0, 2 * kept_max)) do
-  local plan = string.match(row, ' (%S+)') or ''
-  local rank = (counts[plan] or 0) + 1
-  counts[plan], by_rank[rank] = rank, by_rank[rank] or {}
-  table.insert(by_rank[rank], row)
+-- Returns lists of rows: the latest snapshot of each plan, then the one before it, and so on.
+local function rows_by_rank()
+  local by_rank, counts = {}, {}
+  for _, row in ipairs(redis.call('ZREVRANGE', key, 0, 2 * kept_max)) do
+    local plan = string.match(row, ' (%S+)') or ''
+    local rank = (counts[plan] or 0) + 1
+    counts[plan], by_rank[rank] = rank, by_rank[rank] or {}
+    table.insert(by_rank[rank], row)
+  end
+  return by_rank
 end
-for rank, rows in ipairs(by_rank) do
+
+local surplus, kept = {}, 0
+for rank, rows in ipairs(rows_by_rank()) do
   for _, row in ipairs(rows) do
     room, kept = room - tonumber(string.match(row, ' (%d+)$') or 0), kept + 1
     if kept > 1 and (rank > per_plan or kept > kept_max or room < 0) then

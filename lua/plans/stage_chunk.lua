@@ -13,12 +13,13 @@ ARGV[6]  chunk      at most 256 KiB
 Returns  1 | 0: the plan was trimmed or deleted meanwhile
 ]]
 --- @include plans/lib/plan
+local plan = load_plan(ARG.name)
 local STAGED_MS = 60000
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end
 local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot
 redis.call('HSET', staged, ARG.number, ARG.chunk)
 redis.call('PEXPIRE', staged, STAGED_MS)
 if plan.trimmer == ARG.snapshot then
-  redis.call('HSET', plan_key, 'trim_until', whole(now + TRIM_LEASE_MS))
+  redis.call('HSET', plan.key, 'trim_until', whole(now + TRIM_LEASE_MS))
 end
 return 1

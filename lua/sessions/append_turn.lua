@@ -16,7 +16,7 @@ ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply
 ARGV[10] header    as of any message
 ARGV[11] body      JSON
 
-Returns  {verdict, detail, message}
+Returns  {status, detail, message}
          "ok", its number, and its id (those of the first call, if it was repeated) |
          "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of `to` does not |
          "conflict", the last turn | "not-yours", whose turn it is | "full", "turns" or "bytes"
@@ -49,34 +49,41 @@ local function refusal()
   if session.bytes + #ARG.header + #ARG.body > session.most then return 'full', 'bytes' end
 end
 
+local function recipients()
+  if asker ~= '' then return TO_NOBODY end
+  if to == '' then return TO_ALL end
+  return to
+end
+
+-- Sends the turn to whoever asked the question that it answers.
 local function add_reply()
   local REPLIES_MS, key = 60000, KEYS[1] .. 'bus:replies:' .. asker
   redis.call(
     'XADD',
     key,
     '*',
-    'a',
+    REPLY_FIELD.REQUEST,
     ARG.request,
-    'n',
+    REPLY_FIELD.NUMBER,
     session.turn,
-    'w',
+    REPLY_FIELD.KIND,
     'last',
-    'f',
+    REPLY_FIELD.SENDER,
     speaker,
-    'b',
+    REPLY_FIELD.BODY,
     ARG.body,
-    'g',
-    '@' .. speaker,
-    'd',
+    REPLY_FIELD.GROUP,
+    CHANNEL.MAILBOX .. speaker,
+    REPLY_FIELD.DELIVERY,
     ARG.delivery
   )
   redis.call('PEXPIRE', key, REPLIES_MS)
   redis.call('HSET', nonces_key, '?' .. ARG.request, 'answered')
 end
 
-local verdict, detail = refusal()
-if verdict then return { verdict, detail, '' } end
-add_turn(session, speaker, asker ~= '' and '-' or to == '' and '*' or to, ARG.header, ARG.body)
+local status, detail = refusal()
+if status then return { status, detail, '' } end
+add_turn(session, speaker, recipients(), ARG.header, ARG.body)
 redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
 if asker ~= '' then
   add_reply()

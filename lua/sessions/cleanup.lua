@@ -17,18 +17,20 @@ if refused then return refused end
 local due_key, closed, deleted = KEYS[1] .. 'bus:sessions:due', 0, 0
 
 local function delete_session(id)
-  for _, group in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:~' .. id)) do
-    if work_left <= 0 then return end -- it stays due
+  for _, group in
+    ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id))
+  do
+    if budget <= 0 then return end -- it stays due
     remove_from_session(id, string.sub(group, 2))
-    spend_work(6)
+    budget = budget - 6
   end
   redis.call(
     'UNLINK',
     KEYS[1] .. 'bus:session:' .. id,
     KEYS[1] .. 'bus:participants:' .. id,
     KEYS[1] .. 'bus:turn-nonces:' .. id,
-    KEYS[1] .. 'bus:channel-groups:~' .. id,
-    KEYS[1] .. 'bus:s:n~' .. id
+    KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id,
+    KEYS[1] .. 'bus:s:' .. session_stream(id)
   )
   redis.call('ZREM', KEYS[1] .. 'bus:sessions', id)
   redis.call('ZREM', due_key, id)
@@ -38,18 +40,16 @@ end
 local due =
   redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
-  if work_left <= 0 then break end
+  if budget <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
     delete_session(id)
   else
-    close_session(
-      session,
-      session['until'] > 0 and now >= session['until'] and 'deadline' or 'idle'
-    )
-    closed = closed + 1
-    spend_work(5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id))
+    local is_late = session['until'] > 0 and now >= session['until']
+    close_session(session, is_late and 'deadline' or 'idle')
+    closed, budget =
+      closed + 1, budget - 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id)
   end
-  spend_work(15)
+  budget = budget - 15
 end
-return { closed, deleted, (work_left <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }
+return { closed, deleted, (budget <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }

@@ -21,7 +21,7 @@ A session whose time is over is closed first.
 close_if_over(load_session(ARG.session))
 local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARG.session)
 if #fields == 0 then return { '' } end
-local key, positions = KEYS[1] .. 'bus:s:n~' .. ARG.session, {}
+local key, positions = KEYS[1] .. 'bus:s:' .. session_stream(ARG.session), {}
 local cursor, turns = read_entries('XRANGE', key, ARG.cursor, '(' .. ARG.after .. '-0', ARG.limit)
 if ARG.cursor ~= '' then return { cursor, turns } end
 local groups = redis.pcall('XINFO', 'GROUPS', key)

@@ -14,22 +14,24 @@ A session whose time is over is reported as closed, also if nobody has closed it
 --- @include lib/clock
 local offset = tonumber(ARG.offset)
 local key = ARG.name == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARG.name
-local page, found = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1), {}
+local page, rows = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1), {}
 for i, id in ipairs(page) do
   local participants = 0
   for _, text in ipairs(redis.call('HVALS', KEYS[1] .. 'bus:participants:' .. id)) do
-    if string.sub(text, 1, 1) == 'j' then participants = participants + 1 end
+    if string.sub(text, 1, 1) == PARTICIPANT.JOINED then participants = participants + 1 end
   end
   local fields = redis.pcall('HGETALL', KEYS[1] .. 'bus:session:' .. id)
   local due = redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', id)
-  for at = 1, due and tonumber(due) <= now and #fields or 0, 2 do
-    if fields[at] == 'state' then fields[at + 1] = 'closed' end
+  if due and tonumber(due) <= now then
+    for at = 1, #fields, 2 do
+      if fields[at] == 'state' then fields[at + 1] = 'closed' end
+    end
   end
-  found[i] = {
+  rows[i] = {
     id,
     redis.call('ZSCORE', KEYS[1] .. 'bus:sessions', id) or '0',
     fields.err and {} or fields,
     participants,
   }
 end
-return found
+return rows

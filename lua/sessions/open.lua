@@ -13,9 +13,9 @@ ARGV[7]  people    how many may participate
 ARGV[8]  idle_ms   it is closed after so long without a turn
 ARGV[9]  ttl_ms    how long it is kept after that
 ARGV[10] until_ms  from now: it is closed then in any case; 0 for never
-ARGV[11...]        the participants, each: name, role ("" for none)
+ARGV[11...] participants  each: name, role ("" for none)
 
-Returns  {verdict, name}
+Returns  {status, name}
          "ok" | "nobody": `name` has no mailbox | "busy": `name` participates in a thousand sessions already |
          "crowded": there are too many. If it is not ok, nothing was changed.
 
@@ -25,8 +25,9 @@ Opening it again by the same id has no effect.
 --- @include sessions/lib/session
 local id = ARG.session
 if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end
-if (#ARGV - 10) / 2 > tonumber(ARG.people) then return { 'crowded', '' } end
-for at = 11, #ARGV, 2 do
+local participant_count = (#ARGV - ARG_INDEX.participants + 1) / 2
+if participant_count > tonumber(ARG.people) then return { 'crowded', '' } end
+for at = ARG_INDEX.participants, #ARGV, 2 do
   local refused = join_refusal(ARGV[at])
   if refused then return { refused, ARGV[at] } end
 end
@@ -61,11 +62,12 @@ redis.call(
   'bytes',
   0,
   'next',
-  ARGV[11] or ''
+  ARGV[ARG_INDEX.participants] or ''
 )
 local session = load_session(id)
-for at = 11, #ARGV, 2 do
-  add_participant(session, ARGV[at], ARGV[at + 1], 0)
+for at = ARG_INDEX.participants, #ARGV, 2 do
+  local name, role = ARGV[at], ARGV[at + 1]
+  add_participant(session, name, role, 0)
 end
 touch_session(session)
 count_sessions('sessions', 1)

@@ -4,12 +4,12 @@ sessions/update_participants: adds a participant to a session, invites one, or r
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   its id
-ARGV[2]  verb      j joins | i is invited | l leaves
+ARGV[2]  verb      the new state, see PARTICIPANT
 ARGV[3]  name      who
 ARGV[4]  role      in the session; "" for none
-ARGV[5]  from      j: 1 to read all turns before, 0 only those from now on
+ARGV[5]  from      when joining: 1 to read all turns before, 0 only those from now on
 
-Returns  {verdict, detail}
+Returns  {status, detail}
          "ok", detail the number of the last turn | "unknown" there is no such session | "closed", detail why |
          "nobody": who joins has no mailbox | "busy": they participate in a thousand sessions already |
          "crowded": there is no room for one more | "stranger": who leaves does not participate
@@ -17,46 +17,42 @@ Returns  {verdict, detail}
 The others are told by turns of kind joined and left. When the last participant has left, the session is closed.
 ]]
 --- @include sessions/lib/session
-local verb, name, role = ARG.verb, ARG.name, ARG.role
+local new_state, name, role = ARG.verb, ARG.name, ARG.role
 local session = close_if_over(load_session(ARG.session))
 if not session then return { 'unknown', '' } end
 local participants_key = KEYS[1] .. 'bus:participants:' .. session.id
-local status = string.sub(redis.call('HGET', participants_key, name) or '-', 1, 1)
-if
-  verb == 'l' and status == 'l'
-  or verb == 'j' and status == 'j'
-  or verb == 'i' and (status == 'i' or status == 'j')
-then
-  return { 'ok', tostring(session.turn) }
-end
+local old_state = string.sub(redis.call('HGET', participants_key, name) or '-', 1, 1)
+local needs_no_invitation = new_state == PARTICIPANT.INVITED and old_state == PARTICIPANT.JOINED
+if new_state == old_state or needs_no_invitation then return { 'ok', tostring(session.turn) } end
 if session.state ~= 'open' then return { 'closed', session.why } end
 
 local function leave()
-  if status ~= 'j' and status ~= 'i' then return 'stranger' end
+  if old_state ~= PARTICIPANT.JOINED and old_state ~= PARTICIPANT.INVITED then return 'stranger' end
   pass_turn(session, name)
-  write_participant(session, name, 'l', role)
-  if status == 'j' then
+  write_participant(session, name, PARTICIPANT.LEFT, role)
+  if old_state == PARTICIPANT.JOINED then
     remove_from_session(session.id, name)
     count_sessions('participants', -1)
     add_notice(session, 'left', { name = name }, name)
-    if #participants_of(session.id, 'j') == 0 then close_session(session, 'empty') end
+    if #participants_of(session.id, PARTICIPANT.JOINED) == 0 then
+      close_session(session, 'empty')
+    end
   end
   return 'ok'
 end
 
 local function join()
-  if
-    status ~= 'i'
-    and #participants_of(session.id, 'j') + #participants_of(session.id, 'i') >= session.people
-  then
-    return 'crowded'
+  if old_state ~= PARTICIPANT.INVITED then -- an invitation has reserved a place
+    local joined = participants_of(session.id, PARTICIPANT.JOINED)
+    local invited = participants_of(session.id, PARTICIPANT.INVITED)
+    if #joined + #invited >= session.people then return 'crowded' end
   end
-  if verb == 'i' then
-    write_participant(session, name, 'i', role)
+  if new_state == PARTICIPANT.INVITED then
+    write_participant(session, name, PARTICIPANT.INVITED, role)
     touch_session(session)
     return 'ok'
   end
-  if role == '' and status == 'i' then
+  if role == '' and old_state == PARTICIPANT.INVITED then
     role = string.match(redis.call('HGET', participants_key, name), '^%l %d+ %d+ (.*)$')
   end
   local refused = join_refusal(name)
@@ -69,5 +65,6 @@ local function join()
   return 'ok'
 end
 
-local verdict = verb == 'l' and leave() or verb ~= 'l' and join()
-return { verdict, tostring(session.turn) }
+local change = new_state == PARTICIPANT.LEFT and leave or join
+local status = change()
+return { status, tostring(session.turn) }

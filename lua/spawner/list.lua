@@ -5,10 +5,11 @@ KEYS[1]  root      prefix of every key of shard 0
 
 Returns  {info, ...} as registered, sorted by name
 ]]
-local found = {}
+local infos = {}
 local names = redis.call('ZRANGE', KEYS[1] .. 'spawners', 0, -1)
 table.sort(names)
 for _, name in ipairs(names) do
-  found[#found + 1] = redis.call('MGET', KEYS[1] .. 'spawner:' .. name)[1] or nil
+  local info = redis.call('MGET', KEYS[1] .. 'spawner:' .. name)[1]
+  if info then infos[#infos + 1] = info end
 end
-return found
+return infos

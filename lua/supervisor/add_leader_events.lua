@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3...]         events, each:
+ARGV[3...] events  each:
          kind      its name
          subject   what it is about: a name without spaces and commas
          detail    text on one line
@@ -22,7 +22,10 @@ if refused then return refused end
 local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARG.nonce
 if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
 local epoch = ARG.epoch ~= '' and ARG.epoch or '0'
-for i = 3, #ARGV, 3 do
-  add_leader_event(epoch, ARGV[i], ARGV[i + 1], ARGV[i + 2])
+local written = 0
+for i = ARG_INDEX.events, #ARGV, 3 do
+  local kind, subject, detail = unpack(ARGV, i, i + 2)
+  add_leader_event(epoch, kind, subject, detail)
+  written = written + 1
 end
-return (#ARGV - 2) / 3
+return written

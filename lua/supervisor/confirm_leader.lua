@@ -27,10 +27,9 @@ local refused = invalid_epoch_error(epoch) or wrong_store_error(ARG.id)
 if refused then return refused end
 local current = current_epoch()
 local is_known = tonumber(epoch) == binding_number('epoch')
-if
-  tonumber(epoch) < (is_known and current or current + 1)
-  or redis.call('GET', KEYS[1] .. 'epoch-server') ~= ARG.server
-then
+local least_epoch = is_known and current or current + 1
+local is_same_server = redis.call('GET', KEYS[1] .. 'epoch-server') == ARG.server
+if tonumber(epoch) < least_epoch or not is_same_server then
   return redis.error_reply(string.format('DEPOSED %.0f', current))
 end
 if not is_known then redis.call('HDEL', BINDING_KEY, 'copied') end

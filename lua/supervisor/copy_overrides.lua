@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  copy      the version of the settings, as given to supervisor/copy_settings
 ARGV[2]  last      1: the copy is complete with this page | 0: more follow
 ARGV[3]  who       who last changed an override: one word
-ARGV[4...]         up to 100 agents, each:
+ARGV[4...] agents  up to 100, each:
          name      of the agent
          override  JSON on one line; {} for none
 
@@ -19,7 +19,7 @@ HASH agent-overrides keeps them also for agents that Redis does not know now, un
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if tonumber(ARG.copy) ~= binding_number('copying') then return 0 end
-for i = 4, #ARGV, 2 do
+for i = ARG_INDEX.agents, #ARGV, 2 do
   local name, override, agent = ARGV[i], ARGV[i + 1], load_agent(ARGV[i])
   if override == '{}' then
     redis.call('HDEL', KEYS[1] .. 'agent-overrides', name)

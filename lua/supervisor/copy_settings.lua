@@ -30,8 +30,9 @@ then
 end
 redis.call('HSET', BINDING_KEY, 'copying', ARG.copy)
 redis.call('HSET', KEYS[1] .. 'policy', 'expect', ARG.size)
-local current = redis.call('HMGET', KEYS[1] .. 'topology', 'v', 'text')
-if (current[1] or '0') ~= ARG.version or (current[2] or '') ~= ARG.text then
+local current_version, current_text =
+  unpack(redis.call('HMGET', KEYS[1] .. 'topology', TOPOLOGY_FIELD.VERSION, 'text'))
+if (current_version or '0') ~= ARG.version or (current_text or '') ~= ARG.text then
   write_topology('0', ARG.version, ARG.at_ms, ARG.text, ARG.who, ARG.why, ARG.summary)
 end
 return 1

@@ -8,11 +8,11 @@ Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/election_mode
-local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url')
+local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
 local ok, info = pcall(redis.call, 'INFO', 'replication') -- fakeredis has no INFO
 return {
-  bound[1] or '',
-  bound[2] or '',
+  store_id or '',
+  store_url or '',
   binding_number('majority') > now and 1 or 0,
   binding_number('unbound'),
   binding_number('copying'),

@@ -3,12 +3,12 @@ supervisor/get_leader_reports: returns the last reports of the leader's services
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         services
+ARGV[1...] services  their names
 
 Returns  {facts, ...}  one JSON text for each service, false where there is none
 ]]
 local keys = {}
-for i, part in ipairs(ARGV) do
-  keys[i] = KEYS[1] .. 'report:' .. part
+for i, service in ipairs(ARGV) do
+  keys[i] = KEYS[1] .. 'report:' .. service
 end
 return redis.call('MGET', unpack(keys))

@@ -16,14 +16,14 @@ Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field,
 --- @include supervisor/lib/scan_fleet
 local cursor, pages =
   scan_fleet(ARG.cursor ~= '' and cjson.decode(ARG.cursor) or { workers = '0', members = '0' })
-local policy = redis.call('HMGET', KEYS[1] .. 'policy', 'expect', 'writable')
+local expect, writable = unpack(redis.call('HMGET', KEYS[1] .. 'policy', 'expect', 'writable'))
 return {
   cursor,
   now,
   pages.workers or {},
   pages.infos or {},
   pages.members or {},
-  tonumber(policy[1] or '0') or 0,
-  tonumber(policy[2] or '0') or 0,
+  tonumber(expect or '0') or 0,
+  tonumber(writable or '0') or 0,
   redis.call('GET', KEYS[1] .. 'read-only'),
 }

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
 ARGV[2]  seen_ms   `now` of the last call whose reply the caller got, 0 for none
-ARGV[3...]         workers whose info it needs
+ARGV[3...]         workers  those whose info it needs
 last     cursor    "" to begin, then what the last call returned
 
 Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, heartbeat_ms, ...}, expect, writable}
@@ -23,7 +23,7 @@ pause. So each call says when the last one was.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local PAGE, from, infos = 100, tonumber(table.remove(ARGV)) or 3, {}
+local PAGE, from, infos = 100, tonumber(table.remove(ARGV)) or ARG_INDEX.workers, {}
 for i = from, math.min(#ARGV, from + PAGE - 1) do
   local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
   if info then
@@ -41,7 +41,7 @@ local known = redis.call('HLEN', members_key)
 for _, field in ipairs({ '*seen', '*detector_state' }) do
   known = known - redis.call('HEXISTS', members_key, field)
 end
-local operator_policy = redis.call('HMGET', policy_key, 'expect', 'writable')
+local expect, writable = unpack(redis.call('HMGET', policy_key, 'expect', 'writable'))
 return {
   '',
   infos,
@@ -50,6 +50,6 @@ return {
   math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')),
   known,
   heartbeats,
-  tonumber(operator_policy[1] or '0') or 0,
-  tonumber(operator_policy[2] or '0') or 0,
+  tonumber(expect or '0') or 0,
+  tonumber(writable or '0') or 0,
 }

@@ -18,5 +18,6 @@ Returns  {epoch, server, id, url}
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if ARG.info ~= '' then list_supervisor(ARG.name, tonumber(ARG.lease_ms), ARG.info) end
-local epoch, bound = current_epoch(), redis.call('HMGET', BINDING_KEY, 'id', 'url')
-return { epoch, redis.call('GET', KEYS[1] .. 'epoch-server'), bound[1] or '', bound[2] or '' }
+local epoch = current_epoch()
+local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
+return { epoch, redis.call('GET', KEYS[1] .. 'epoch-server'), store_id or '', store_url or '' }

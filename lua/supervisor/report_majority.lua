@@ -17,16 +17,17 @@ operator's own read-only mode is not touched.
 --- @include supervisor/lib/majority
 -- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url', 'on-minority', 'forced')
-if bound[1] ~= ARG.id then return 0 end
+local store_id, store_url, on_minority, forced =
+  unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url', 'on-minority', 'forced'))
+if store_id ~= ARG.id then return 0 end
 if ARG.reached == '1' then
   note_majority(ARG.who, math.max(tonumber(ARG.valid_ms), binding_number('majority') - now))
   return 0
 end
 if
   now < binding_number('majority') + tonumber(ARG.grace_ms)
-  or bound[3] == 'continue'
-  or bound[4]
+  or on_minority == 'continue'
+  or forced
 then
   return 0
 end
@@ -34,7 +35,7 @@ local key = KEYS[1] .. 'read-only'
 local kind = string.match(redis.call('GET', key) or '', '^%l*')
 if kind == 'operator' then return 0 end
 if kind ~= 'voters' then
-  local reason = 'no majority of the voters of ' .. (bound[2] or '?') .. ' answers'
+  local reason = 'no majority of the voters of ' .. (store_url or '?') .. ' answers'
   redis.call('SET', key, string.format('voters %.0f ', now) .. ARG.who .. ' ' .. reason)
   add_leader_event('0', 'read-only', 'fleet', 'by ' .. ARG.who .. ': ' .. reason)
 end

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
 ARGV[2]  memory    JSON: the rest of the failure detector's state; "" to keep what is stored
-ARGV[3...]         changes, each:
+ARGV[3...] changes  each:
          verb      add | set | dead | drop
          worker    its name
          last_seen_ms  its last heartbeat that the leader has seen
@@ -45,8 +45,8 @@ local function change(verb, worker, last_seen_ms, member)
   return 'ok'
 end
 
-for i = 3, #ARGV, 4 do
-  replies[#replies + 1] = change(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3])
+for i = ARG_INDEX.changes, #ARGV, 4 do
+  replies[#replies + 1] = change(unpack(ARGV, i, i + 3))
 end
 if ARG.memory ~= '' then redis.call('HSET', members_key, '*detector_state', ARG.memory) end
 return replies

@@ -9,7 +9,7 @@ Returns  {version} when that is what the caller has, else
          {version, at_ms, who, why, text}; version 0 and empty texts when none was ever set
 ]]
 local key = KEYS[1] .. 'topology'
-local version = tonumber(redis.call('HGET', key, 'v') or '0') or 0
+local version = tonumber(redis.call('HGET', key, TOPOLOGY_FIELD.VERSION) or '0') or 0
 if ARG.known ~= '' and tonumber(ARG.known) == version then return { version } end
-local some = redis.call('HMGET', key, 'at', 'who', 'why', 'text')
-return { version, some[1] or '0', some[2] or '', some[3] or '', some[4] or '' }
+local at, who, why, text = unpack(redis.call('HMGET', key, 'at', 'who', 'why', 'text'))
+return { version, at or '0', who or '', why or '', text or '' }

@@ -31,7 +31,7 @@ if previous then return { 1, tonumber(previous) } end
 refused = wrong_store_error('')
 if refused then return refused end
 
-local version = tonumber(redis.call('HGET', key, 'v') or '0') or 0
+local version = tonumber(redis.call('HGET', key, TOPOLOGY_FIELD.VERSION) or '0') or 0
 if ARG.expect ~= '' and tonumber(ARG.expect) ~= version then return { 0, version } end
 if (redis.call('HGET', key, 'text') or '') == ARG.text then return { 1, version } end
 

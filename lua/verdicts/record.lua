@@ -12,18 +12,9 @@ ARGV[6]  outcome   decided, no-agreement or abandoned
 
 Returns  1, or 0 if the decision was recorded before
 ]]
-if
-  not redis.call(
-    'SET',
-    KEYS[1] .. 'verdict-dissent:' .. ARG.decision,
-    ARG.dissent,
-    'NX',
-    'EX',
-    3600
-  )
-then
-  return 0
-end
+local DISSENT_KEPT_S = 3600
+local dissent_key = KEYS[1] .. 'verdict-dissent:' .. ARG.decision
+if not redis.call('SET', dissent_key, ARG.dissent, 'NX', 'EX', DISSENT_KEPT_S) then return 0 end
 local records = KEYS[1] .. 'judge-records:' .. ARG.group
 if redis.call('TYPE', records).ok ~= 'hash' then
   redis.call('UNLINK', records) -- damaged records begin again

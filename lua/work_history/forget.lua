@@ -16,14 +16,17 @@ local TOMBSTONES_MAX = 10000
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
 local tombstones = KEYS[1] .. 'task-summaries:forgotten'
 local nonce, id, version = ARG.nonce, ARG.id, tonumber(ARG.version)
-local found = memory.earlier_result(nonce)
-if found then return found end
+local changed = memory.earlier_result(nonce)
+if changed then return changed end
 
 redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX) -- first, as Redis allows it at maxmemory
-found = version and redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARG.version)
-  or 0
+changed = 0
+if version then
+  changed = redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARG.version)
+end
 local stored = redis.call('HGETALL', summaries) -- at most 2,000
 for at = 1, #stored, 2 do
+  -- A summary is '<ms> ["<task id>", ..., <version>]'.
   local field, text = stored[at], stored[at + 1]
   if
     string.match(text, '^%d+ %["(%w+)"') == id
@@ -31,8 +34,8 @@ for at = 1, #stored, 2 do
   then
     redis.call('HDEL', summaries, field)
     redis.call('ZREM', summary_times, field)
-    found = 1
+    changed = 1
   end
 end
-memory.keep_result(nonce, found)
-return found
+memory.keep_result(nonce, changed)
+return changed

@@ -1,7 +1,7 @@
 --[[
 work_history/record: stores the entries, runs and summaries of some events, and moves the cursor past them; shard 0 only.
 
-All is one step, and only from the position that the caller has read, so no event is recorded twice or left out.
+All is done at once, and only from the position that the caller has read, so no event is recorded twice or left out.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -12,13 +12,14 @@ ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
 ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; each replaces an older one
                    of the same agent, task, event and tenant, unless work_history/forget has left a tombstone for it
-ARGV[7...]         entries: for each the 13 arguments of memory/add
+ARGV[7...] entries  for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
 ]]
 --- @include lib/epoch
---- @include memory/lib/memory
-local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13
+--- @include memory/lib/memory_add
+local RUNS_KEPT, RECORDS_MAX = 32, 2000
+local OUTCOMES = '([' .. STATE.SUCCEEDED .. STATE.FAILED .. ']+)'
 local cursors = KEYS[1] .. 'recorder:cursors'
 local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
@@ -27,19 +28,18 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 if (redis.call('HGET', cursors, ARG.shard) or '') ~= ARG.after then return 'moved' end
 
-local function add_entry(ARGV)
-  --- @include memory/lib/memory_add
-end
-
 local entries, size = {}, 0
-for at = 7, #ARGV, ENTRY_ARGS do
-  entries[#entries + 1], size = { unpack(ARGV, at, at + ENTRY_ARGS - 1) }, size + #ARGV[at + 2]
+for at = ARG_INDEX.entries, #ARGV, #ADDITION_FIELDS do
+  local addition = read_addition(ARGV, at)
+  entries[#entries + 1], size = addition, size + #addition.body
 end
 if entries[1] then
   if not memory.fits(size, #entries) then return 'full' end
   local bytes = memory.total('bytes') + size
   local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
-  if warm > tonumber(entries[1][11]) or bytes > tonumber(entries[1][12]) then return 'full' end
+  if warm > tonumber(entries[1].tier_max) or bytes > tonumber(entries[1].bytes_max) then
+    return 'full'
+  end
 end
 -- fails here if somebody else's data is in the way, and not half-way
 redis.call('HLEN', records)
@@ -62,11 +62,12 @@ local function is_forgotten(summary)
   return id and redis.call('ZSCORE', tombstones, id .. ' ' .. version)
 end
 
-for _, args in ipairs(entries) do
-  add_entry(args)
+for _, addition in ipairs(entries) do
+  add_entry(addition)
 end
-for field, ms, outcomes in string.gmatch(ARG.runs, '(%S+ %S+) (%d+) ([sf]+)') do
-  local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ([sf]+)$') or ''
+for field, ms, outcomes in string.gmatch(ARG.runs, '(%S+ %S+) (%d+) ' .. OUTCOMES) do
+  local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ' .. OUTCOMES .. '$')
+    or ''
   keep(records, times, field, ms, string.sub(before .. outcomes, -RUNS_KEPT))
 end
 for field, ms, text in string.gmatch(ARG.summaries, '(%S+ %S+ %S+) (%d+) ([^\n]+)') do

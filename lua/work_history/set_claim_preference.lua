@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
 ARGV[2]  head_start_ms  for how long they leave them
-ARGV[3...]         at most 1000 workers, each:
+ARGV[3...] workers  at most 1000, each:
          worker    its name
          better    see agents/lib/claim_preference
 
@@ -16,8 +16,8 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local key = KEYS[1] .. 'claim-preference'
 redis.call('UNLINK', key)
-if #ARGV > 2 then
-  redis.call('HSET', key, ' ', unpack(ARGV, 2))
+if #ARGV >= ARG_INDEX.workers then
+  redis.call('HSET', key, ' ', ARG.head_start_ms, unpack(ARGV, ARG_INDEX.workers))
   redis.call('PEXPIRE', key, 10000)
 end
 return 1

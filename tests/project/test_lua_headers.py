@@ -49,7 +49,7 @@ def test_a_script_uses_what_its_header_names_and_nothing_else(name: str) -> None
     code = without_comments(script.source)
     used = {int(slot) for slot in re.findall(r"\bARGV\[(\d+)\]", code)}
     rest = {int(slot) for slot in re.findall(r"\bunpack\(ARGV, (\d+)", code)}
-    counted_through = re.search(r"\bARGV\[[a-z]", code) is not None
+    counted_through = re.search(r"\bARGV\[[a-z]|\bread_\w+\(ARGV, ", code) is not None
     fixed = set(range(1, len(script.args) + 1))
 
     assert counted_through or fixed - used - rest == set(), "in the header, not in the body"
@@ -68,7 +68,7 @@ def test_a_script_keeps_to_the_common_dialect(name: str) -> None:
     assert [touch for touch in touches if touch.name not in DIALECT] == []
     asks_first = (
         {"acl_check_cmd"}
-        if "redis.acl_check_cmd and" in source or "not redis.acl_check_cmd or" in source
+        if "redis.acl_check_cmd and" in source or "not redis.acl_check_cmd" in source
         else set()
     )
     assert set(re.findall(NOT_EVERYWHERE, source)) == asks_first

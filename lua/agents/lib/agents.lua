@@ -7,8 +7,7 @@ HASH agents holds a record for each known agent:
   <the agent's own profile: JSON>
   <an operator's override: JSON, stronger than the line above>
 
-version counts the changes of these two lines, from 1; kind is w when workers host it, o when it runs outside of
-them. Each change of an agent, and each time it comes or leaves, takes the next revision of the whole registry, a
+version counts the changes of these two lines, from 1; kind is an AGENT_KIND. Each change of an agent, and each time it comes or leaves, takes the next revision of the whole registry, a
 number that only grows, in microseconds, even when a failover lost the last one. ZSET agents:moved ranks names by their
 revision, deleted ones included: a client with an older view asks for what changed since.
 
@@ -45,8 +44,9 @@ end
 local function load_agent(name)
   local text = redis.call('HGET', KEYS[1] .. 'agents', name)
   if not text then return nil end
-  local version, revision, born, changed, kind, profile, override =
-    string.match(text, '^(%d+) (%d+) (%d+) (%d+) ([wo])\n([^\n]*)\n([^\n]*)$')
+  local KINDS = AGENT_KIND.HOSTED .. AGENT_KIND.EXTERNAL
+  local version, born, kind, profile, override =
+    string.match(text, '^(%d+) %d+ (%d+) %d+ ([' .. KINDS .. '])\n([^\n]*)\n([^\n]*)$')
   if not version then return nil end
   return {
     version = tonumber(version),
@@ -74,7 +74,7 @@ local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end
 
--- agent: as stored, if it is known. kind: w for one in a worker, o for one outside. Returns the agent, and whether it changed.
+-- agent: as stored, if it is known. kind: an AGENT_KIND. Returns the agent, and whether it changed.
 local function set_profile(name, agent, profile, kind, who)
   if agent and agent.profile == profile and agent.kind == kind then return agent, false end
   local is_known = agent ~= nil
@@ -97,13 +97,14 @@ end
 local function has_room_for(names)
   local new = 0
   for _, name in ipairs(names) do
-    new = new + 1 - redis.call('HEXISTS', KEYS[1] .. 'agents', name)
+    if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then new = new + 1 end
   end
   return new == 0 or redis.call('HLEN', KEYS[1] .. 'agents') + new <= AGENTS_MAX
 end
 
 -- Returns the second words of the pairs that begin with `first`; all of them without a limit.
 local function paired_with(key, first, limit)
+  -- '!' is the character after the space.
   local from, to, seconds = '[' .. first .. ' ', '(' .. first .. '!', {}
   for _, pair in ipairs(redis.call('ZRANGEBYLEX', key, from, to, 'LIMIT', 0, limit or -1)) do
     seconds[#seconds + 1] = string.sub(pair, #first + 2)
@@ -137,7 +138,8 @@ end
 
 local function is_online(name)
   local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1] -- mostly that one is alive
-  return first and is_alive(first) or is_external(name) or first and count_hosts(name) > 0
+  if not first then return is_external(name) end
+  return is_alive(first) or is_external(name) or count_hosts(name) > 0
 end
 
 local function end_stand_in(name, why)

@@ -23,11 +23,11 @@ written. A breaker that was not written for a day expires, unless it is forced o
 local THRESHOLDS = '5 0.5 5 60000 30000 3'
 local TENTHS, KEPT_MS = 10, 86400000
 
--- Loads the breaker of a subject. looks: the caller will not change it.
-local function load_breaker(subject, looks)
+-- Loads the breaker of a subject. read_only: the caller will not change it.
+local function load_breaker(subject, read_only)
   local key = KEYS[1] .. 'breaker:' .. subject
   -- first, as Redis allows it at maxmemory: calls are protected, and operators can act, when Redis is full
-  if not looks then redis.call('PERSIST', key) end
+  if not read_only then redis.call('PERSIST', key) end
   local breaker, flat = {}, redis.call('HGETALL', key)
   for i = 1, #flat, 2 do
     breaker[flat[i]] = flat[i + 1]
@@ -51,23 +51,25 @@ local function load_breaker(subject, looks)
 
   -- Returns calls and failures of the window.
   function breaker.window_totals()
-    local sums = { 0, 0 }
+    local all_calls, all_failures = 0, 0
     for i = 0, TENTHS - 1 do
-      local number, calls, failures = string.match(breaker['b' .. i] or '', '^(%d+) (%d+) (%d+)$')
+      local number, calls, failures =
+        string.match(breaker[BREAKER_FIELD.BUCKET .. i] or '', '^(%d+) (%d+) (%d+)$')
       if number and tonumber(number) > tenth - TENTHS and tonumber(number) <= tenth then
-        sums[1], sums[2] = sums[1] + calls, sums[2] + failures
+        all_calls, all_failures = all_calls + calls, all_failures + failures
       end
     end
-    return sums
+    return all_calls, all_failures
   end
 
   function breaker.add_calls(calls, failures)
-    local field = 'b' .. tenth % TENTHS
-    local number, a, b = string.match(breaker[field] or '', '^(%d+) (%d+) (%d+)$')
+    local field = BREAKER_FIELD.BUCKET .. tenth % TENTHS
+    local number, old_calls, old_failures =
+      string.match(breaker[field] or '', '^(%d+) (%d+) (%d+)$')
     if tonumber(number or -1) ~= tenth then
-      a, b = 0, 0
+      old_calls, old_failures = 0, 0
     end
-    breaker[field] = string.format('%d %d %d', tenth, a + calls, b + failures)
+    breaker[field] = string.format('%d %d %d', tenth, old_calls + calls, old_failures + failures)
     breaker.set_fields(field, breaker[field])
   end
 
@@ -75,7 +77,7 @@ local function load_breaker(subject, looks)
   function breaker.count_probes()
     local live = 0
     for field, till in pairs(breaker) do
-      if string.sub(field, 1, 1) == '@' then
+      if string.sub(field, 1, 1) == BREAKER_FIELD.TRIAL then
         if (tonumber(till) or 0) > now then
           live = live + 1
         else
@@ -90,7 +92,10 @@ local function load_breaker(subject, looks)
   function breaker.change_state(state, why)
     local obsolete = { 'good', 'until' }
     for field in pairs(breaker) do
-      if string.match(field, '^b%d$') or string.sub(field, 1, 1) == '@' then
+      if
+        string.match(field, '^' .. BREAKER_FIELD.BUCKET .. '%d$')
+        or string.sub(field, 1, 1) == BREAKER_FIELD.TRIAL
+      then
         obsolete[#obsolete + 1] = field
       end
     end

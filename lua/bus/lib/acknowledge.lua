@@ -1,7 +1,7 @@
 --[[
 bus/lib/acknowledge: ends the delivery of messages to a group: acknowledged, or made dead letters.
 
-Groups can also read the stream events, as streams whose names begin with e. Its entries are never deleted here,
+Groups can also read the stream events, as streams whose names begin with LANE.EVENTS. Its entries are never deleted here,
 because others read them too.
 ]]
 --- @include bus/lib/channel
@@ -9,17 +9,18 @@ because others read them too.
 --- @include bus/lib/dead_letter_message
 --- @include bus/lib/delivery_log
 local function stream_key(stream)
-  if string.sub(stream, 1, 1) == 'e' then return KEYS[1] .. 'events' end
+  if string.sub(stream, 1, 1) == LANE.EVENTS then return KEYS[1] .. 'events' end
   return KEYS[1] .. 'bus:s:' .. stream
 end
 
 -- Whether a turn of a session is for a group: see sessions/lib/session.
 local function is_addressed_to(group, fields)
   local name, recipients, speaker = string.sub(group, 2), '*', ''
-  for i = 5, #fields, 2 do
-    if fields[i] == 't' then
+  local AFTER_BODY = 5 -- the header and the body come first
+  for i = AFTER_BODY, #fields, 2 do
+    if fields[i] == ENTRY_FIELD.RECIPIENTS then
       recipients = fields[i + 1]
-    elseif fields[i] == 'f' then
+    elseif fields[i] == ENTRY_FIELD.SPEAKER then
       speaker = fields[i + 1]
     end
   end
@@ -42,7 +43,7 @@ local function release_messages(group, stream, ids, sizes, total)
   redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, unpack(members))
   local notes = KEYS[1] .. 'bus:delivery-notes:' .. group
   if redis.call('EXISTS', notes) == 1 then redis.call('HDEL', notes, unpack(members)) end
-  if string.sub(stream, 1, 1) == 'e' then return end
+  if string.sub(stream, 1, 1) == LANE.EVENTS then return end
   if is_session(stream) then
     if may_have_next_turn(group, stream, ids[1]) then mark_unread(group, stream, 1) end
     return
@@ -54,28 +55,23 @@ end
 
 -- Makes a dead letter of an entry that a group holds. fields: nil when they have to be read.
 local function dead_letter_held(group, stream, id, attempts, reason, fields)
-  local entry = fields or (redis.call('XRANGE', stream_key(stream), id, id)[1] or {})[2]
-  if entry and string.sub(stream, 1, 1) ~= 'e' then
-    add_dead_letter(group, string.sub(stream, 2), string.sub(stream, 1, 1), reason, attempts, entry)
-    log_deliveries('dead', stream, group, { id }, { entry[2] }, reason)
-    if is_session(stream) and string.find(entry[2], ',"r":"', 1, true) then -- a question, see sessions/lib/session
-      redis.call(
-        'HSETNX',
-        KEYS[1] .. 'bus:turn-nonces:' .. string.sub(stream, 3),
-        '?' .. string.sub(entry[2], 7, 28),
-        'failed'
-      )
+  if not fields then
+    local entry = redis.call('XRANGE', stream_key(stream), id, id)[1]
+    fields = entry and entry[2]
+  end
+  local lane, channel = string.match(stream, '^(.)(.*)$')
+  if fields and lane ~= LANE.EVENTS then
+    local header = fields[2]
+    add_dead_letter(group, channel, lane, reason, attempts, fields)
+    log_deliveries('dead', stream, group, { id }, { header }, reason)
+    local is_question = is_session(stream) and string.find(header, ',"r":"', 1, true)
+    if is_question then -- see sessions/lib/session
+      local session_id = string.sub(channel, 2)
+      local message_id = string.sub(header, 7, 28) -- a header begins with {"i":"<id>"
+      redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. session_id, '?' .. message_id, 'failed')
     end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
-  spend_work(10)
-  release_messages(group, stream, { id }, entry and tostring(size_of(entry)) or '0')
-end
-
--- Ends the delivery of an entry that a group holds, without an acknowledgement and without a dead letter.
-local function drop_held(group, stream, id, reason)
-  local entry = (redis.call('XRANGE', stream_key(stream), id, id)[1] or {})[2] or {}
-  log_deliveries('dropped', stream, group, { id }, { entry[2] or '' }, reason)
-  redis.call('XACK', stream_key(stream), group, id)
-  release_messages(group, stream, { id }, tostring(size_of(entry)))
+  budget = budget - 10
+  release_messages(group, stream, { id }, fields and tostring(size_of(fields)) or '0')
 end

@@ -1,62 +1,56 @@
 --[[
 bus/lib/channel: stores messages until every group has acknowledged them.
 
-A channel has a STREAM for each priority that was used, bus:s:<lane><channel>, with lane c, n or l. Its groups are
-native consumer groups of these streams. In the code a stream is named by <lane><channel>.
-An entry has the fields h header, b body, and perhaps x when it expires or c its original channel. Most have only m
-instead, "<header>\n<body>", because each field costs time when it is read.
-HASH bus:ch:<channel>
-  v      the version of the subscriptions that bus:channel-groups:<channel> is up to date with, see bus/lib/match_groups
-  lanes  those that have a stream
-  b      bytes of all messages here: their fields, and a hundred for each entry
-  largest     no message here has more bytes
-  max, bytes  the capacity, see bus/set_channel_capacity
-  in, out     messages published and removed since the channel was created
-  wc, wn, wl  when a publisher of a lane last found the channel full, in milliseconds
-  checked, checks  when its groups were last checked, if they are many, and how often: see bus/lib/drop_inactive_groups
-HASH bus:channel-groups:<channel>: its groups, marked + or, when they are being removed, -
+A channel has one STREAM for each priority that was used, bus:s:<lane><channel>. Its groups are
+native consumer groups of these streams. A variable called `stream` holds "<lane><channel>".
+Redis returns an entry as {id, {field, value, ...}}. Most entries have only ENTRY_FIELD.COMPACT,
+because each field costs time when it is read.
+
+HASH bus:ch:<channel> has the fields of CHANNEL_FIELD, and these:
+  lanes            the lanes that have a stream
+  largest          no message in the channel has more bytes
+  max, bytes       the capacity, see bus/set_channel_capacity
+  in, out          how many messages were published and removed
+  checked, checks  when and how often bus/lib/drop_inactive_groups has checked its groups
+HASH bus:channel-groups:<channel>: group -> its MEMBERSHIP
 HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not acknowledged it yet, for entries that
   more than one group gets; an entry that is not listed waits for one.
 
-Records are read once in a call and written at its end by write_channels.
+load_channel reads a channel once in a call. Whoever changes its counters sets `filled` or `freed`,
+and write_channels stores those channels at the end.
 ]]
---- @include lib/work
-local ENTRY_BYTES = 100
+--- @include lib/work_budget
+--- @include lib/clock
+local ENTRY_BYTES = 100 -- counted for each entry, in addition to its header and body
 local channels = {}
 
 local function load_channel(name)
   if channels[name] then return channels[name] end
-  local read = redis.call(
-    'HMGET',
-    KEYS[1] .. 'bus:ch:' .. name,
-    'v',
-    'lanes',
-    'b',
-    'max',
-    'bytes',
-    'in',
-    'out',
-    'wc',
-    'wn',
-    'wl',
-    'largest'
-  )
-  for i = 3, 11 do
-    read[i] = read[i] and tonumber(read[i]) or 0
-  end
+  -- stylua: ignore
+  local version, lanes, used_bytes, max_entries, max_bytes, published, removed, largest,
+    critical_full_at, normal_full_at, low_full_at = unpack(redis.call(
+    'HMGET', KEYS[1] .. 'bus:ch:' .. name,
+    CHANNEL_FIELD.VERSION, 'lanes', CHANNEL_FIELD.USED_BYTES,
+    'max', 'bytes', 'in', 'out', 'largest',
+    CHANNEL_FIELD.FULL_AT .. LANE.CRITICAL,
+    CHANNEL_FIELD.FULL_AT .. LANE.NORMAL,
+    CHANNEL_FIELD.FULL_AT .. LANE.LOW
+  ))
   channels[name] = {
     name = name,
-    v = read[1],
-    lanes = read[2] or '',
-    b = read[3],
-    max = read[4],
-    bytes = read[5],
-    published = read[6],
-    removed = read[7],
-    c = read[8],
-    n = read[9],
-    l = read[10],
-    largest = read[11],
+    version = version,
+    lanes = lanes or '',
+    used_bytes = tonumber(used_bytes) or 0,
+    max_entries = tonumber(max_entries) or 0,
+    max_bytes = tonumber(max_bytes) or 0,
+    published = tonumber(published) or 0,
+    removed = tonumber(removed) or 0,
+    largest = tonumber(largest) or 0,
+    full_at = {
+      [LANE.CRITICAL] = tonumber(critical_full_at) or 0,
+      [LANE.NORMAL] = tonumber(normal_full_at) or 0,
+      [LANE.LOW] = tonumber(low_full_at) or 0,
+    },
   }
   return channels[name]
 end
@@ -69,23 +63,15 @@ local function count_entries(channel)
   return total
 end
 
--- Returns how many entries of a channel to read at once, so that their bytes fit into the work left.
+-- Returns how many entries of a channel to read at once, so that their bytes fit into the budget.
 local function read_limit(name, wanted)
   local largest = tonumber(redis.call('HGET', KEYS[1] .. 'bus:ch:' .. name, 'largest') or 0) or 0
-  return math.max(
-    1,
-    math.min(wanted, 128, math.floor(work_left * WORK.BYTES_PER_UNIT / (largest + 1)))
-  )
+  return math.max(1, math.min(wanted, 128, math.floor(budget * COMMAND_BYTES / (largest + 1))))
 end
 
--- Returns how much of its capacity a channel offers a lane: low ones get less, critical ones some more.
-local function capacity_share(lane)
-  return lane == 'c' and 1.1 or lane == 'l' and 0.8 or 1
-end
-
--- The turns of a session are kept as long as the session.
+-- Whether a stream holds the turns of a session, which are kept as long as the session.
 local function is_session(stream)
-  return string.sub(stream, 2, 2) == '~'
+  return string.sub(stream, 2, 2) == CHANNEL.SESSION
 end
 
 local function parse_numbers(text)
@@ -103,17 +89,14 @@ local function delete_entries(group, stream, channel, ids)
   if #ids >= MANY then
     local groups = redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. channel.name)
     if #groups == 1 and groups[1] == group then
-      local first = redis.call('XPENDING', key, group)[2]
-      local ms, number = string.match(first or ids[#ids], '^(%d+)-(%d+)$')
-      removed = redis.call(
-        'XTRIM',
-        key,
-        'MINID',
-        ms .. '-' .. string.format('%.0f', first and number or number + 1)
-      )
+      local _, first_held = unpack(redis.call('XPENDING', key, group))
+      local ms, number = string.match(first_held or ids[#ids], '^(%d+)-(%d+)$')
+      if not first_held then number = number + 1 end
+      removed = redis.call('XTRIM', key, 'MINID', ms .. '-' .. string.format('%.0f', number))
     end
   end
-  return removed < #ids and removed + redis.call('XDEL', key, unpack(ids)) or removed
+  if removed < #ids then removed = removed + redis.call('XDEL', key, unpack(ids)) end
+  return removed
 end
 
 -- Notes that one more group is done with some entries, and deletes those that no group needs any more. sizes:
@@ -131,7 +114,8 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
     for i, stored in ipairs(redis.call('HMGET', pending_key, unpack(fields))) do
       local remaining = (tonumber(stored or 1) or 1) - 1
       if remaining > 0 then
-        updates[#updates + 1], updates[#updates + 2] = fields[i], string.format('%d', remaining)
+        updates[#updates + 1] = fields[i]
+        updates[#updates + 1] = string.format('%d', remaining)
       else
         unneeded[#unneeded + 1] = ids[i]
         bytes = bytes + numbers[i] + ENTRY_BYTES
@@ -149,8 +133,8 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
   end
   if #unneeded == 0 then return end
   local removed = delete_entries(group, stream, channel, unneeded)
-  channel.removed, channel.b, channel.freed =
-    channel.removed + removed, math.max(0, channel.b - bytes), true
+  channel.removed, channel.used_bytes, channel.freed =
+    channel.removed + removed, math.max(0, channel.used_bytes - bytes), true
 end
 
 -- New entries are kept until each of several groups has acknowledged them.
@@ -168,12 +152,14 @@ end
 -- is free.
 local function wake_publishers(channel)
   local WANTED_MS, TOKENS_MAX = 2500, 64
-  if now - math.max(channel.c, channel.n, channel.l) > WANTED_MS then return end
-  local entries = count_entries(channel)
-  for lane in string.gmatch('cnl', '.') do
-    if now - channel[lane] <= WANTED_MS then
-      local share = lane == 'c' and 1.1 or lane == 'n' and 0.8 or 0.64
-      if entries < channel.max * share and (channel.b < channel.bytes * share or entries == 0) then
+  local entries
+  for lane, full_at in pairs(channel.full_at) do
+    if now - full_at <= WANTED_MS then
+      local WAKE_BELOW = { [LANE.CRITICAL] = 1.1, [LANE.NORMAL] = 0.8, [LANE.LOW] = 0.64 }
+      local share = WAKE_BELOW[lane]
+      entries = entries or count_entries(channel)
+      local has_free_bytes = channel.used_bytes < channel.max_bytes * share or entries == 0
+      if has_free_bytes and entries < channel.max_entries * share then
         local key, tokens = KEYS[1] .. 'bus:space:' .. lane .. channel.name, {}
         for i = 1, TOKENS_MAX - redis.call('LLEN', key) do
           tokens[i] = '1'
@@ -191,14 +177,14 @@ local function write_channels()
       redis.call(
         'HSET',
         KEYS[1] .. 'bus:ch:' .. name,
-        'b',
-        string.format('%d', channel.b),
+        CHANNEL_FIELD.USED_BYTES,
+        string.format('%d', channel.used_bytes),
         'in',
         string.format('%d', channel.published),
         'out',
         string.format('%d', channel.removed),
         'largest',
-        string.format('%d', math.min(channel.largest, channel.b))
+        string.format('%d', math.min(channel.largest, channel.used_bytes))
       )
       if channel.freed then wake_publishers(channel) end
     end
@@ -207,23 +193,23 @@ end
 
 -- Returns the header and the body of an entry, when it expires, and its original channel; "" for what it lacks.
 local function split_fields(fields)
-  local header, body, ends, channel = '', '', '', ''
+  local header, body, expires_at, channel = '', '', '', ''
   for i = 1, #fields, 2 do
     local name, value = fields[i], fields[i + 1]
-    if name == 'm' then
+    if name == ENTRY_FIELD.COMPACT then
       local at = string.find(value, '\n', 1, true) or #value + 1
       header, body = string.sub(value, 1, at - 1), string.sub(value, at + 1)
-    elseif name == 'h' then
+    elseif name == ENTRY_FIELD.HEADER then
       header = value
-    elseif name == 'b' or name == 'e' then
+    elseif name == ENTRY_FIELD.BODY or name == ENTRY_FIELD.EVENTS then
       body = value
-    elseif name == 'x' then
-      ends = value
-    elseif name == 'c' then
+    elseif name == ENTRY_FIELD.EXPIRES then
+      expires_at = value
+    elseif name == ENTRY_FIELD.ORIGINAL_CHANNEL then
       channel = value
     end
   end
-  return header, body, ends, channel
+  return header, body, expires_at, channel
 end
 
 local function size_of(fields)

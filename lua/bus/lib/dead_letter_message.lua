@@ -1,10 +1,11 @@
 --[[
 bus/lib/dead_letter_message: makes a dead letter of a message that will not be delivered again.
 
-STREAM bus:dead, capped at ten thousand. Fields: g the group that did not handle it, "" for all that had not read
-it; c the channel, l the lane, r the reason, n how often it was delivered, h and b header and body,
-t the traceback: what follows the character 31 in the reason that is given. Needs bus/lib/channel.
+STREAM bus:dead keeps about ten thousand of them, with the fields of DEAD_FIELD.
 ]]
+--- @include bus/lib/channel
+--- @include bus/lib/group
+-- `fields` are those of the message's entry. In `reason`, a traceback may follow the character 31.
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   local DEAD_MAX = '10000'
   local header, body, _, original = split_fields(fields)
@@ -17,21 +18,21 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
     '~',
     DEAD_MAX,
     '*',
-    'g',
+    DEAD_FIELD.GROUP,
     group,
-    'c',
+    DEAD_FIELD.CHANNEL,
     original ~= '' and original or channel,
-    'l',
+    DEAD_FIELD.LANE,
     lane,
-    'r',
+    DEAD_FIELD.REASON,
     reason,
-    'n',
+    DEAD_FIELD.DELIVERIES,
     attempts,
-    'h',
+    DEAD_FIELD.HEADER,
     header,
-    'b',
+    DEAD_FIELD.BODY,
     body,
-    't',
+    DEAD_FIELD.TRACEBACK,
     traceback
   )
   spend_work(4 + (#header + #body + #traceback) / WORK.BYTES_PER_UNIT)

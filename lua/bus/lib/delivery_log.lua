@@ -11,20 +11,29 @@ ids that differ in their last two characters. Then only these two are written, a
 ]]
 -- ids: of the entries. headers: their envelopes, which begin with the id of the message.
 local function log_deliveries(what, stream, groups, ids, headers, reason)
-  local PAGE_BYTES, PAGES_MAX, KEPT_MS, REASON_MAX = 65536, '64', '86400000', 200
-  local key, parts, sub, size, run = KEYS[1] .. 'bus:delivery-log', {}, string.sub, 0, nil
+  local LOG_PAGE_BYTES, PAGES_MAX, KEPT_MS, REASON_MAX = 65536, '64', '86400000', 200
+  -- A header begins with {"i":"<message id>". The stem is that id without its last two characters.
+  local ID_START, STEM_END, ID_END = 7, 26, 28
+  local key, parts, sub, size = KEYS[1] .. 'bus:delivery-log', {}, string.sub, 0
+  local last_stem
   for i = 1, #ids do
-    local prefix = what == 'published' and sub(headers[i], 7, 26)
-    if prefix == run and sub(ids[i], -2) ~= '-0' then
-      parts[size], parts[size + 1], size = sub(headers[i], 27, 28), parts[size], size + 1
+    local stem = what == 'published' and sub(headers[i], ID_START, STEM_END)
+    -- An entry that ends with -0 begins a new millisecond, so it does not follow the last one.
+    if stem and stem == last_stem and sub(ids[i], -2) ~= '-0' then
+      local first_entry = parts[size]
+      parts[size] = sub(headers[i], STEM_END + 1, ID_END)
+      parts[size + 1] = first_entry
+      size = size + 1
     else
-      parts[size + 1], parts[size + 2], size, run =
-        '\t' .. sub(headers[i], 7, 28), '\t' .. ids[i], size + 2, prefix or nil
+      parts[size + 1] = '\t' .. sub(headers[i], ID_START, ID_END)
+      parts[size + 2] = '\t' .. ids[i]
+      size = size + 2
+      last_stem = stem
     end
   end
   local text = reason and string.match(sub(reason, 1, REASON_MAX), '^%C*') or '' -- without a traceback
   parts[#parts + 1] = '\t\r' .. what .. ' ' .. stream .. ' ' .. groups .. ' ' .. text .. '\n'
-  if redis.call('APPEND', key, table.concat(parts)) >= PAGE_BYTES then
+  if redis.call('APPEND', key, table.concat(parts)) >= LOG_PAGE_BYTES then
     redis.call('XADD', key .. ':older', 'MAXLEN', PAGES_MAX, '*', 'lines', redis.call('GET', key))
     redis.call('DEL', key)
     key = key .. ':older'

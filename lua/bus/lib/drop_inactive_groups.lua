@@ -2,28 +2,28 @@
 bus/lib/drop_inactive_groups: frees a full channel of the messages of inactive groups, without waiting for bus/cleanup.
 
 An ephemeral group is inactive when its consumers have been silent for a minute, or for ten seconds since a publisher found
-the channel full (field `blocks` of bus:g:<group>). Needs bus/lib/channel and bus/lib/group.
+the channel full (field `blocks` of bus:g:<group>).
 ]]
 --- @include bus/lib/remove_group
 --- @include bus/lib/detach_group
-local work, PAGE = { left = 500 }, 100
+local GROUPS_PER_CHECK = 100
 
 local function is_inactive(group)
-  local SILENT_MS, BLOCKING_MS, key, last = 60000, 10000, KEYS[1] .. 'bus:g:' .. group, nil
+  local SILENT_MS, BLOCKING_MS, key, last_call = 60000, 10000, KEYS[1] .. 'bus:g:' .. group, nil
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
-    last = math.max(
-      last or 0,
+    last_call = math.max(
+      last_call or 0,
       tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
     )
   end
-  local times = redis.call('HMGET', key, 'seen', 'blocks')
-  local blocks = tonumber(times[2] or 0) or 0
-  last = last or tonumber(times[1] or 0) or 0
-  if blocks < last then
-    blocks = now
+  local seen, blocking_since = unpack(redis.call('HMGET', key, 'seen', 'blocks'))
+  blocking_since = tonumber(blocking_since) or 0
+  last_call = last_call or tonumber(seen) or 0
+  if blocking_since < last_call then
+    blocking_since = now
     redis.call('HSET', key, 'blocks', string.format('%.0f', now))
   end
-  return now - last > SILENT_MS or now - blocks > BLOCKING_MS
+  return now - last_call > SILENT_MS or now - blocking_since > BLOCKING_MS
 end
 
 -- Many groups take long to check, and refused publishers come back often: so once a second is enough for those, and for
@@ -36,25 +36,32 @@ local function begin_check(channel)
   end
   redis.call('HSET', key, 'checked', string.format('%.0f', now))
   return (tonumber(redis.pcall('HINCRBY', key, 'checks', '1')) or 0)
-    % math.ceil(channel.group_count / PAGE)
+    % math.ceil(channel.group_count / GROUPS_PER_CHECK)
 end
 
--- Returns whether the groups or the entries of the channel have changed.
+-- Returns whether the groups or the entries of a channel have changed. The channel must have been
+-- passed to load_groups of bus/lib/match_groups.
 local function drop_inactive_groups(channel)
-  local changed, left, page, at = false, work.left, begin_check(channel), 0
+  local DROPS_MAX = 500
+  local drops = { left = DROPS_MAX }
+  local changed, page, position = false, begin_check(channel), 0
   for group, status in pairs(channel.group_states) do
-    local checks = math.floor(at / PAGE) == page
-    local settings = checks
-      and status == '+'
-      and string.sub(group, 1, 1) ~= '@'
-      and get_group_settings(group)
-    if settings and settings.ephemeral and is_inactive(group) then
-      remove_group(group, 'ephemeral')
-      redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, '-')
-      changed, status = true, '-'
+    local is_on_page = math.floor(position / GROUPS_PER_CHECK) == page
+    if
+      is_on_page
+      and status == MEMBERSHIP.ACTIVE
+      and string.sub(group, 1, 1) ~= CHANNEL.MAILBOX
+    then
+      local settings = get_group_settings(group)
+      if settings and settings.ephemeral and is_inactive(group) then
+        remove_group(group, 'ephemeral')
+        status = MEMBERSHIP.LEAVING
+        redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, status)
+        changed = true
+      end
     end
-    if status == '-' and detach_group(channel, group, work) then changed = true end
-    at = at + 1
+    if status == MEMBERSHIP.LEAVING and detach_group(channel, group, drops) then changed = true end
+    position = position + 1
   end
-  return changed or work.left < left
+  return changed or drops.left < DROPS_MAX
 end

@@ -2,10 +2,11 @@
 bus/lib/event_messages: delivers the shard's events as messages to groups that subscribe to them.
 
 A group whose patterns begin with task, flow, fleet, ... is also a consumer group of the stream events. That stream is
-capped by those who write it, read or not. Field e of bus:g:<group> is the last entry that the group has read, so that
+capped by those who write it, read or not. GROUP_FIELD.LAST_EVENT of bus:g:<group> is the last entry that the group has read, so that
 it can be told when entries were deleted before it read them.
 ]]
 --- @include bus/lib/topic
+--- @include bus/lib/receiver
 local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
 
 -- Returns the topic of an entry: task.succeeded, flow.ended, fleet.leader-elected.
@@ -24,51 +25,62 @@ local function wants_topic(settings, topic)
   return false
 end
 
-local function is_later(one, other)
-  local ms, number = string.match(one, '^(%d+)%-(%d+)$')
+local function is_later(id, other)
+  local ms, number = string.match(id, '^(%d+)%-(%d+)$')
   local other_ms, other_number = string.match(other, '^(%d+)%-(%d+)$')
   if ms ~= other_ms then return tonumber(ms) > tonumber(other_ms or 0) end
   return tonumber(number) > tonumber(other_number)
 end
 
 -- Delivers a message bus.gap when entries were deleted before the group read them: it names the last and next entry.
-local function report_gap(group)
-  local last = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'e')
+local function report_gap(receiver, group)
+  local last = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, GROUP_FIELD.LAST_EVENT)
   local first = redis.call('XRANGE', KEYS[1] .. 'events', '-', '+', 'COUNT', 1)[1]
   if last and first and is_later(first[1], last) then
     local body = '{"after":"' .. last .. '","until":"' .. first[1] .. '"}'
-    add_batch(group, 'ebus.gap', 1, { { '0-0', { 'h', '{"i":"gap","k":"gap"}', 'b', body } } })
-    left = left - 1
+    local fields = { ENTRY_FIELD.HEADER, '{"i":"gap","k":"gap"}', ENTRY_FIELD.BODY, body }
+    add_batch(receiver, group, LANE.EVENTS .. 'bus.gap', 1, { { '0-0', fields } })
+    receiver.room = receiver.room - 1
   end
 end
 
-local function read_events(group, settings)
-  report_gap(group)
+-- Delivers the new events that a group subscribes to, and acknowledges the others at once.
+local function read_events(receiver, group, settings)
+  report_gap(receiver, group)
   local key, PAGE, READ_COST = KEYS[1] .. 'events', 50, 4
-  while left > 0 do
-    if work_left <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
-    local amount = math.min(left, PAGE)
-    local read =
-      redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
+  while receiver.room > 0 do
+    if budget <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
+    local amount = math.min(receiver.room, PAGE)
+    local read = redis.pcall(
+      'XREADGROUP',
+      'GROUP',
+      group,
+      receiver.consumer,
+      'COUNT',
+      amount,
+      'STREAMS',
+      key,
+      '>'
+    )
     if read and read.err then -- somebody deleted the stream: begin again with the next event
       redis.pcall('XGROUP', 'CREATE', key, group, '$', 'MKSTREAM')
       return
     end
     local entries = read and read[1] and read[1][2] or {}
-    local others = {}
-    spend_work(READ_COST + 2 * #entries)
+    local unwanted = {}
+    budget = budget - READ_COST - 2 * #entries
     for _, entry in ipairs(entries) do
       local topic = topic_of(entry[2][2] or '')
       if topic and wants_topic(settings, topic) then
-        hold_entries(group, settings, 'e' .. topic, { entry })
-        add_batch(group, 'e' .. topic, 1, { entry })
+        hold_entries(receiver, group, settings, LANE.EVENTS .. topic, { entry })
+        add_batch(receiver, group, LANE.EVENTS .. topic, 1, { entry })
       else
-        others[#others + 1] = entry[1]
+        unwanted[#unwanted + 1] = entry[1]
       end
     end
-    if #others > 0 then redis.call('XACK', key, group, unpack(others)) end
+    if #unwanted > 0 then redis.call('XACK', key, group, unpack(unwanted)) end
     if #entries > 0 then
-      redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'e', entries[#entries][1])
+      redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, GROUP_FIELD.LAST_EVENT, entries[#entries][1])
     end
     if #entries < amount then return end
   end

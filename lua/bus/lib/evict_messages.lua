@@ -1,56 +1,75 @@
 --[[
-bus/lib/evict_messages: makes dead letters of low messages that nobody holds, to make room for others.
+bus/lib/evict_messages: makes room in a full channel by turning low messages into dead letters.
 
-Defines evict_low; needs bus/lib/channel, bus/lib/group, bus/lib/delivery_log and bus/lib/dead_letter_message.
+bus/publish uses it in the mode `shed`. The oldest messages go first, but never one that a consumer
+holds. The channel must have been passed to load_groups of bus/lib/match_groups.
 ]]
+--- @include bus/lib/channel
+--- @include bus/lib/dead_letter_message
+--- @include bus/lib/delivery_log
 --- @include bus/lib/unread_groups
-local holding, lookups_left = nil, 1000 -- groups that may hold an entry, those that held the last one first
-local function is_held(channel, id)
-  for at, group in ipairs(holding) do
-    if
-      redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, 'l' .. channel.name .. ' ' .. id)
-    then
-      holding[1], holding[at], lookups_left = group, holding[1], lookups_left - at
-      return true
+-- Returns the position in `groups` of the first group that holds an entry, or nil.
+local function find_holding_group(groups, stream, id)
+  for position, group in ipairs(groups) do
+    if redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. id) then
+      return position
     end
   end
-  return false
+  return nil
 end
 
--- Evicts the oldest low messages until one of `size` has room in `lane`; returns whether it has, or nil
--- if the next call must go on.
-local function evict_low(channel, lane, size, has_room)
-  local PAGE, SCAN_MAX = read_limit(channel.name, 4), 200
-  if work_left <= 0 then return nil end
-  local key, from, scanned = KEYS[1] .. 'bus:s:l' .. channel.name, '-', 0
-  while scanned < SCAN_MAX and lookups_left > 0 and string.find(channel.lanes, 'l', 1, true) do
-    local page = redis.call('XRANGE', key, from, '+', 'COUNT', PAGE)
+-- Replaces a low message with one dead letter. `unread` lists the groups that lose the message.
+local function evict_entry(channel, id, fields, unread)
+  local stream = LANE.LOW .. channel.name
+  local header = fields[2]
+  add_dead_letter('', channel.name, LANE.LOW, 'shed', 0, fields)
+  log_deliveries('dead', stream, table.concat(unread, ','), { id }, { header }, 'shed')
+  redis.call('XDEL', KEYS[1] .. 'bus:s:' .. stream, id)
+  redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, LANE.LOW .. id)
+  channel.entries = channel.entries - 1
+  channel.removed = channel.removed + 1
+  channel.used_bytes = math.max(0, channel.used_bytes - size_of(fields) - ENTRY_BYTES)
+  -- Not `freed`, which would wake other publishers: the room is for the caller's message.
+  channel.filled = true
+  budget = budget - 20 - 3 * channel.group_count
+end
+
+-- Evicts low messages until has_room() is true, and then returns 'room'. Returns 'full' if it finds
+-- no more to evict, and 'paused' if this call has no work left, so that the next one must go on.
+local function evict_low(channel, has_room)
+  local SCANNED_MAX, LOOKUPS_MAX = 200, 1000
+  if budget <= 0 then return 'paused' end
+  if not string.find(channel.lanes, LANE.LOW, 1, true) then return 'full' end
+  local stream = LANE.LOW .. channel.name
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  local page_size = read_limit(channel.name, 4)
+  local from, scanned, lookups = '-', 0, 0
+  -- The groups that may hold entries. They are looked up once, because a group that has not read
+  -- the oldest entry holds no later one either.
+  local holders
+  while scanned < SCANNED_MAX and lookups < LOOKUPS_MAX do
+    local page = redis.call('XRANGE', key, from, '+', 'COUNT', page_size)
     for _, entry in ipairs(page) do
-      local unread -- a group that has not read an entry holds no later one either
-      if not holding then
-        unread, holding = unread_groups(key, entry[1])
+      local id, fields = unpack(entry)
+      local unread
+      if not holders then
+        unread, holders = unread_groups(key, id)
       end
-      if not is_held(channel, entry[1]) then
-        add_dead_letter('', channel.name, 'l', 'shed', 0, entry[2])
-        local groups = table.concat(unread or unread_groups(key, entry[1]), ',')
-        log_deliveries('dead', 'l' .. channel.name, groups, { entry[1] }, { entry[2][2] }, 'shed')
-        redis.call('XDEL', key, entry[1])
-        redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, 'l' .. entry[1])
-        channel.entries, channel.removed = channel.entries - 1, channel.removed + 1
-        channel.b = math.max(0, channel.b - size_of(entry[2]) - ENTRY_BYTES)
-        channel.filled = true
-        spend_work(20 + 3 * channel.group_count)
-        if has_room(channel, lane, size) then
-          return true
-        elseif work_left <= 0 then
-          return nil
-        end
+      local position = find_holding_group(holders, stream, id)
+      if position then
+        lookups = lookups + position
+        -- That group probably holds the next entry too, so try it first.
+        holders[1], holders[position] = holders[position], holders[1]
+      else
+        evict_entry(channel, id, fields, unread or unread_groups(key, id))
+        if has_room() then return 'room' end
+        if budget <= 0 then return 'paused' end
       end
-      from = '(' .. entry[1]
+      from = '(' .. id
     end
     scanned = scanned + #page
-    spend_work(2 * #page)
-    if #page < PAGE then break end
+    budget = budget - 2 * #page
+    if #page < page_size then break end
   end
-  return false
+  return 'full'
 end

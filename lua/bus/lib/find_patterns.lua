@@ -1,6 +1,9 @@
 --[[
-bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index. Needs a table `index_ranges`.
+bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index. 
 ]]
+local CAPACITY_OWNER = '#' -- stands in place of a group for the pattern of a capacity
+local index_ranges = {} -- what this call has read of the index
+
 -- Returns members of the index (see bus/lib/pattern_index) that begin with a text. Read once in a call.
 local function indexed(text, limit)
   index_ranges[text] = index_ranges[text]
@@ -16,11 +19,11 @@ local function indexed(text, limit)
   return index_ranges[text]
 end
 
--- Calls found(pattern, owner) for the patterns that match a name, word by word as in bus/lib/topic.
-local function find_patterns(found, rest, prefix)
+-- Calls on_match(pattern, owner) for the patterns that match a name, as in bus/lib/topic. `prefix` is the part of a pattern that has matched so far, and `rest` is what remains of the name.
+local function find_patterns(on_match, rest, prefix)
   local function report(pattern)
     for _, member in ipairs(indexed(pattern .. ' ', '-1')) do
-      found(pattern, string.sub(member, #pattern + 2))
+      on_match(pattern, string.sub(member, #pattern + 2))
     end
   end
   report(prefix .. '**')
@@ -28,7 +31,7 @@ local function find_patterns(found, rest, prefix)
   for _, choice in ipairs(word and { word, '*' } or {}) do
     if more == '' then report(prefix .. choice) end
     if indexed(prefix .. choice .. '.', '1')[1] then
-      find_patterns(found, more, prefix .. choice .. '.')
+      find_patterns(on_match, more, prefix .. choice .. '.')
     end
   end
 end
@@ -51,18 +54,19 @@ local function check_index(version)
   index_ranges = {}
 end
 
+-- Returns the set of the groups that get the messages of a channel.
 local function matching_groups(name)
   local first, matching = string.sub(name, 1, 1), {}
-  if first == '@' or first == '!' then
-    local group = first == '!' and string.sub(name, 2) or name
+  if first == CHANNEL.MAILBOX or first == CHANNEL.ONE_GROUP then
+    local group = first == CHANNEL.ONE_GROUP and string.sub(name, 2) or name
     if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', group) == 1 then matching[group] = true end
-  elseif first == '*' then
+  elseif first == CHANNEL.BROADCAST then
     for _, group in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:groups')) do
-      if string.sub(group, 1, 1) == '@' then matching[group] = true end
+      if string.sub(group, 1, 1) == CHANNEL.MAILBOX then matching[group] = true end
     end
   else
     find_patterns(function(_, owner)
-      matching[owner] = owner ~= '#' or nil
+      if owner ~= CAPACITY_OWNER then matching[owner] = true end
     end, name, '')
   end
   return matching
@@ -70,14 +74,14 @@ end
 
 -- HASH bus:capacities: channel or pattern -> "<entries> <bytes>"; the channel's own counts, else the longest match.
 local function capacity_of(name)
-  local MAX_ENTRIES, MAX_BYTES, best, entries, bytes = 10000, 33554432, -1, nil, nil
+  local MAX_ENTRIES, MAX_BYTES, best_weight, entries, bytes = 10000, 33554432, -1, nil, nil
   find_patterns(function(pattern, owner)
     local weight = pattern == name and 1000 or #pattern
-    if owner ~= '#' or weight <= best then return end
+    if owner ~= CAPACITY_OWNER or weight <= best_weight then return end
     local most, size =
       string.match(redis.call('HGET', KEYS[1] .. 'bus:capacities', pattern) or '', '^(%d+) (%d+)$')
     if most then
-      best, entries, bytes = weight, tonumber(most), tonumber(size)
+      best_weight, entries, bytes = weight, tonumber(most), tonumber(size)
     end
   end, name, '')
   return entries or MAX_ENTRIES, bytes or MAX_BYTES

@@ -11,8 +11,9 @@ ZSET bus:marker:<group>: its idle consumers block on this; a marker wakes one
 HASH bus:g:<group>: counters: taken, handled, again (redelivered), nacked, dead, dropped
 ]]
 --- @include lib/clock
---- @include lib/work
-local LANE_RANK = { c = 0, n = 2251799813685248, l = 4503599627370496 }
+--- @include lib/work_budget
+-- A rank is one of these plus a time in microseconds, which is less than 2 ^ 51.
+local LANE_RANK = { [LANE.CRITICAL] = 0, [LANE.NORMAL] = 2 ^ 51, [LANE.LOW] = 2 ^ 52 }
 local settings_cache, counter_changes, ranks = {}, {}, {}
 
 local function parse_group_settings(text)
@@ -40,11 +41,13 @@ local function get_group_settings(group)
   return settings_cache[group] or nil
 end
 
+-- Returns the score that puts a stream behind the other unread streams of its lane.
 local function unread_rank(stream)
   ranks[stream] = ranks[stream] or string.format('%d', LANE_RANK[string.sub(stream, 1, 1)] + now_us)
   return ranks[stream]
 end
 
+-- Wakes so many idle consumers of a group, but at most eight.
 local function add_markers(group, amount)
   local key = KEYS[1] .. 'bus:marker:' .. group
   if amount == 1 then return redis.call('ZADD', key, '0', '1') end
@@ -54,12 +57,9 @@ end
 
 -- Lists a stream as unread for a group, and wakes an idle consumer unless it was listed before.
 local function mark_unread(group, stream, amount)
-  if
-    redis.call('ZADD', KEYS[1] .. 'bus:unread-index:' .. group, 'NX', unread_rank(stream), stream)
-    == 1
-  then
-    add_markers(group, amount)
-  end
+  local key = KEYS[1] .. 'bus:unread-index:' .. group
+  local is_new = redis.call('ZADD', key, 'NX', unread_rank(stream), stream) == 1
+  if is_new then add_markers(group, amount) end
 end
 
 local function change_counter(group, field, by)

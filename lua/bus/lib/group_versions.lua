@@ -8,7 +8,9 @@ ZSET bus:group-members:<group>|<version>: worker -> until when it counts as live
   place; + for those that may be late after an outage.
 Both expire a day after the last call of bus/register_listeners.
 ]]
-local LEFT, REPLACED, LEASE_MS, RESTART_MS = '-', '=', 30000, 600000
+--- @include lib/clock
+local LEFT, REPLACED, RESTART_MS = '-', '=', 600000
+local LEASE_MS = 30000 -- luacheck: ignore 211 (only the scripts that write leases use it)
 
 local function has_listeners(text)
   return string.find(text, '\n', 1, true) ~= nil

@@ -6,63 +6,107 @@ it is published to and when it is cleaned up. HASH bus:patterns has the patterns
 @a belongs to group @a, the broadcast * goes to all groups @..., the channel !g to group g; the groups of a session ~s
 are its participants.
 ]]
---- @include lib/work
-local index_ranges, MANY_GROUPS = {}, 250 -- more are told of a message by bus/lib/announcement
+--- @include bus/lib/channel
+-- More groups than this are told of a message by bus/lib/announcement.
+local MANY_GROUPS = 250 -- luacheck: ignore 211 (only the scripts that add messages use it)
 
--- Brings a channel up to date, and returns its groups: group -> '+' or '-'. Nothing is stored for a channel without any.
--- Returns nil if the work left was used up before all new groups were added: then nothing may be published to it yet.
-local function update_channel_groups(channel, version)
-  local key = KEYS[1] .. 'bus:channel-groups:' .. channel.name
-  local groups, all = {}, redis.call('HGETALL', key)
-  for i = 1, #all, 2 do
-    groups[all[i]] = all[i + 1]
-  end
-  if channel.v == version then return groups end
+-- Returns the function that matches a channel again. Subscriptions seldom change, so most calls
+-- need not create it.
+local function make_matcher()
   --- @include bus/lib/find_patterns
-  check_index(version)
-  if string.sub(channel.name, 1, 1) ~= '~' then
-    local matching, added, matches, is_partial = matching_groups(channel.name), {}, 0, false
+
+  -- Adds the matching groups that the channel lacks. Returns false if the next call must go on.
+  local function add_groups(channel, groups, matching)
+    local added, matches, is_partial = {}, 0, false
     for group in pairs(matching) do
       matches = matches + 1
-      if groups[group] ~= '+' then
-        is_partial = work_left <= 0 and #added > 0
+      if groups[group] ~= MEMBERSHIP.ACTIVE then
+        is_partial = budget <= 0 and #added > 0
         if is_partial then break end
         for lane in string.gmatch(channel.lanes, '.') do
           redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '$')
         end
-        added[#added + 1], added[#added + 2] = group, '+'
-        groups[group] = '+'
-        spend_work(1 + 2 * #channel.lanes)
+        added[#added + 1], added[#added + 2] = group, MEMBERSHIP.ACTIVE
+        groups[group] = MEMBERSHIP.ACTIVE
+        budget = budget - 1 - 2 * #channel.lanes
       end
     end
-    if #added > 0 then redis.call('HSET', key, unpack(added)) end
-    if is_partial then return nil end
-    spend_work(math.min(300, math.floor(matches / 3)))
-    local removed = {}
+    if #added > 0 then
+      redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, unpack(added))
+    end
+    if is_partial then return false end
+    budget = budget - math.min(300, math.floor(matches / 3))
+    return true
+  end
+
+  local function mark_leaving_groups(channel, groups, matching)
+    local UNPACK_MAX, key, leaving = 2000, KEYS[1] .. 'bus:channel-groups:' .. channel.name, {}
     for group, status in pairs(groups) do
-      if status == '+' and not matching[group] then
-        groups[group], removed[#removed + 1], removed[#removed + 2] = '-', group, '-'
+      if status == MEMBERSHIP.ACTIVE and not matching[group] then
+        groups[group] = MEMBERSHIP.LEAVING
+        leaving[#leaving + 1], leaving[#leaving + 2] = group, MEMBERSHIP.LEAVING
       end
     end
-    for i = 1, #removed, 2000 do
-      redis.call('HSET', key, unpack(removed, i, math.min(i + 1999, #removed)))
+    for i = 1, #leaving, UNPACK_MAX do
+      redis.call('HSET', key, unpack(leaving, i, math.min(i + UNPACK_MAX - 1, #leaving)))
     end
   end
-  if next(groups) then
-    channel.max, channel.bytes = capacity_of(channel.name)
-    channel.v = version
-    redis.call(
-      'HSET',
-      KEYS[1] .. 'bus:ch:' .. channel.name,
-      'v',
-      version,
-      'max',
-      channel.max,
-      'bytes',
-      channel.bytes
-    )
+
+  return function(channel, groups, version)
+    check_index(version)
+    if string.sub(channel.name, 1, 1) ~= CHANNEL.SESSION then
+      local matching = matching_groups(channel.name)
+      if not add_groups(channel, groups, matching) then return nil end
+      mark_leaving_groups(channel, groups, matching)
+    end
+    if next(groups) then -- nothing is stored for a channel without groups
+      channel.max_entries, channel.max_bytes = capacity_of(channel.name)
+      channel.version = version
+      redis.call(
+        'HSET',
+        KEYS[1] .. 'bus:ch:' .. channel.name,
+        CHANNEL_FIELD.VERSION,
+        version,
+        'max',
+        channel.max_entries,
+        'bytes',
+        channel.max_bytes
+      )
+    end
+    return groups
   end
-  return groups
+end
+
+local match_again
+
+-- Brings a channel up to date, and returns its groups: group -> MEMBERSHIP. Returns nil if the call
+-- ran out of work before all new groups were added. Nothing may be published to the channel then.
+local function update_channel_groups(channel, version)
+  local groups, stored = {}, redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. channel.name)
+  for i = 1, #stored, 2 do
+    groups[stored[i]] = stored[i + 1]
+  end
+  if channel.version == version then return groups end
+  match_again = match_again or make_matcher()
+  return match_again(channel, groups, version)
+end
+
+-- Adds what a publisher needs to a channel: its groups, and how many entries it has. Returns false
+-- if the next call must go on with that.
+local function load_groups(channel, version)
+  if channel.group_states then return true end
+  channel.group_states = update_channel_groups(channel, version)
+  if not channel.group_states then return false end
+  local active, count = {}, 0
+  for group, status in pairs(channel.group_states) do
+    count = count + 1
+    if status == MEMBERSHIP.ACTIVE then active[#active + 1] = group end
+  end
+  channel.group_count, channel.active_groups, channel.group_names =
+    count, #active, table.concat(active, ',')
+  channel.entries = count_entries(channel)
+  if channel.entries == 0 then channel.used_bytes = 0 end
+  return true
 end
 
 -- Creates the stream of a lane on first use: all groups begin with the first message.
@@ -77,7 +121,7 @@ local function create_lane(channel, lane, groups)
       '0',
       'MKSTREAM'
     )
-    spend_work(2)
+    budget = budget - 2
   end
   channel.lanes = channel.lanes .. lane
   redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, 'lanes', channel.lanes)

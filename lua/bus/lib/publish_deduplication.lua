@@ -17,9 +17,11 @@ local function link_to_task(task_id, message_id)
     send_to_shard(task_id, 'published', task_id, message_id)
   else
     local task = load_record(task_id)
-    if not task or task.state == 's' or task.state == 'c' then return false end
-    if not string.find(task.flags, 'd', 1, true) then
-      task.flags = (task.flags == '-' and '' or task.flags) .. 'd'
+    if not task or task.state == STATE.SUCCEEDED or task.state == STATE.CANCELLED then
+      return false
+    end
+    if not string.find(task.flags, FLAG.NEEDS_OTHERS, 1, true) then
+      add_flag(task, FLAG.NEEDS_OTHERS)
       redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task), 'KEEPTTL')
     end
   end
@@ -34,7 +36,11 @@ local function nonces_key(owner)
   return KEYS[1] .. (is_listener(owner) and 'bus:listener-nonces:' or 'spawned:') .. owner
 end
 
--- Returns whether the reply is so kept for five minutes at least; the hash of a task goes when that succeeds.
+local function find_handler_nonce(owner, message_id)
+  return redis.call('HGET', nonces_key(owner), 'm:' .. message_id)
+end
+
+-- Stores the reply. Returns whether it is sure to be kept for five minutes, which it is not for a task: the hash is deleted when the task succeeds.
 local function save_handler_nonce(owner, message_id, reply)
   local FIELDS_MAX, LISTENER_MS, key = 100000, 604800000, nonces_key(owner)
   local fields = redis.call('HLEN', key)

@@ -1,14 +1,44 @@
 --[[
-bus/lib/redelivery: takes messages back and delivers them again; the part of bus/ack_and_receive that few calls need.
+bus/lib/redelivery: takes messages back from a consumer, and delivers them again.
+
+Few calls of bus/ack_and_receive need this part. A `member` is "<stream> <entry>", as in ZSET
+bus:in-flight:<group>. Notes and routes are explained in bus/lib/listener_delivery.
 ]]
+--- @include bus/lib/receiver
+--- @include bus/lib/pending_entry
+local NOTES_MS = 7 * 86400 * 1000
+
+local function write_note(group, member, note)
+  local EMPTY = '0 ' .. SUSPICION.NONE .. '  '
+  local key = KEYS[1] .. 'bus:delivery-notes:' .. group
+  local text = string.format('%.0f %s %s %s', note.crashes, note.state, note.route, note.tried)
+  if text == EMPTY then return redis.call('HDEL', key, member) end
+  redis.call('HSET', key, member, text)
+  redis.call('PEXPIRE', key, NOTES_MS)
+end
+
+-- Notes that the consumer of a message has vanished. Returns how many deliveries count. One is
+-- always left, because only a message that ran alone can be blamed.
+local function count_crash(note, deliveries, deliveries_max)
+  local SUSPECT_CRASHES = 2
+  if note.state == SUSPICION.NONE then
+    note.crashes = note.crashes + 1
+    if note.crashes >= SUSPECT_CRASHES then note.state = SUSPICION.SUSPECT end
+  else
+    deliveries = deliveries - 1
+    if note.state == SUSPICION.RUNS_ALONE then note.state = SUSPICION.CRASHED_ALONE end
+  end
+  return math.max(0, math.min(deliveries, deliveries_max - 1))
+end
+
 -- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of this one.
-local function postpone(group, settings, member, holder, note)
+local function postpone(receiver, group, settings, member, holder, note)
   local DEFERRED_MS, moment = 10000, 0
-  if holder ~= NOBODY then
+  if holder ~= CONSUMER.NOBODY then
     moment = extended_until(holder, settings)
   elseif
     note.route ~= ''
-    and string.find(limits, ' ' .. note.route .. ' ', 1, true)
+    and string.find(receiver.limits, ' ' .. note.route .. ' ', 1, true)
     and redis.call('ZSCORE', deferred_key(group, note.route), member)
   then
     moment = now + DEFERRED_MS
@@ -18,97 +48,93 @@ local function postpone(group, settings, member, holder, note)
   return true
 end
 
--- Brings the note of a message up to date before it is delivered again, and the deliveries of its pending entry.
-local function update_note(group, settings, stream, pending_entry, note)
-  local member = stream .. ' ' .. pending_entry[1]
-  if note.route ~= '' then redis.call('ZREM', deferred_key(group, note.route), member) end
-  note.route = ''
-  if is_worker and pending_entry[2] ~= NOBODY then
-    pending_entry[4] = count_crash(note, pending_entry[4], settings.deliveries)
-    redis.call(
-      'XCLAIM',
-      stream_key(stream),
-      group,
-      NOBODY,
-      0,
-      pending_entry[1],
-      'RETRYCOUNT',
-      pending_entry[4],
-      'JUSTID'
-    )
-  elseif note.state == 'r' then
-    note.state = '-'
-  end
-  write_note(group, member, note)
-end
-
 -- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter of it.
-local function redeliver(group, settings, member)
+local function redeliver(receiver, group, settings, member)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
   local key = stream_key(stream)
-  spend_work(6)
-  local pending_entry = redis.pcall('XPENDING', key, group, id, id, 1)[1]
-  if not pending_entry then
+  budget = budget - 6
+  local holder, deliveries = find_holder(key, group, id)
+  if not holder then
     redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
     return
   end
   local note = read_note(group, member)
-  if postpone(group, settings, member, pending_entry[2], note) then return end
-  update_note(group, settings, stream, pending_entry, note)
-  if pending_entry[4] >= settings.deliveries then
-    return dead_letter_held(group, stream, id, pending_entry[4], 'too many deliveries')
+  if postpone(receiver, group, settings, member, holder, note) then return end
+
+  if note.route ~= '' then redis.call('ZREM', deferred_key(group, note.route), member) end
+  note.route = ''
+  if receiver.is_worker and holder ~= CONSUMER.NOBODY then
+    deliveries = count_crash(note, deliveries, settings.deliveries)
+    redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', deliveries, 'JUSTID')
+  elseif note.state == SUSPICION.RUNS_ALONE then
+    note.state = SUSPICION.NONE
   end
-  local entry = redis.call('XCLAIM', key, group, consumer, 0, id)[1]
-  if not entry or not entry[2] then
+  write_note(group, member, note)
+
+  if deliveries >= settings.deliveries then
+    return dead_letter_held(group, stream, id, deliveries, 'too many deliveries')
+  end
+  local entry = redis.call('XCLAIM', key, group, receiver.consumer, 0, id)[1]
+  local fields = entry and entry[2]
+  if not fields then -- the entry was deleted
     redis.call('XACK', key, group, id)
     return release_messages(group, stream, { id }, '0')
   end
-  if is_expired(entry[2]) then
-    return dead_letter_held(group, stream, id, pending_entry[4], 'expired', entry[2])
+  if is_expired(fields) then
+    return dead_letter_held(group, stream, id, deliveries, 'expired', fields)
   end
-  hold_entries(group, settings, stream, { entry }, pending_entry[4])
-  add_batch(group, stream, pending_entry[4] + 1, { entry }, note)
+  hold_entries(receiver, group, settings, stream, { entry }, deliveries)
+  add_batch(receiver, group, stream, deliveries + 1, { entry }, note)
   change_counter(group, 'again', 1)
 end
 
-local function redeliver_due(group, settings)
+local function redeliver_due(receiver, group, settings)
   local PAGE, key, moment = 32, KEYS[1] .. 'bus:in-flight:' .. group, string.format('%d', now)
-  while left > 0 and work_left > 0 do
-    local due = redis.call('ZRANGEBYSCORE', key, '-inf', moment, 'LIMIT', 0, math.min(left, PAGE))
+  while receiver.room > 0 and budget > 0 do
+    local due =
+      redis.call('ZRANGEBYSCORE', key, '-inf', moment, 'LIMIT', 0, math.min(receiver.room, PAGE))
     if #due == 0 then return end
     for _, member in ipairs(due) do
-      if work_left > 0 then redeliver(group, settings, member) end
+      if budget > 0 then redeliver(receiver, group, settings, member) end
     end
   end
 end
 
 -- Delivers deferred messages of all lanes up to `lane_end`.
-local function read_deferred(group, settings, lane_end, routes)
+local function read_deferred(receiver, group, settings, lane_end, routes)
   for _, route in ipairs(routes) do
-    local key, most = deferred_key(group, route.name), math.min(left, route.left)
-    for _, member in
-      ipairs(
-        most > 0 and redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most) or {}
-      )
-    do
-      if work_left <= 0 then return end
+    local key, most = deferred_key(group, route.name), math.min(receiver.room, route.room)
+    local members = {}
+    if most > 0 then
+      members = redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most)
+    end
+    for _, member in ipairs(members) do
+      if budget <= 0 then return end
       redis.call('ZREM', key, member)
-      route.left = route.left - 1
-      if read_note(group, member).route == route.name then redeliver(group, settings, member) end
+      route.room = route.room - 1
+      if read_note(group, member).route == route.name then
+        redeliver(receiver, group, settings, member)
+      end
     end
   end
 end
 
 -- Makes all that a consumer of this name held due at once: it has crashed and joined again. Its streams are
 -- found among the messages that are due last; what that misses is due after its visibility time.
-local function release_previous(group)
+local function release_previous(receiver, group)
   local held, streams = KEYS[1] .. 'bus:in-flight:' .. group, {}
-  redis.call('HSET', KEYS[1] .. 'bus:consumers:' .. group, consumer, string.format('%.0f', now))
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:consumers:' .. group,
+    receiver.consumer,
+    string.format('%.0f', now)
+  )
   for _, member in ipairs(redis.call('ZRANGE', held, -2000, -1)) do
     streams[string.match(member, '^[^ ]+')] = true
   end
   for stream in pairs(streams) do
-    local pending = redis.pcall('XPENDING', stream_key(stream), group, '-', '+', 1000, consumer)
+    local pending =
+      redis.pcall('XPENDING', stream_key(stream), group, '-', '+', 1000, receiver.consumer)
     for _, pending_entry in ipairs(pending.err and {} or pending) do
       redis.call('ZADD', held, 'XX', '0', stream .. ' ' .. pending_entry[1])
     end
@@ -124,50 +150,82 @@ local function due_in_order(id)
   )
 end
 
--- Settles an entry that this consumer holds. A consumer that was delivered the same entry again while it still handles
--- it has both: the verdict on the earlier delivery must not affect the later one.
-local function return_message(verdict, group, stream, how, id, attempt)
-  local delay, reason = string.match(how, '^(%d+) (.*)$')
-  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
-  local settings = get_group_settings(group)
-  if not pending_entry or pending_entry[2] ~= consumer or not settings then return end
-  if pending_entry[4] ~= attempt and not (verdict == 'r' and pending_entry[4] == attempt - 1) then
-    return
+-- Makes a message wait for one listener. `target` is "<route> <tried>".
+local function defer(group, member, target)
+  local note = read_note(group, member)
+  note.route, note.tried = string.match(target, '^(%w*)[^ ]* ?([%w,]*)')
+  local lane, ms, number = string.match(member, '^(.)[^ ]* (%d+)%-(%d+)$')
+  local lane_rank = LANE_RANK[lane] or LANE_RANK[LANE.NORMAL] -- events count as normal
+  local rank = lane_rank + tonumber(ms) * 1000 + math.min(tonumber(number), 999)
+  redis.call('ZADD', deferred_key(group, note.route), string.format('%.0f', rank), member)
+  redis.call('PEXPIRE', deferred_key(group, note.route), NOTES_MS)
+  write_note(group, member, note)
+  add_expiring_marker(group .. '|' .. note.route)
+end
+
+-- Ends the delivery of an entry without an acknowledgement and without a dead letter.
+local function drop_held(group, stream, id, reason)
+  local entry = redis.call('XRANGE', stream_key(stream), id, id)[1]
+  local fields = entry and entry[2] or {}
+  local header = fields[2] or ''
+  log_deliveries('dropped', stream, group, { id }, { header }, reason)
+  redis.call('XACK', stream_key(stream), group, id)
+  release_messages(group, stream, { id }, tostring(size_of(fields)))
+end
+
+-- Whether the consumer still holds this delivery of an entry. It may have been given the entry
+-- again while it handled it, and settling the earlier delivery must not affect the later one.
+local function may_settle(receiver, kind, group, stream, id, attempt)
+  local holder, deliveries = find_holder(stream_key(stream), group, id)
+  if holder ~= receiver.consumer or not get_group_settings(group) then return false end
+  -- The delivery of a prefetched message may not have been counted yet.
+  return deliveries == attempt or (kind == SETTLEMENT.RETURN and deliveries == attempt - 1)
+end
+
+-- Applies any SETTLEMENT but an acknowledgement. `detail` is "<delay_ms> <reason>".
+local function return_message(receiver, kind, group, stream, detail, id, attempt)
+  if not may_settle(receiver, kind, group, stream, id, attempt) then return end
+  local delay_ms, reason = string.match(detail, '^(%d+) (.*)$')
+  local key, member, due =
+    stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay_ms)
+  if kind == SETTLEMENT.RUN_ALONE then
+    local note = read_note(group, member)
+    note.state = SUSPICION.RUNS_ALONE
+    return write_note(group, member, note)
   end
-  local key, member, moment =
-    stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay)
-  if verdict == 's' then return begin_suspect(group, member) end
-  if verdict == 'x' then return drop_held(group, stream, id, reason) end
-  if verdict == 'r' or verdict == 'p' then
-    redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
-    redis.call(
-      'ZADD',
-      KEYS[1] .. 'bus:in-flight:' .. group,
-      delay == '0' and due_in_order(id) or moment,
-      member
-    )
-    if verdict == 'p' then return defer(group, member, reason) end
+  if kind == SETTLEMENT.DROP then return drop_held(group, stream, id, reason) end
+  if kind == SETTLEMENT.RETURN or kind == SETTLEMENT.DEFER then
+    if delay_ms == '0' then due = due_in_order(id) end
+    redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
+    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, due, member)
+    if kind == SETTLEMENT.DEFER then return defer(group, member, reason) end
     return add_markers(group, 1)
   end
-  if verdict == 'd' then
-    return dead_letter_held(
-      group,
-      stream,
-      id,
-      pending_entry[4],
-      reason ~= '' and reason or 'rejected'
-    )
+  if reason == '' then reason = nil end
+  if kind == SETTLEMENT.DEAD_LETTER then
+    return dead_letter_held(group, stream, id, attempt, reason or 'rejected')
   end
   change_counter(group, 'nacked', 1)
-  if pending_entry[4] >= settings.deliveries then
-    return dead_letter_held(
-      group,
-      stream,
-      id,
-      pending_entry[4],
-      reason ~= '' and reason or 'too many deliveries'
-    )
+  if attempt >= get_group_settings(group).deliveries then
+    return dead_letter_held(group, stream, id, attempt, reason or 'too many deliveries')
   end
-  redis.call('XCLAIM', key, group, NOBODY, 0, id, 'JUSTID')
-  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, moment, member)
+  redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'JUSTID')
+  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, due, member)
+end
+
+-- Builds the reply of an earlier call from its receipts, as far as the consumer holds the messages.
+local function repeat_reply(receiver, receipts)
+  local WANT_MAX, RECEIPT = 500, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)'
+  for group, stream, first_id, last_id, uncounted in string.gmatch(receipts, RECEIPT) do
+    local key = stream_key(stream)
+    local held = redis.call('XPENDING', key, group, first_id, last_id, WANT_MAX, receiver.consumer)
+    for _, pending_entry in ipairs(held) do
+      local id, _, _, deliveries = unpack(pending_entry)
+      local entry = redis.call('XRANGE', key, id, id)[1]
+      local note = read_note(group, stream .. ' ' .. id)
+      if entry then
+        add_batch(receiver, group, stream, deliveries + tonumber(uncounted), { entry }, note)
+      end
+    end
+  end
 end

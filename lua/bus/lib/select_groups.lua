@@ -1,82 +1,101 @@
 --[[
-bus/lib/select_groups: finds, in pages, the groups with the most urgent messages; the part of bus/ack_and_receive for a
-consumer of many groups.
+bus/lib/select_groups: finds the groups with the most urgent messages, in pages.
 
-Its cursor is JSON: the next position, the positions of the groups that were found, by urgency, when the next message
-of the other groups is due, and whether any were left out. Groups that read events, or do not exist, are always selected.
+bus/ack_and_receive uses it for a consumer with more groups than one call can serve. Groups that
+read events, or do not exist, are always selected. The cursor is the state of the search, as JSON:
+
+  at     the position of the next group to look at
+  found  for each urgency, the positions of the groups that have it
+  due    when the next message of the other groups is due
+  more   whether a group with messages was left out
 ]]
-local CRITICAL, DUE, NORMAL, LOW, ALWAYS = 1, 2, 3, 4, 5
+--- @include bus/lib/receiver
+local CRITICAL, OVERDUE, NORMAL, LOW, ALWAYS = 1, 2, 3, 4, 5
 
--- Returns how urgent a group is, nil if it has nothing for this consumer, and when its next message is due.
-local function urgency_of(group)
-  local text = redis.call('HGET', KEYS[1] .. 'bus:groups', group.name) or ''
-  if not string.find(text, '^%d+ %d+ %d %d %d+ 0') then return ALWAYS end
-  if
-    redis.call(
-      'EXISTS',
-      KEYS[1] .. 'bus:unread-index:' .. group.name,
-      KEYS[1] .. 'bus:in-flight:' .. group.name
-    ) == 0
-  then
-    return
+-- Returns how urgent a group is. If it has nothing for this consumer, returns nil and when its next
+-- message is due. `line` is the group's line of receiver.limits, or "".
+local function urgency_of(group, line)
+  local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group) or ''
+  local exists_without_events = string.find(settings, '^%d+ %d+ %d %d %d+ 0')
+  if not exists_without_events then return ALWAYS end
+  local unread_key, held_key =
+    KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group
+  if redis.call('EXISTS', unread_key, held_key) == 0 then return nil end
+  local want, route_limits = string.match(line, '(%d+)(.*)')
+  local inbox = { name = group, route_limits = route_limits or '' }
+  refresh(inbox)
+  budget = budget - 4
+  if want == '0' then
+    if inbox.head then add_markers(group, 1) end -- another consumer may have room
+    return nil
   end
-  refresh(group)
-  spend_work(4)
-  local lane = string.sub(group.head or '', 1, 1)
-  if group.want == '0' then
-    if group.head then add_markers(group.name, 1) end
-  elseif lane == 'c' then
-    return CRITICAL
-  elseif group.due and (group.due <= now or routes_with_messages(group)) then
-    return DUE
-  elseif group.head then
-    return lane == 'l' and LOW or NORMAL
-  else
-    return nil, group.due
-  end
+  local lane = inbox.head and string.sub(inbox.head, 1, 1)
+  if lane == LANE.CRITICAL then return CRITICAL end
+  if inbox.due and (inbox.due <= now or routes_with_messages(inbox)) then return OVERDUE end
+  if lane == LANE.LOW then return LOW end
+  if lane then return NORMAL end
+  return nil, inbox.due
 end
 
--- Returns the next cursor; or "" and the state, after it has reduced group_names and limits to the selected groups.
-local function select_groups(from)
-  local state, names, lines =
-    from ~= '' and cjson.decode(from) or { at = 1, found = { {}, {}, {}, {}, {} } }, {}, {}
-  for name in string.gmatch(group_names, '[^ ]+') do
-    names[#names + 1] = name
+local function list_matches(text, pattern)
+  local matches = {}
+  for match in string.gmatch(text, pattern) do
+    matches[#matches + 1] = match
   end
-  for line in string.gmatch(limits, '\n[^\n]*') do
-    lines[#lines + 1] = line
-  end
-  local function leave_out(at) -- for the next call, or for another consumer
-    state.more = true
-    add_markers(names[at], 1)
-  end
-  local is_new = joins or not redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
-  while state.at <= #names and work_left > 0 do
-    local name, want, route_limits =
-      names[state.at], string.match(lines[state.at] or '', '(%d+)(.*)')
-    if is_new and get_group_settings(name) then get_redelivery().release(name) end
-    local urgency, due = urgency_of({ name = name, want = want, route_limits = route_limits or '' })
-    local alike = state.found[urgency or 0]
-    if alike and (urgency == ALWAYS or #alike < GROUPS_MAX) then
-      alike[#alike + 1] = state.at
-    elseif alike then
-      leave_out(state.at)
+  return matches
+end
+
+-- Leaves a group that has messages to the next call, or to another consumer.
+local function leave_out(state, group)
+  state.more = true
+  add_markers(group, 1)
+end
+
+-- Sorts the next groups into state.found, as far as this call may.
+local function rank_groups(state, names, lines, groups_max, on_join)
+  while state.at <= #names and budget > 0 do
+    local group = names[state.at]
+    if on_join then
+      if get_group_settings(group) then on_join(group) end
+      budget = budget - 5
+    end
+    local urgency, due = urgency_of(group, lines[state.at] or '')
+    if urgency == ALWAYS or (urgency and #state.found[urgency] < groups_max) then
+      table.insert(state.found[urgency], state.at)
+    elseif urgency then
+      leave_out(state, group)
     end
     if due then state.due = math.min(math.floor(due), state.due or math.huge) end
     state.at = state.at + 1
-    spend_work(is_new and 7 or 2)
+    budget = budget - 2
   end
-  if state.at <= #names or work_left < 250 then return cjson.encode(state) end
+end
+
+-- Returns the next cursor. At the end it returns "" and {names, limits, due, more}, with the names
+-- and limits of the selected groups. on_join(group), if given, is called for each existing group.
+local function select_groups(group_names, limits, cursor, groups_max, on_join)
+  local WORK_TO_RECEIVE = 250
+  local state = { at = 1, found = { {}, {}, {}, {}, {} } }
+  if cursor ~= '' then state = cjson.decode(cursor) end
+  local names, lines = list_matches(group_names, '[^ ]+'), list_matches(limits, '\n[^\n]*')
+  rank_groups(state, names, lines, groups_max, on_join)
+  if state.at <= #names or budget < WORK_TO_RECEIVE then return cjson.encode(state) end
   local selected, selected_lines = {}, {}
-  for urgency, alike in ipairs(state.found) do
-    for _, at in ipairs(alike) do
-      if urgency < ALWAYS and #selected >= GROUPS_MAX then
-        leave_out(at)
+  for urgency, positions in ipairs(state.found) do
+    for _, at in ipairs(positions) do
+      if urgency ~= ALWAYS and #selected >= groups_max then
+        leave_out(state, names[at])
       else
-        selected[#selected + 1], selected_lines[#selected + 1] = names[at], lines[at]
+        selected[#selected + 1] = names[at]
+        selected_lines[#selected] = lines[at]
       end
     end
   end
-  group_names, limits = table.concat(selected, ' '), table.concat(selected_lines)
-  return '', state
+  local selection = {
+    names = table.concat(selected, ' '),
+    limits = table.concat(selected_lines),
+    due = state.due,
+    more = state.more,
+  }
+  return '', selection
 end

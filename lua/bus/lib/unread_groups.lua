@@ -1,7 +1,7 @@
 --[[
 bus/lib/unread_groups: finds the groups that have not read an entry of a stream yet.
 ]]
--- Also returns the other groups that hold entries of it.
+-- Returns the groups that have not read the entry, and those of the others that hold any entry.
 local function unread_groups(key, id)
   local unread, holding, is_before, ms, number = {}, {}, {}, string.match(id, '^(%d+)-(%d+)$')
   local groups, place_of = redis.call('XINFO', 'GROUPS', key), {}
@@ -15,8 +15,12 @@ local function unread_groups(key, id)
       is_before[last] = tonumber(last_ms) < tonumber(ms)
         or last_ms == ms and tonumber(last_number) < tonumber(number)
     end
-    local list = is_before[last] and unread or fields[place_of.pending] > 0 and holding
-    if list then list[#list + 1] = fields[place_of.name] end
+    local name = fields[place_of.name]
+    if is_before[last] then
+      unread[#unread + 1] = name
+    elseif fields[place_of.pending] > 0 then
+      holding[#holding + 1] = name
+    end
   end
   return unread, holding
 end

@@ -1,5 +1,5 @@
 --[[
-memory/lib/memory: reads and changes the entries of the agents' memory; shard 0 only. Needs lib/clock.
+memory/lib/memory: reads and changes the entries of the agents' memory; shard 0 only.
 
 The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
 spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
@@ -10,7 +10,7 @@ ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an
 local memory = { root = KEYS[1] .. 'memory:' }
 do
   local root = memory.root
-  local NUMBERS = 7
+  local NUMBERS = 7 -- so many of the first FIELDS are whole numbers
   local FIELDS = {
     'version',
     'created_us',
@@ -228,15 +228,15 @@ do
   -- Gives the entries that `id` has superseded another successor; with '' they are current again.
   -- Returns false if some are left for a later script.
   function memory.relink(id, successor)
-    for _, each in ipairs(memory.earlier(id, relinks_left + 1)) do
+    for _, earlier_id in ipairs(memory.earlier(id, relinks_left + 1)) do
       if relinks_left == 0 then return false end
       relinks_left = relinks_left - 1
-      memory.unlink(id, each)
-      local state = memory.read(each)
+      memory.unlink(id, earlier_id)
+      local state = memory.read(earlier_id)
       if state and state.superseded_by == id then
-        state.superseded_by = successor ~= each and successor or ''
-        memory.update(each, state, true)
-        memory.review(each, state)
+        state.superseded_by = successor ~= earlier_id and successor or ''
+        memory.update(earlier_id, state, true)
+        memory.review(earlier_id, state)
       end
     end
     return true
@@ -264,16 +264,10 @@ do
   -- Returns {id, state, body, vector, embedder}, with '' for what Redis does not have.
   function memory.row(id)
     local state = memory.live(id)
-    local stored = state
-        and redis.pcall('HMGET', root .. 'entry:' .. id, 'body', 'vector', 'embedder')
-      or {}
-    return {
-      id,
-      state and memory.encode(state) or '',
-      stored[1] or '',
-      stored[2] or '',
-      stored[3] or '',
-    }
+    if not state then return { id, '', '', '', '' } end
+    local body, vector, embedder =
+      unpack(redis.pcall('HMGET', root .. 'entry:' .. id, 'body', 'vector', 'embedder'))
+    return { id, memory.encode(state), body or '', vector or '', embedder or '' }
   end
 
   -- Returns the version at which an entry was forgotten, or 0.
@@ -287,6 +281,7 @@ do
     return score and tonumber(score) % 2 or nil
   end
 
+  -- Remembers a call. The score is its time, with the result in the lowest bit.
   function memory.keep_result(nonce, result)
     local key = root .. 'nonces'
     redis.call('ZADD', key, memory.whole(now_us - now_us % 2 + result), nonce)

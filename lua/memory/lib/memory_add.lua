@@ -1,83 +1,85 @@
 --[[
-memory/lib/memory_add: stores one entry; it is the end of a script or function. Needs memory/lib/memory.
+memory/lib/memory_add: stores one entry, for memory/add and the scripts that take its arguments.
 
-It takes the ARGV of memory/add, which may be the parameter of a function, and returns what that script returns.
+An `addition` holds the arguments of memory/add by name. A `state` is that of memory/lib/memory.
 ]]
-local root, nonce, id, body, old_id = memory.root, ARGV[1], ARGV[2], ARGV[3], ARGV[10]
-local key, ttl_ms = root .. 'entry:' .. id, tonumber(ARGV[9])
-local state, stored, vector = memory.live(id), unpack(memory.row(id), 3, 4)
+--- @include memory/lib/memory
+-- stylua: ignore
+local ADDITION_FIELDS = {
+  'nonce', 'id', 'body', 'namespace', 'scope', 'type', 'importance', 'tags', 'ttl_ms',
+  'supersedes', 'tier_max', 'bytes_max', 'tags_max',
+}
 
-local function reply(new)
-  local held =
-    { redis.call('ZCARD', root .. 'warm'), memory.total('bytes'), memory.used(), memory.limit() }
-  return {
-    'ok',
-    new,
-    state and memory.encode(state) or '',
-    stored ~= body and stored or '',
-    unpack(held),
-  }
-end
-
-local earlier = memory.earlier_result(nonce)
-if earlier then return reply(earlier) end
-
--- A full Redis refuses only the first write of a script, so that one must need memory.
-redis.call('HSETNX', root .. 'totals', 'bytes', 0)
-memory.expire(10)
-
--- Returns the state of an entry, after removing successors that have expired or that Redis has lost.
-local function settled(each)
-  local found = memory.live(each)
-  for _ = 1, 10 do
-    if not found or found.superseded_by == '' or memory.live(found.superseded_by) then break end
-    memory.retire(found.superseded_by)
-    found = memory.live(each)
+-- Returns the addition that begins at arguments[first].
+local function read_addition(arguments, first)
+  local addition = {}
+  for i, name in ipairs(ADDITION_FIELDS) do
+    addition[name] = arguments[first + i - 1]
   end
-  return found
+  return addition
 end
 
-if not state and redis.call('HEXISTS', root .. 'known', id) == 1 and not memory.retire(id) then
-  memory.delete(id)
+-- Returns the state of an entry, after removing successors that have expired or were lost.
+local function without_lost_successors(id)
+  local state = memory.live(id)
+  for _ = 1, 10 do
+    if not state or state.superseded_by == '' or memory.live(state.superseded_by) then break end
+    memory.retire(state.superseded_by)
+    state = memory.live(id)
+  end
+  return state
 end
-if old_id ~= '' then settled(old_id) end
-state = settled(id)
-local old = old_id ~= '' and memory.live(old_id)
-if old_id ~= '' and not old then return { 'missing' } end
-if old and old.superseded_by ~= '' and old.superseded_by ~= id then
+
+-- Removes what has expired. Returns the states of the entry and of the one that it supersedes.
+local function load_states(addition)
+  local id = addition.id
+  memory.expire(10)
+  local is_leftover = not memory.live(id) and redis.call('HEXISTS', memory.root .. 'known', id) == 1
+  if is_leftover and not memory.retire(id) then memory.delete(id) end
+  if addition.supersedes == '' then return without_lost_successors(id), nil end
+  without_lost_successors(addition.supersedes)
+  local state = without_lost_successors(id)
+  return state, memory.live(addition.supersedes)
+end
+
+-- Returns the reply if the entry cannot supersede `old`, or nil.
+local function supersede_refusal(addition, old)
+  if addition.supersedes == '' then return nil end
+  if not old then return { 'missing' } end
+  if old.superseded_by == '' or old.superseded_by == addition.id then return nil end
   return { 'superseded', old.superseded_by }
 end
-if ttl_ms < 0 then ttl_ms = math.max(0, old.expires_ms - now) end
 
--- An entry that supersedes itself is changed in place. That counts as no add.
-if old_id == id then
-  if ARGV[7] ~= '-1' then state.importance = ARGV[7] end
-  if ARGV[8] ~= ',' then state.tags = '' end
-  state.count, state.expires_ms = state.count - 1, math.min(state.expires_ms, now)
-end
-
-local new = state and 0 or 1
-if not state then
-  local created_us = math.max(now_us, memory.forgotten(id) + 1)
-  state = {
+local function new_state(addition)
+  -- It must be newer than its tombstone, if it was forgotten before.
+  local created_us = math.max(now_us, memory.forgotten(addition.id) + 1)
+  return {
     version = created_us - 1,
     created_us = created_us,
     count = 0,
     uses = 0,
     expires_ms = now,
     bytes = 0,
-    importance = ARGV[7],
-    namespace = ARGV[4],
-    scope = ARGV[5],
-    type = ARGV[6],
+    importance = addition.importance,
+    namespace = addition.namespace,
+    scope = addition.scope,
+    type = addition.type,
     superseded_by = '',
     tags = '',
   }
 end
 
-local function all_tags(entry)
+-- An entry that supersedes itself is changed in place. That counts as no add.
+local function reset_in_place(state, addition)
+  local KEEP_IMPORTANCE, KEEP_TAGS = '-1', ','
+  if addition.importance ~= KEEP_IMPORTANCE then state.importance = addition.importance end
+  if addition.tags ~= KEEP_TAGS then state.tags = '' end
+  state.count, state.expires_ms = state.count - 1, math.min(state.expires_ms, now)
+end
+
+local function merged_tags(state, addition)
   local tags, seen = {}, {}
-  for tag in string.gmatch(entry.tags .. ',' .. ARGV[8], '[^,]+') do
+  for tag in string.gmatch(state.tags .. ',' .. addition.tags, '[^,]+') do
     if not seen[tag] then
       seen[tag], tags[#tags + 1] = true, tag
     end
@@ -85,41 +87,94 @@ local function all_tags(entry)
   return tags
 end
 
-if #all_tags(state) > tonumber(ARGV[13]) then return { 'tags' } end
+-- Returns the reply if the entry would exceed a limit with these tags, tier and bytes, or nil.
+local function limit_refusal(addition, state, tags, tier, bytes, has_body)
+  if #tags > tonumber(addition.tags_max) then return { 'tags' } end
+  if tier ~= state.tier then
+    local too_many = redis.call('ZCARD', memory.root .. tier) >= tonumber(addition.tier_max)
+    local own_bytes = state.counted and state.counted.bytes or 0
+    local too_large = memory.total('bytes') - own_bytes + bytes > tonumber(addition.bytes_max)
+    if too_many or too_large then return { 'full', tier } end
+  end
+  local grows = not has_body or #table.concat(tags, ',') > #state.tags
+  if grows and not memory.fits(#addition.body, 1) then
+    return { 'maxmemory', memory.limit(), tier }
+  end
+  return nil
+end
 
-local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
-local bytes = stored == '' and #body or #stored + #vector
-if tier ~= state.tier then
-  local too_many = redis.call('ZCARD', root .. tier) >= tonumber(ARGV[11])
-  local others = memory.total('bytes') - (state.counted and state.counted.bytes or 0)
-  if too_many or others + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
+-- Puts the text into the hot or warm tier, and changes `state`. Returns a refusal, or nil.
+local function store_in_tier(addition, state, ttl_ms, stored_body, vector)
+  local root, id = memory.root, addition.id
+  local key, has_body, tags =
+    root .. 'entry:' .. id, stored_body ~= '', merged_tags(state, addition)
+  local expires = ttl_ms > 0 and state.expires_ms > 0 -- an entry that stays never begins to expire
+  local tier = expires and 'hot' or 'warm'
+  local bytes = has_body and #stored_body + #vector or #addition.body
+  local refusal = limit_refusal(addition, state, tags, tier, bytes, has_body)
+  if refusal then return refusal end
+  if not has_body then
+    redis.call('UNLINK', key)
+    redis.call('HSET', key, 'body', addition.body)
+  end
+  if expires then
+    state.expires_ms = math.max(state.expires_ms, now + ttl_ms)
+    redis.call('PEXPIREAT', key, memory.whole(state.expires_ms))
+    redis.call('ZADD', root .. 'hot', memory.whole(state.expires_ms), id)
+  else
+    state.expires_ms = 0
+    redis.call('PERSIST', key)
+    redis.call('ZREM', root .. 'hot', id)
+    redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
+  end
+  redis.call('ZADD', root .. 'indexed', 0, id)
+  state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
+  return nil
 end
-local needs_room = stored == '' or #table.concat(all_tags(state), ',') > #state.tags
-if needs_room and not memory.fits(#body, 1) then return { 'maxmemory', memory.limit(), tier } end
 
-if stored == '' then
-  redis.call('UNLINK', key)
-  redis.call('HSET', key, 'body', body)
+local function added_reply(addition, new, state, stored_body)
+  return {
+    'ok',
+    new,
+    state and memory.encode(state) or '',
+    stored_body ~= addition.body and stored_body or '',
+    redis.call('ZCARD', memory.root .. 'warm'),
+    memory.total('bytes'),
+    memory.used(),
+    memory.limit(),
+  }
 end
-if tier == 'hot' then
-  state.expires_ms = math.max(state.expires_ms, now + ttl_ms)
-  redis.call('PEXPIREAT', key, memory.whole(state.expires_ms))
-  redis.call('ZADD', root .. 'hot', memory.whole(state.expires_ms), id)
-else
-  state.expires_ms = 0
-  redis.call('PERSIST', key)
-  redis.call('ZREM', root .. 'hot', id)
-  redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
+
+-- Stores an entry. Returns what memory/add returns.
+local function add_entry(addition)
+  local id, old_id = addition.id, addition.supersedes
+  local _, _, stored_body, vector = unpack(memory.row(id))
+  local earlier = memory.earlier_result(addition.nonce)
+  if earlier then return added_reply(addition, earlier, memory.live(id), stored_body) end
+
+  -- A full Redis refuses only the first write of a script, so that one must need memory.
+  redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0)
+  local state, old = load_states(addition)
+  local refusal = supersede_refusal(addition, old)
+  if refusal then return refusal end
+  local ttl_ms = tonumber(addition.ttl_ms)
+  if ttl_ms < 0 then ttl_ms = math.max(0, old.expires_ms - now) end
+  if old_id == id then reset_in_place(state, addition) end
+  local new = state and 0 or 1
+  state = state or new_state(addition)
+  refusal = store_in_tier(addition, state, ttl_ms, stored_body, vector)
+  if refusal then return refusal end
+
+  if tonumber(addition.importance) > tonumber(state.importance) then
+    state.importance = addition.importance
+  end
+  state.count, state.used_ms = state.count + 1, now
+  if old and old.superseded_by == '' and old_id ~= id then
+    old.superseded_by, state.superseded_by = id, ''
+    memory.update(old_id, old)
+    memory.review(old_id, old)
+  end
+  memory.update(id, state)
+  memory.keep_result(addition.nonce, new)
+  return added_reply(addition, new, state, stored_body)
 end
-redis.call('ZADD', root .. 'indexed', 0, id)
-state.tier, state.bytes = tier, bytes
-if tonumber(ARGV[7]) > tonumber(state.importance) then state.importance = ARGV[7] end
-state.tags, state.count, state.used_ms = table.concat(all_tags(state), ','), state.count + 1, now
-if old and old.superseded_by == '' and old_id ~= id then
-  old.superseded_by, state.superseded_by = id, ''
-  memory.update(old_id, old)
-  memory.review(old_id, old)
-end
-memory.update(id, state)
-memory.keep_result(nonce, new)
-return reply(new)

@@ -1,5 +1,5 @@
 --[[
-plans/lib/plan: the record and the stream of the plan whose name is ARGV[1].
+plans/lib/plan: reads the record of a plan, and appends to its stream.
 
 A plan is a snapshot and a stream of the deltas that were made on it. HASH plan:<name> has:
 
@@ -19,11 +19,18 @@ A position is the id of a stream entry. It ends with the time in microseconds, s
 entries in a failover does not give their positions to others.
 ]]
 --- @include lib/clock
-local plan_key, deltas_key = KEYS[1] .. 'plan:' .. ARGV[1], KEYS[1] .. 'plan-deltas:' .. ARGV[1]
-local TRIM_LEASE_MS = 3000
-local plan, plan_fields = {}, redis.call('HGETALL', plan_key)
-for at = 1, #plan_fields, 2 do
-  plan[plan_fields[at]] = plan_fields[at + 1]
+local TRIM_LEASE_MS = 3000 -- luacheck: ignore 211 (only the scripts that trim use it)
+
+-- Returns the fields of a plan, with `key` and `deltas_key`. It has no `id` if it does not exist.
+local function load_plan(name)
+  local key = KEYS[1] .. 'plan:' .. name
+  local plan, fields = {}, redis.call('HGETALL', key)
+  for at = 1, #fields, 2 do
+    plan[fields[at]] = fields[at + 1]
+  end
+  plan.key = key
+  plan.deltas_key = KEYS[1] .. 'plan-deltas:' .. name
+  return plan
 end
 
 local function whole(number)
@@ -31,17 +38,24 @@ local function whole(number)
 end
 
 -- A number of the record; a damaged one counts as missing.
-local function plan_number(field, default)
+local function plan_number(plan, field, default)
   local number = tonumber(plan[field] or '')
-  return number and number >= 0 and number < 2 ^ 53 and math.floor(number) or default or 0
+  if number and number >= 0 and number < 2 ^ 53 then return math.floor(number) end
+  return default or 0
 end
 
-local function last_position()
-  local entry = redis.call('XREVRANGE', deltas_key, '+', '-', 'COUNT', 1)[1]
+local function last_position(plan)
+  local entry = redis.call('XREVRANGE', plan.deltas_key, '+', '-', 'COUNT', 1)[1]
   return entry and entry[1] or '0-0'
 end
 
-local function append_delta(last, delta)
+local function append_delta(plan, last, delta)
   local number = math.max(now, tonumber(string.match(last, '^%d+')) + 1)
-  return redis.call('XADD', deltas_key, whole(number) .. '-' .. whole(now_us), 'd', delta)
+  return redis.call(
+    'XADD',
+    plan.deltas_key,
+    whole(number) .. '-' .. whole(now_us),
+    DELTA_FIELD.DELTA,
+    delta
+  )
 end

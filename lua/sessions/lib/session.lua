@@ -5,19 +5,18 @@ A session is the channel ~<id>; participants read it through the group of their 
 HASH bus:session:<id>
   state    open | closed; why: the reason why it was closed
   about    its subject, JSON; by: who opened it; opened, closed: when, in milliseconds
-  turn     number of the last turn; bytes: fields h and b of all turns
+  turn     number of the last turn; bytes: headers and bodies of all turns
   turns, most, people  the most turns, bytes and participants
   order    free | round-robin: turns for everybody are said in the order of joining; turns for some participants at
            any time
   next     whose turn it is, in a round
   idle, ttl, until  in milliseconds: how long without a turn until it is closed; how long it is kept after that; when
            it is closed in any case, 0 for never
-HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": j joined, i invited, l left; at: the last turn when
+HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": state: see PARTICIPANT; at: the last turn when
   they joined; nth: how many had joined or been invited before
 HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn;
   "?<message id>" -> answered | failed, for questions: a later run repeats one that has failed
-STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, fields h and b as of any message, t
-  recipients: "*" all others, "-" nobody, or " <name> <name> "; f the speaker
+STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, with a header, a body, the speaker and the recipients (see ENTRY_FIELD): "*" all others, "-" nobody, or " <name> <name> "
 ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup has to look at it
 ZSET bus:sessions:of:<name>: open sessions of a participant
 ]]
@@ -41,7 +40,13 @@ local SESSION_FIELDS = {
   'until',
 }
 
--- what: sessions (those that are open) or participants (of these).
+local TO_ALL, TO_NOBODY = '*', '-'
+
+local function session_stream(id)
+  return LANE.NORMAL .. CHANNEL.SESSION .. id
+end
+
+-- Changes the count of open `sessions`, or that of their `participants`.
 local function count_sessions(what, by)
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', what, by)
 end
@@ -73,7 +78,7 @@ end
 
 local function is_participant(id, name)
   local text = redis.call('HGET', KEYS[1] .. 'bus:participants:' .. id, name)
-  return text and string.sub(text, 1, 1) == 'j'
+  return text and string.sub(text, 1, 1) == PARTICIPANT.JOINED
 end
 
 -- Stores a participant's state; the position in the order stays what it was first.
@@ -96,21 +101,21 @@ local function touch_session(session)
   redis.call('ZADD', KEYS[1] .. 'bus:sessions:due', string.format('%.0f', due), session.id)
 end
 
--- Adds a turn, and lists it as unread for its recipients. recipients: as field t.
+-- Adds a turn, and lists it as unread for its recipients.
 local function add_turn(session, speaker, recipients, header, body)
-  local stream = 'n~' .. session.id
+  local stream = session_stream(session.id)
   session.turn, session.bytes = session.turn + 1, session.bytes + #header + #body
   redis.call(
     'XADD',
     KEYS[1] .. 'bus:s:' .. stream,
     session.turn .. '-0',
-    'h',
+    ENTRY_FIELD.HEADER,
     header,
-    'b',
+    ENTRY_FIELD.BODY,
     body,
-    't',
+    ENTRY_FIELD.RECIPIENTS,
     recipients,
-    'f',
+    ENTRY_FIELD.SPEAKER,
     speaker
   )
   redis.call(
@@ -122,12 +127,12 @@ local function add_turn(session, speaker, recipients, header, body)
     session.bytes
   )
   touch_session(session)
-  if recipients == '-' then return end
-  for _, participant in ipairs(participants_of(session.id, 'j')) do
-    local is_addressed = recipients == '*'
+  if recipients == TO_NOBODY then return end
+  for _, participant in ipairs(participants_of(session.id, PARTICIPANT.JOINED)) do
+    local is_addressed = recipients == TO_ALL
       or string.find(recipients, ' ' .. participant.name .. ' ', 1, true)
     if is_addressed and participant.name ~= speaker then
-      mark_unread('@' .. participant.name, stream, 1)
+      mark_unread(CHANNEL.MAILBOX .. participant.name, stream, 1)
     end
   end
 end
@@ -135,12 +140,12 @@ end
 -- Adds a turn that nobody has said: joined, left, closed.
 local function add_notice(session, kind, about, speaker)
   local header = { i = session.id .. '/' .. (session.turn + 1), k = kind }
-  add_turn(session, speaker or '', '*', cjson.encode(header), cjson.encode(about))
+  add_turn(session, speaker or '', TO_ALL, cjson.encode(header), cjson.encode(about))
 end
 
 -- Returns whose turn follows: the next in the order of joining, and after the last the first.
 local function next_speaker(session, name)
-  local participants = participants_of(session.id, 'j')
+  local participants = participants_of(session.id, PARTICIPANT.JOINED)
   table.sort(participants, function(a, b)
     return a.nth < b.nth
   end)
@@ -158,7 +163,7 @@ end
 
 -- Nothing more can be said; participants can still read everything.
 local function close_session(session, why)
-  local participants = participants_of(session.id, 'j')
+  local participants = participants_of(session.id, PARTICIPANT.JOINED)
   session.state, session.why = 'closed', why
   redis.call(
     'HSET',
@@ -193,25 +198,32 @@ end
 -- Returns why somebody cannot join one more session, nobody or busy; nil when they can.
 local function join_refusal(name)
   local OPEN_MAX = 1000
-  if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', '@' .. name) == 0 then return 'nobody' end
+  if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', CHANNEL.MAILBOX .. name) == 0 then
+    return 'nobody'
+  end
   if redis.call('ZCARD', KEYS[1] .. 'bus:sessions:of:' .. name) >= OPEN_MAX then return 'busy' end
 end
 
 -- from: the new participant reads everything after this turn.
 local function add_participant(session, name, role, from)
-  local group, key = '@' .. name, KEYS[1] .. 'bus:s:n~' .. session.id
+  local group, key = CHANNEL.MAILBOX .. name, KEYS[1] .. 'bus:s:' .. session_stream(session.id)
   redis.pcall('XGROUP', 'DESTROY', key, group)
   redis.call('XGROUP', 'CREATE', key, group, from .. '-0', 'MKSTREAM')
-  redis.call('HSET', KEYS[1] .. 'bus:channel-groups:~' .. session.id, group, '+')
-  write_participant(session, name, 'j', role)
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. session.id,
+    group,
+    MEMBERSHIP.ACTIVE
+  )
+  write_participant(session, name, PARTICIPANT.JOINED, role)
   count_sessions('participants', 1)
   redis.call('ZADD', KEYS[1] .. 'bus:sessions:of:' .. name, string.format('%.0f', now), session.id)
-  if from < session.turn then mark_unread(group, 'n~' .. session.id, 1) end
+  if from < session.turn then mark_unread(group, session_stream(session.id), 1) end
 end
 
 -- The group no longer reads the session, and holds nothing of it.
 local function remove_from_session(id, name)
-  local group, stream = '@' .. name, 'n~' .. id
+  local group, stream = CHANNEL.MAILBOX .. name, session_stream(id)
   for _, pending in
     ipairs(redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group, '-', '+', 1000))
   do
@@ -219,6 +231,6 @@ local function remove_from_session(id, name)
   end
   redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'bus:s:' .. stream, group)
   redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, stream)
-  redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:~' .. id, group)
+  redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id, group)
   redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. name, id)
 end

@@ -13,9 +13,9 @@ local BINDING_KEY = KEYS[1] .. 'store-binding'
 
 -- Returns the error for a caller that does not use the store of this shard, or nil. id: '' for no store.
 local function wrong_store_error(id)
-  local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url')
-  if not bound[1] or bound[1] == id then return nil end
-  return redis.error_reply('WRONGSTORE ' .. (bound[2] or '?'))
+  local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
+  if not store_id or store_id == id then return nil end
+  return redis.error_reply('WRONGSTORE ' .. (store_url or '?'))
 end
 
 -- Returns 0 for a field that is missing or damaged.

@@ -8,9 +8,10 @@ A cursor is "" at the start and at the end.
 local function scan_fleet(cursors)
   local pages = { infos = cursors.workers and {} or false }
   for name, cursor in pairs(cursors) do
-    local page =
-      redis.call(name == 'workers' and 'ZSCAN' or 'HSCAN', KEYS[1] .. name, cursor, 'COUNT', '100')
-    cursors[name], pages[name] = page[1] ~= '0' and page[1] or nil, page[2]
+    local command = name == 'workers' and 'ZSCAN' or 'HSCAN'
+    cursors[name], pages[name] =
+      unpack(redis.call(command, KEYS[1] .. name, cursor, 'COUNT', '100'))
+    if cursors[name] == '0' then cursors[name] = nil end
   end
   for i = 1, #(pages.workers or {}), 2 do
     local info, at = redis.call('MGET', KEYS[1] .. 'worker:' .. pages.workers[i])[1], #pages.infos

@@ -12,7 +12,7 @@ local function write_topology(epoch, version, at, text, who, why, summary)
   redis.call(
     'HSET',
     KEYS[1] .. 'topology',
-    'v',
+    TOPOLOGY_FIELD.VERSION,
     version,
     'at',
     at,

@@ -1,0 +1,106 @@
+--[[
+bus/lib/read_unread: delivers the messages that a group has not read yet.
+
+`group` is the name of a group, and `settings` are its settings from bus/lib/group.
+]]
+--- @include bus/lib/receiver
+-- Returns the new entries that have not expired; the others become dead letters.
+local function drop_expired(group, stream, entries)
+  local remaining = nil -- until one has expired
+  for i = 1, #entries do
+    local entry = entries[i]
+    local fields = entry[2]
+    -- Most entries have at most a header and a body, and the length is cheaper than a call.
+    if #fields > 4 and is_expired(fields) then
+      remaining = remaining or { unpack(entries, 1, i - 1) }
+      dead_letter_held(group, stream, entry[1], 0, 'expired', fields)
+    elseif remaining then
+      remaining[#remaining + 1] = entry
+    end
+  end
+  return remaining or entries
+end
+
+-- Returns the next turn of a session for a group, and skips those that are for others; nil if the budget ends first.
+local function next_turn(receiver, group, key)
+  while budget > 0 do
+    local read =
+      redis.pcall('XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', 1, 'STREAMS', key, '>')
+    local entry = read and not read.err and read[1] and read[1][2][1]
+    if not entry then return {} end
+    if is_addressed_to(group, entry[2]) then return { entry } end
+    redis.call('XACK', key, group, entry[1])
+    budget = budget - 5 - size_of(entry[2]) / COMMAND_BYTES
+  end
+end
+
+-- Delivers new messages of a stream.
+local function read_stream(receiver, group, settings, stream, amount)
+  local key, unread_key = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:unread-index:' .. group
+  local in_session = is_session(stream)
+  budget = budget - 6
+  if settings.ordered or in_session then
+    amount = 1 -- and only when the group holds no earlier entry
+    local pending = redis.pcall('XPENDING', key, group)
+    if pending.err or pending[1] > 0 then
+      redis.call('ZREM', unread_key, stream) -- the stream is listed again when that entry is settled
+      return
+    end
+  end
+  local entries
+  if in_session then
+    entries = next_turn(receiver, group, key)
+    if not entries then return end
+  else
+    if amount > 1 then amount = read_limit(string.sub(stream, 2), amount) end
+    local read = redis.pcall(
+      'XREADGROUP',
+      'GROUP',
+      group,
+      receiver.consumer,
+      'COUNT',
+      string.format('%d', amount),
+      'STREAMS',
+      key,
+      '>'
+    )
+    entries = read and not read.err and read[1] and read[1][2] or {}
+  end
+  if #entries < amount or in_session then
+    redis.call('ZREM', unread_key, stream)
+  else
+    redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
+  end
+  entries = drop_expired(group, stream, entries)
+  if #entries == 0 then return end
+  hold_entries(receiver, group, settings, stream, entries)
+  add_batch(receiver, group, stream, 1, entries)
+  change_counter(group, 'taken', #entries)
+end
+
+-- Delivers new messages of the streams whose rank is at most `lane_end`. Streams take turns.
+local function read_unread(receiver, group, settings, lane_end)
+  local STREAMS_PER_PAGE, ENTRIES_PER_TURN = '8', 32
+  while receiver.room > 0 and budget > 0 do
+    local streams = redis.call(
+      'ZRANGEBYSCORE',
+      KEYS[1] .. 'bus:unread-index:' .. group,
+      '-inf',
+      lane_end,
+      'LIMIT',
+      '0',
+      STREAMS_PER_PAGE
+    )
+    if #streams == 0 then return end
+    for _, stream in ipairs(streams) do
+      if receiver.room <= 0 or budget <= 0 then return end
+      read_stream(
+        receiver,
+        group,
+        settings,
+        stream,
+        #streams > 1 and math.min(receiver.room, ENTRIES_PER_TURN) or receiver.room
+      )
+    end
+  end
+end

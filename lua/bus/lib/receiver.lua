@@ -1,0 +1,127 @@
+--[[
+bus/lib/receiver: hands entries to a consumer, and collects the reply of bus/ack_and_receive.
+
+A `receiver` is the state of one call of that script:
+
+  consumer    the consumer's name
+  room        how many more messages it takes
+  joins       whether this is the first call of its process
+  prefetches  whether it fetches messages before a handler is free for them
+  hold_ms     how long it holds messages at least
+  is_worker   whether it is a worker, which has listeners
+  limits      a worker's line for each group: "\n<want> <route> <want> ..."
+  batches     the entries for the reply
+  receipts    the call's nonce, then a line for each batch, from which the reply can be repeated
+
+An `inbox` is one group, as that call sees it:
+
+  name          the group's name
+  route_limits  " <route> <want> ...": how many deferred messages each listener takes
+  head          the group's most urgent unread stream, if it has one
+  due           when the first message that the group holds is delivered again, if it holds one
+  stale         whether `head` and `due` must be read again
+]]
+--- @include bus/lib/acknowledge
+--- @include bus/lib/listener_delivery
+-- Whether a delivery counts only once bus/start_deliveries says that a handler has the message.
+local function counts_later(receiver, group, attempt)
+  if not receiver.prefetches then return false end
+  local settings = get_group_settings(group)
+  return attempt > 1 or (settings ~= nil and settings.deliveries == 1)
+end
+
+-- Adds entries to the reply. It is flat, because Redis sends each nested list in its own packet.
+local function add_batch(receiver, group, stream, attempt, entries, note)
+  local COMPACT_WIDTH, FULL_WIDTH = 2, 4
+  local batches = receiver.batches
+  local at, width, bytes = #batches + 1, COMPACT_WIDTH, 0
+  for i = 1, #entries do
+    local fields = entries[i][2]
+    if fields[1] ~= ENTRY_FIELD.COMPACT then width = FULL_WIDTH end
+  end
+  if counts_later(receiver, group, attempt) then attempt = -attempt end
+  batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
+  if note and receiver.is_worker then
+    batches[at] = batches[at] .. ' ' .. note.state .. note.tried
+  end
+  for i = 1, #entries do
+    local id, fields = entries[i][1], entries[i][2]
+    batches[at + 1] = id
+    if width == COMPACT_WIDTH then
+      local message = fields[2]
+      batches[at + 2] = message
+      bytes = bytes + #message
+    else
+      local header, body, expires_at, channel = split_fields(fields)
+      batches[at + 2] = header
+      batches[at + 3] = expires_at .. ' ' .. channel
+      batches[at + 4] = body
+      bytes = bytes + #header + #body
+    end
+    at = at + width
+  end
+  budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
+end
+
+-- Marks entries as held by the consumer. `deliveries` is how many they had before, by default 0.
+local function hold_entries(receiver, group, settings, stream, entries, deliveries)
+  local MANY, hold_ms = 24, math.max(settings.visibility, receiver.hold_ms)
+  local scored, prefix, due = {}, stream .. ' ', string.format('%d', now + hold_ms)
+  for i = 1, #entries do
+    scored[2 * i - 1] = due
+    scored[2 * i] = prefix .. entries[i][1]
+  end
+  local held_key = KEYS[1] .. 'bus:in-flight:' .. group
+  if #entries < MANY then
+    redis.call('ZADD', held_key, unpack(scored))
+  else
+    -- Redis stores a small ZSET as a list, which it scans for each new member. A long member makes
+    -- it switch to a skip list.
+    local LONG = string.rep('-', 65)
+    redis.call('ZADD', held_key, due, LONG, unpack(scored))
+    redis.call('ZREM', held_key, LONG)
+  end
+  deliveries = deliveries or 0
+  local uncounted = '0'
+  if counts_later(receiver, group, deliveries + 1) then
+    uncounted = '1'
+    local key, consumer = stream_key(stream), receiver.consumer
+    for _, entry in ipairs(entries) do
+      redis.call('XCLAIM', key, group, consumer, 0, entry[1], 'RETRYCOUNT', deliveries, 'JUSTID')
+    end
+  end
+  -- The first and the last id are enough, because the consumer holds nothing else between them.
+  local first_id, last_id = entries[1][1], entries[#entries][1]
+  local receipt = group .. ' ' .. prefix .. first_id .. ' ' .. last_id .. ' ' .. uncounted
+  receiver.receipts[#receiver.receipts + 1] = receipt
+  receiver.room = receiver.room - #entries
+end
+
+local function is_expired(fields)
+  local AFTER_BODY = 5 -- the header and the body come first
+  for i = AFTER_BODY, #fields, 2 do
+    if fields[i] == ENTRY_FIELD.EXPIRES then return now > (tonumber(fields[i + 1]) or 0) end
+  end
+  return false
+end
+
+-- Reads `head` and `due`. Most groups have nothing, and these two commands find that out.
+local function refresh(inbox)
+  local first_held =
+    redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. inbox.name, '0', '0', 'WITHSCORES')
+  inbox.due = tonumber(first_held[2])
+  inbox.head = redis.call('ZRANGE', KEYS[1] .. 'bus:unread-index:' .. inbox.name, '0', '0')[1]
+  inbox.stale = false
+end
+
+-- Returns {name, room} for each listener that has room and deferred messages, or nil for none.
+local function routes_with_messages(inbox)
+  local routes
+  for name, want in string.gmatch(inbox.route_limits, ' (%w+) (%d+)') do
+    if want ~= '0' and redis.call('EXISTS', deferred_key(inbox.name, name)) == 1 then
+      routes = routes or {}
+      routes[#routes + 1] = { name = name, room = tonumber(want) }
+    end
+  end
+  return routes
+end
