@@ -220,6 +220,124 @@ class DUE:
 # -- Flows, limits and shards ---------------------------------------------------------------------
 
 
+class ENDING:
+    """How a parent has ended, as its edges see it."""
+
+    SUCCEEDED: Final = "s"
+    """It has a result."""
+    FAILED: Final = "f"
+    """It is a dead letter."""
+    PARENT_FAILED: Final = "u"
+    """It was cancelled because a parent of its own had failed."""
+    SKIPPED: Final = "o"
+    """It was skipped."""
+    CANCELLED: Final = "c"
+    """It was cancelled for another reason."""
+
+
+class EDGE_ON:
+    """The end of its parent that an edge waits for. See `flows/lib/edge_rules`."""
+
+    SUCCESS: Final = "s"
+    """The parent has succeeded."""
+    FAILURE: Final = "f"
+    """The parent, or a parent of it, has failed."""
+    ALWAYS: Final = "a"
+    """The parent has ended in any way."""
+
+
+class EDGE_POLICY:
+    """What an edge for success does if its parent fails or is cancelled."""
+
+    FAIL: Final = "f"
+    """The child is cancelled, and passes the failure on."""
+    SKIP: Final = "s"
+    """The child is skipped."""
+    CONTINUE: Final = "c"
+    """The child runs anyway."""
+    IGNORE: Final = "i"
+    """The parent does not count. On other edges: the child does not handle failures."""
+    RESUME: Final = "w"
+    """Only on an edge for any end: the child is a suspended handler."""
+
+
+class EDGE_MARK:
+    """The marks in the text of an edge, after its policy."""
+
+    EARLY: Final = "!"
+    """The child need not wait for all its edges."""
+    REMOTE: Final = "@"
+    """The child is on another shard. The id of the parent follows."""
+    EXISTING: Final = "?"
+    """Only in arguments: the task is already part of the running flow."""
+    ADDED_CONDITION: Final = "x"
+    """It begins the number of a condition that was added to an existing child."""
+
+
+class EDGE_PROGRESS:
+    """The status in HASH `edge-progress`. It is a capital while the flow waits for it."""
+
+    UNHANDLED: Final = "n"
+    """No edge has dealt with a failure so far."""
+    HANDLED: Final = "t"
+    """A child has handled the failure."""
+    PASSED_ON: Final = "p"
+    """A child has taken on the failure."""
+    LATE: Final = "l"
+    """The edges were added after the task's end was propagated."""
+
+
+class PENDING_FIELD:
+    """The prefixes of fields of HASH `pending-parents:<id>`."""
+
+    CONDITION: Final = "c"
+    """The condition of an edge. Its number follows."""
+    VALUE: Final = "v"
+    """Whether a condition holds for a large result. `<number>:<parent>` follows."""
+
+
+class EARLY_START:
+    """Whether a task may start before all its parents have ended."""
+
+    NEVER: Final = "0"
+    """It waits for all of them."""
+    KEEP_REST: Final = "1"
+    """It may, and the other parents go on."""
+    CANCEL_REST: Final = "2"
+    """It may, and the other parents are cancelled."""
+
+
+class FLOW_FIELD:
+    """The prefixes of fields of HASH `flow:<id>`."""
+
+    MERGED: Final = "g:"
+    """How many staged tasks were added to the flow. The id of the addition follows."""
+    STAGED_EDGES: Final = "e:"
+    """Edges from an existing task are staged. Its id follows."""
+
+
+class CALLBACK:
+    """The values of `OPTION.CALLBACK`."""
+
+    ON_SUCCESS: Final = "s"
+    """It runs when its flow succeeds."""
+    ON_FAILURE: Final = "f"
+    """It runs when its flow fails."""
+    SPAWNED: Final = "x"
+    """It is no callback, but a callback has spawned it."""
+
+
+class WAITS_FOR:
+    """The values of `OPTION.WAITS_FOR`."""
+
+    APPROVAL: Final = "a"
+    """An approval."""
+    SIGNAL: Final = "s"
+    """A signal. A colon and its name follow."""
+    TIME: Final = "t"
+    """The end of its delay."""
+
+
 # -- Messages and the other features --------------------------------------------------------------
 
 

@@ -8,16 +8,18 @@ ARGV[2]  keep_ms   for so long the source may repeat this call
 ARGV[3...] agents  at most 100, each:
          name      of the agent
          counts    "<succeeded> <failed> <worked_ms>": all that the source has counted
-         saved     the same of its last call that got a reply; used when Redis has forgotten the source
+         saved     the same of its last call that got a reply; used when Redis has forgotten the
+                   source
 
 Returns  1
 
-Only the difference to the source's last counts is added. The totals of the AGENTS_MAX agents that have worked last
-are kept.
+Only the difference to the source's last counts is added. The totals of the AGENTS_MAX agents that
+have worked last are kept.
 ]]
 --- @include lib/clock
 local AGENTS_MAX = 10000
-local totals_key, updated_key = KEYS[1] .. 'agent-totals', KEYS[1] .. 'agent-totals:updated'
+local totals_key = KEYS[1] .. 'agent-totals'
+local updated_key = KEYS[1] .. 'agent-totals:updated'
 local source_key = KEYS[1] .. 'agent-counts:' .. ARG.source
 
 local function parse(text)

@@ -4,7 +4,8 @@ agents/expire: marks agents as offline whose workers are gone, and chooses stand
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
-ARGV[2]  after_ms  an agent that names stand-ins and is offline for so long gets the first that is online
+ARGV[2]  after_ms  an agent that names stand-ins and is offline for so long gets the first that is
+                   online
 ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
@@ -18,16 +19,18 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local went_offline, stand_ins_added = 0, 0
 
--- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes on, or "".
+-- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes
+-- on, or "".
 local function check_workers(from)
-  while budget > 0 do
+  while work_left > 0 do
     local pair =
       redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
     if not pair then return '' end
     local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
     local alive = is_alive(worker)
     if not alive and remove_host(worker, name) then went_offline = went_offline + 1 end
-    from, budget = '(' .. (alive and worker .. '!' or pair), budget - 2
+    from = '(' .. (alive and worker .. '!' or pair)
+    spend_work(2)
   end
   return from
 end
@@ -37,13 +40,14 @@ local function check_external(name)
     return
   end
   note_offline(name, 'its heartbeats stopped')
-  went_offline, budget = went_offline + 1, budget - 10
+  went_offline = went_offline + 1
+  spend_work(10)
 end
 
 local function named_stand_ins(name)
   local agent = load_agent(name)
   if not agent then return {} end
-  budget = budget - 10 - #agent.profile / COMMAND_BYTES
+  spend_work(10 + #agent.profile / WORK.BYTES_PER_UNIT)
   for _, text in ipairs({ agent.override, agent.profile }) do
     if string.find(text, '"stand_ins"', 1, true) then
       local _, facts = pcall(cjson.decode, text)

@@ -5,20 +5,22 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since     the revision that the caller has; 0: none
 ARGV[2]  live      1: also what the workers report | 0: without
-ARGV[3]  cursor    see supervisor/lib/scan_fleet; the revision of the first page counts, so a later call gets what changes meanwhile
+ARGV[3]  cursor    see supervisor/lib/scan_fleet; the revision of the first page counts, so a later
+                   call gets what changes meanwhile
 
 Returns  {cursor, now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, text, ...},
          {name, since_ms, ...}, {worker, info, ...}, {name, totals, ...}}
          all       1: these are all known agents | 0: only those that changed
          record    see agents/lib/agents; false when it was deleted
-         the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two false when
-                   nothing changed and `live` is 0
+         the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two
+         false when nothing changed and `live` is 0
          info      of each known worker, as in tasks/heartbeat; false unless asked for
          totals    of registered agents, see agents/add_totals; false when `live` is 0
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/scan_fleet
-local since, moved_key = tonumber(ARG.since), KEYS[1] .. 'agents:moved'
+local since = tonumber(ARG.since)
+local moved_key = KEYS[1] .. 'agents:moved'
 local revision_digits = string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*')
 local revision = tonumber(string.sub(revision_digits, 1, 16)) or 0
 
@@ -64,7 +66,8 @@ local function only_registered(page)
   local totals = {}
   for i = 1, #page, 2 do
     if redis.call('HEXISTS', KEYS[1] .. 'agents', page[i]) == 1 then
-      totals[#totals + 1], totals[#totals + 2] = page[i], page[i + 1]
+      totals[#totals + 1] = page[i]
+      totals[#totals + 1] = page[i + 1]
     end
   end
   return totals

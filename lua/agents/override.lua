@@ -18,7 +18,8 @@ Returns  {status, number}
 --- @include supervisor/lib/election_mode
 local refused = wrong_store_error('')
 if refused then return refused end
-redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
+-- first, because it fails when Redis is full
+redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX')
 local agent = load_agent(ARG.name)
 if not agent then return { 'unknown', 0 } end
 if agent.override == ARG.override then return { 'ok', agent.version } end

@@ -11,15 +11,20 @@ ARGV[5]  expected  the version it must have, 0: it must be new; "" any
 
 Returns  {status, number}
          ok        number: its version
-         conflict  number: its version, which is not the expected one, 0 for none; nothing was changed
+         conflict  number: its version, which is not the expected one, 0 for none; nothing was
+                   changed
          hosted    number: so many workers host it, and describe it; nothing was changed
          full      the registry is full; nothing was changed
 
-Called again with the same profile it returns ok, whatever is expected, because that may be a repeated call.
+Called again with the same profile it returns ok, whatever is expected, because that may be a
+repeated call.
 ]]
 --- @include agents/lib/agents
-local name, profile, expected = ARG.name, ARG.profile, ARG.expected
-redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
+local name = ARG.name
+local profile = ARG.profile
+local expected = ARG.expected
+-- first, because it fails when Redis is full
+redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX')
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
 local agent = load_agent(name)
@@ -28,7 +33,8 @@ if expected ~= '' and not same and tonumber(expected) ~= (agent and agent.versio
   return { 'conflict', agent and agent.version or 0 }
 end
 if not has_room_for({ name }) then return { 'full', 0 } end
-local was_online, known = is_external(name), agent ~= nil
+local was_online = is_external(name)
+local known = agent ~= nil
 redis.call(
   'HSET',
   KEYS[1] .. 'external-agents',

@@ -9,25 +9,31 @@ ARGV[2...] agents  each:
          profile   JSON on one line
 last     cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {cursor, {how many of them are new or have changed}}; -1 when the registry is full: nothing was changed
+Returns  {cursor, {how many of them are new or have changed}}; -1 when the registry is full: nothing
+         was changed
 
-When two workers describe an agent differently, the last call counts: this happens while a new version of the agent
-is rolled out.
+When two workers describe an agent differently, the last call counts: this happens while a new
+version of the agent is rolled out.
 ]]
 --- @include agents/lib/agents
-local from, worker, names, is_hosted = tonumber(table.remove(ARGV)), ARG.worker, {}, {}
+local from = tonumber(table.remove(ARGV))
+local worker = ARG.worker
+local names = {}
+local is_hosted = {}
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for i = ARG_INDEX.agents, #ARGV, 2 do
-  names[#names + 1], is_hosted[ARGV[i]] = ARGV[i], true
+  names[#names + 1] = ARGV[i]
+  is_hosted[ARGV[i]] = true
 end
 if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
 for i = from or ARG_INDEX.agents, #ARGV, 2 do
-  if budget <= 0 then return { tostring(i), { changed } } end
+  if work_left <= 0 then return { tostring(i), { changed } } end
   local name, profile = ARGV[i], ARGV[i + 1]
-  budget = budget - 15 - #profile / COMMAND_BYTES
-  local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
+  spend_work(15 + #profile / WORK.BYTES_PER_UNIT)
+  local known = redis.call('HEXISTS', KEYS[1] .. 'agents', name)
+  local was_online = is_online(name)
   local _, is_changed =
     set_profile(name, load_agent(name), profile, AGENT_KIND.HOSTED, 'worker ' .. worker)
   if is_changed then changed = changed + 1 end
@@ -39,7 +45,7 @@ for i = from or ARG_INDEX.agents, #ARGV, 2 do
   end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
-  if budget <= 0 then return { tostring(#ARGV + 1), { changed } } end
+  if work_left <= 0 then return { tostring(#ARGV + 1), { changed } } end
   if not is_hosted[name] then remove_host(worker, name) end
 end
 return { '', { changed } }

@@ -1,5 +1,5 @@
 --[[
-agents/set_stand_in: lets an agent stand in for another until that is back, or ends this; shard 0 only.
+agents/set_stand_in: sets or removes who stands in for an agent until it is back; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -13,7 +13,9 @@ Returns  ok         also when it was so before
          circle     the first already stands in for the second, perhaps through others
 ]]
 --- @include agents/lib/agents
-local name, by, who = ARG.name, ARG.by, ARG.who
+local name = ARG.name
+local by = ARG.by
+local who = ARG.who
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return 'unknown' end

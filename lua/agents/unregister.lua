@@ -1,5 +1,5 @@
 --[[
-agents/unregister: marks an agent outside workers as offline, or deletes an offline agent; shard 0 only.
+agents/unregister: marks an external agent as offline, or deletes an offline agent; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,7 +10,8 @@ Returns  {status, number}
          gone      number: 1 when something was changed, else 0
          hosted    number: so many workers host it; nothing was changed
          unknown   there is no such agent
-         an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus store
+         an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus
+         store
 ]]
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode

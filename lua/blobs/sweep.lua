@@ -1,8 +1,9 @@
 --[[
 blobs/sweep: checks the blobs that are due, and returns those whose task is gone.
 
-A blob is kept for a minute after its task was last seen, for readers that have just read the record. Every blob is
-due again after half a minute, also one that is returned: it stays tracked until blobs/forget.
+A blob is kept for a minute after its task was last seen, for readers that have just read the
+record. Every blob is due again after half a minute, also one that is returned: it stays tracked
+until blobs/forget.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,15 +12,18 @@ ARGV[1]  limit     how many blobs are checked at most
 Returns  {how many were checked, {name, ...}}
 ]]
 --- @include lib/clock
-local CHECK_MS, KEEP_MS = 30000, 60000
-local index, holds = KEYS[1] .. 'blobs', KEYS[1] .. 'blob-holds'
+local CHECK_MS = 30000
+local KEEP_MS = 60000
+local index = KEYS[1] .. 'blobs'
+local holds = KEYS[1] .. 'blob-holds'
 local due = redis.call('ZRANGEBYSCORE', index, '-inf', now, 'LIMIT', 0, ARG.limit)
 local unused = {}
--- After a deletion Redis lets a script write although it is full, and blobs must still be deleted then.
+-- After a deletion Redis lets a script write although it is full, and blobs must still be deleted
+-- then.
 if #due > 0 then redis.call('ZREM', index, unpack(due)) end
 for _, name in ipairs(due) do
   redis.call('ZADD', index, now + CHECK_MS, name)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(name, 1, 22)) == 1 then
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(name, 1, LENGTH.ID)) == 1 then
     redis.call('HSET', holds, name, string.format('%.0f', now + KEEP_MS))
   elseif (tonumber(redis.call('HGET', holds, name)) or 0) <= now then
     unused[#unused + 1] = name

@@ -1,5 +1,5 @@
 --[[
-blobs/track: notes a blob before it is uploaded, so that blobs/sweep deletes it when its task is gone.
+blobs/track: notes a blob before its upload, so that blobs/sweep finds it when its task is gone.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -9,9 +9,10 @@ ARGV[2]  hold_ms   for so long it is kept if its task does not exist yet
 Returns  1
 ]]
 --- @include lib/clock
-local FIRST_CHECK_MS, KEEP_MS = 10000, 60000
+local FIRST_CHECK_MS = 10000
+local KEEP_MS = 60000
 local hold_ms = tonumber(ARG.hold_ms)
-if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARG.name, 1, 22)) == 1 then
+if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARG.name, 1, LENGTH.ID)) == 1 then
   hold_ms = KEEP_MS
 end
 redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.name)

@@ -3,11 +3,11 @@ breakers/get: returns circuit breakers; shard 0 only.
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1...]         subjects  if none are given, all: those that were written last first, up to 1,000
+ARGV[1...] subjects  if none are given, all: those that were written last first, up to 1,000
 last     cursor    "" to begin, then what the last call returned: the subjects that are left
 
-Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good, trials, own,
-           thresholds, who, why}, ...}}
+Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good,
+         trials, own, thresholds, who, why}, ...}}
          known     0 when nothing is stored about it: it is closed
          window    {calls, failures} in the window
          totals    {calls, failures, refused} since it was created
@@ -16,12 +16,16 @@ Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, wi
          thresholds see breakers/lib/breaker
 ]]
 --- @include breakers/lib/breaker
-local SUBJECTS_MAX, PAGE, cursor = 1000, 50, table.remove(ARGV)
+local SUBJECTS_MAX = 1000
+local PAGE = 50
+local cursor = table.remove(ARGV)
 local index = KEYS[1] .. 'breakers'
-local subjects, rows = cursor ~= '' and cursor or table.concat(ARGV, ' '), {}
+local subjects = cursor ~= '' and cursor or table.concat(ARGV, ' ')
+local rows = {}
 if subjects == '' then
   subjects = table.concat(redis.call('ZREVRANGE', index, 0, SUBJECTS_MAX - 1), ' ')
 end
+
 local function describe(subject, breaker)
   return {
     subject,

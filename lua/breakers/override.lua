@@ -4,8 +4,8 @@ breakers/override: forces a breaker open or closed, or resets it; shard 0 only.
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   what is called
-ARGV[2]  what      open or closed: it stays so, whatever calls do | reset: it is closed, with new counters, and
-                   follows its calls again
+ARGV[2]  what      open or closed: it stays so, whatever calls do | reset: it is closed, with new
+                   counters, and follows its calls again
 ARGV[3]  who       the operator, on one line
 ARGV[4]  why       text on one line
 

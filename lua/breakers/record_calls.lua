@@ -1,10 +1,11 @@
 --[[
-breakers/record_calls: counts outcomes of calls to a subject, and says whether the next may be made; shard 0 only.
+breakers/record_calls: counts outcomes of calls, and says whether the next is allowed; shard 0 only.
 
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   what is called
-ARGV[2]  nonce     new for every call of this script, the same when it is repeated after a lost reply
+ARGV[2]  nonce     new for every call of this script, the same when it is repeated after a lost
+                   reply
 ARGV[3]  calls     how many calls have ended since the last report
 ARGV[4]  failures  how many of them failed
 ARGV[5]  refused   how many were not made, because it was open
@@ -21,10 +22,15 @@ Returns  {state, forced, wait_ms, allowed, token, thresholds}
          thresholds see breakers/lib/breaker
 ]]
 --- @include breakers/lib/breaker
-local REMEMBERED_MS, ASK_AGAIN_MS = 60000, 1000
-local subject, nonce, token, outcome = ARG.subject, ARG.nonce, ARG.token, ARG.outcome
+local REMEMBERED_MS = 60000
+local ASK_AGAIN_MS = 1000
+local subject = ARG.subject
+local nonce = ARG.nonce
+local token = ARG.token
+local outcome = ARG.outcome
 local breaker = load_breaker(subject)
-local calls, failures = tonumber(ARG.calls), tonumber(ARG.failures)
+local calls = tonumber(ARG.calls)
+local failures = tonumber(ARG.failures)
 
 local function open_if_failing()
   if breaker.forced or breaker.state ~= 'closed' or failures == 0 then return end
@@ -84,7 +90,8 @@ end
 
 -- Returns wait_ms, allowed and token for the reply.
 local function decide()
-  local ALLOWED, REFUSED = 1, 0
+  local ALLOWED = 1
+  local REFUSED = 0
   local wait_ms = breaker.wait_ms()
   if (breaker.forced or breaker.state) == 'closed' then return wait_ms, ALLOWED, '' end
   if breaker.forced or ARG.ask ~= '1' or wait_ms > 0 then return wait_ms, REFUSED, '' end

@@ -26,20 +26,24 @@ last     cursor    "" to begin, then what the last call returned; the other argu
 
 Returns  {cursor} if the call ran out of work before it could deliver messages; otherwise
          {"", batches, next_due_ms, more, missing}
-         batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
-                      then "<header>\n<body>" if the width is 2, else header, "<expires_ms or nothing> <channel, if it
-                      was requeued>", body. A stream that begins with LANE.EVENTS holds events, with the text of lib/event as body;
-                      ebus.gap: some events were missed. For a worker " <state><tried>" may follow the width
+         batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many
+                      entries: id, then "<header>\n<body>" if the width is 2, else header,
+                      "<expires_ms or nothing> <channel, if it was requeued>", body. A stream that
+                      begins with LANE.EVENTS holds events, with the text of lib/event as body;
+                      ebus.gap: some events were missed. For a worker " <state><tried>" may follow
+                      the width
          next_due_ms  from now until a held message is delivered again, -1 when there is none
          more         1 when there may be more for this consumer right now
          missing      groups that do not exist
 
-An acknowledgement counts once for each group and entry, even when it comes late and another consumer has got the entry
-by now. The other settlements count only from the consumer that holds the entry, for that delivery. Critical messages come
-first, then redeliveries, then normal messages, then low ones; streams of one lane take turns.
+An acknowledgement counts once for each group and entry, even when it comes late and another
+consumer has got the entry by now. The other settlements count only from the consumer that holds the
+entry, for that delivery. Critical messages come first, then redeliveries, then normal messages,
+then low ones; streams of one lane take turns.
 
-A consumer that prefetches holds messages 100 ms longer. Only a first delivery that is not the last counts at once for
-it. Others have a negative `attempt`, and count when bus/start_deliveries says that a handler has them.
+A consumer that prefetches holds messages 100 ms longer. Only a first delivery that is not the last
+counts at once for it. Others have a negative `attempt`, and count when bus/start_deliveries says
+that a handler has them.
 ]]
 -- first, as Redis allows it at maxmemory: acknowledgements free memory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -48,6 +52,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 
 -- Few calls need the following libraries, so their functions are only created on demand.
 local redelivery
+
 local function get_redelivery()
   if redelivery then return redelivery end
   --- @include bus/lib/redelivery
@@ -71,21 +76,28 @@ local function select_urgent_groups(...)
   return select_groups(...)
 end
 
--- Nearly always all entries are still pending, and the reply of XACK says so by their number. Otherwise those count
--- that the group still holds, each once.
+-- Nearly always all entries are still pending, and the reply of XACK says so by their number.
+-- Otherwise those count that the group still holds, each once.
 local function acknowledge(group, stream, ids, sizes, total)
   if redis.pcall('XACK', stream_key(stream), group, unpack(ids)) ~= #ids then
-    local held, held_sizes, seen, size_at = {}, {}, {}, parse_numbers(sizes)
+    local held = {}
+    local held_sizes = {}
+    local seen = {}
+    local size_at = parse_numbers(sizes)
     for i, id in ipairs(ids) do
       if
         not seen[id]
         and redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. id)
       then
-        seen[id], held[#held + 1], held_sizes[#held_sizes + 1] = true, id, size_at[i] or 0
+        seen[id] = true
+        held[#held + 1] = id
+        held_sizes[#held_sizes + 1] = size_at[i] or 0
       end
     end
     if #held == 0 then return end
-    ids, sizes, total = held, table.concat(held_sizes, ' '), nil
+    ids = held
+    sizes = table.concat(held_sizes, ' ')
+    total = nil
   end
   release_messages(group, stream, ids, sizes, total)
   change_counter(group, 'handled', #ids)
@@ -95,37 +107,43 @@ end
 local function settle_all(receiver, cursor)
   local FIELDS_BEFORE_IDS = 6
   local at, done = string.match(cursor, '^(%d+) (%d+)$')
-  at, done = tonumber(at or ARG_INDEX.settlements), tonumber(done or 0)
+  at = tonumber(at or ARG_INDEX.settlements)
+  done = tonumber(done or 0)
   while at <= #ARGV do
     local ids_at = at + FIELDS_BEFORE_IDS
     local kind, group, stream, detail, numbers, amount = unpack(ARGV, at, ids_at - 1)
     amount = tonumber(amount)
-    budget = budget - 15
+    spend_work(15)
     if kind == SETTLEMENT.ACK then
       acknowledge(group, stream, { unpack(ARGV, ids_at, ids_at + amount - 1) }, numbers, detail)
       done = amount
-      budget = budget - 0.7 * amount
+      spend_work(0.7 * amount)
     else
       local attempts = parse_numbers(numbers)
-      while done < amount and budget > 0 do
-        local id, attempt = ARGV[ids_at + done], attempts[done + 1] or 0
+      while done < amount and work_left > 0 do
+        local id = ARGV[ids_at + done]
+        local attempt = attempts[done + 1] or 0
         get_redelivery().return_message(receiver, kind, group, stream, detail, id, attempt)
         done = done + 1
-        budget = budget - 8
+        spend_work(8)
       end
     end
     if done == amount then
-      at, done = ids_at + amount, 0
+      at = ids_at + amount
+      done = 0
     end
-    if budget <= 0 then return at .. ' ' .. done end
+    if work_left <= 0 then return at .. ' ' .. done end
   end
   return ''
 end
 
 -- Returns an inbox (see bus/lib/receiver) for each group that exists, and the names of the others.
 local function open_inboxes(receiver, group_names)
-  local WANT_MAX, PREFETCH_MS = 500, 100
-  local inboxes, missing, next_limits = {}, {}, string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
+  local WANT_MAX = 500
+  local PREFETCH_MS = 100
+  local inboxes = {}
+  local missing = {}
+  local next_limits = string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
   for name in string.gmatch(group_names, '[^ ]+') do
     local settings = get_group_settings(name)
     local want, route_limits = next_limits()
@@ -148,7 +166,8 @@ end
 
 -- Records that the consumer is alive. If it is new, what was held under its name becomes due.
 local function record_heartbeat(receiver, inboxes)
-  local ALL_IDLE, consumer = 500, receiver.consumer
+  local ALL_IDLE = 500
+  local consumer = receiver.consumer
   local is_new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', now_text, consumer) == 1
   if is_new or receiver.joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
@@ -172,7 +191,7 @@ local function receive_from(receiver, inbox, deliver, ...)
   receiver.room = offered
   deliver(receiver, inbox.name, inbox.settings, ...)
   local taken = offered - receiver.room
-  receiver.room = budget > 0 and total_room - taken or 0
+  receiver.room = work_left > 0 and total_room - taken or 0
   inbox.room = inbox.room - taken
   inbox.stale = true
 end
@@ -213,13 +232,14 @@ end
 -- Delivers messages, and stores the receipts. First it helps with an announcement, if there is one.
 -- Returns whether announcements may have more for this consumer.
 local function receive_all(receiver, inboxes, has_many_groups)
-  local REMEMBERED_MS, more = '60000', false
+  local REMEMBERED_MS = '60000'
+  local more = false
   local announcements = receiver.room > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements')
   if announcements and #announcements > 0 then
     --- @include bus/lib/announcement
     local is_done = continue_announcement(announcements[1])
     more = not is_done or #announcements > 1 or has_many_groups
-    budget = math.max(budget, 100) -- the consumer's own messages must not wait
+    set_work_left(math.max(work_left, 100)) -- the consumer's own messages must not wait
   end
   local busy = {}
   for _, inbox in ipairs(inboxes) do
@@ -251,7 +271,7 @@ end
 
 -- Returns the script's result. `due` and `more` say what is known apart from these inboxes.
 local function make_reply(receiver, inboxes, missing, due, more)
-  if budget <= 0 then more = true end
+  if work_left <= 0 then more = true end
   for _, inbox in ipairs(inboxes) do
     if inbox.stale then refresh(inbox) end
     if pass_on_rest(receiver, inbox) then more = true end

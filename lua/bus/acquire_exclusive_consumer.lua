@@ -1,5 +1,5 @@
 --[[
-bus/acquire_exclusive_consumer: makes a consumer the only one of a group, and says what it still has to get.
+bus/acquire_exclusive_consumer: makes a consumer the only one of its group, and says what it lacks.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -14,14 +14,18 @@ Returns  {holder, channel, ...}
                   2 when some were returned, or are held by another consumer, and come later;
                   0 when there is neither: this consumer has all that the group gets from it
 
-Other consumers are not kept from receiving: this is for those that need to be alone, to restore causal order.
+Other consumers are not kept from receiving: this is for those that need to be alone, to restore
+causal order.
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge
 --- @include bus/lib/pending_entry
-local group, consumer, lease_ms = ARG.group, ARG.consumer, tonumber(ARG.lease_ms)
-local key, HELD_MAX = KEYS[1] .. 'bus:exclusive-consumer:' .. group, 1000
+local group = ARG.group
+local consumer = ARG.consumer
+local lease_ms = tonumber(ARG.lease_ms)
+local key = KEYS[1] .. 'bus:exclusive-consumer:' .. group
+local HELD_MAX = 1000
 local holder = redis.call('GET', key)
 if holder and holder ~= consumer then return { holder } end
 if lease_ms > 0 then
@@ -52,14 +56,18 @@ local function find_held_elsewhere()
   return names, false
 end
 
-local announced = {} -- channels whose groups may not know of a message yet, see bus/lib/announcement
+-- channels whose groups may not know of a message yet, see bus/lib/announcement
+local announced = {}
 for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do
   announced[string.match(name, '^.?([^ ]*)')] = true
 end
 
 local held_elsewhere, holds_too_many
+
 local function status_of(channel)
-  local HAS_ALL, HAS_UNREAD, COMES_LATER = 0, 1, 2
+  local HAS_ALL = 0
+  local HAS_UNREAD = 1
+  local COMES_LATER = 2
   local streams = { LANE.CRITICAL .. channel, LANE.NORMAL .. channel, LANE.LOW .. channel }
   local critical, normal, low =
     unpack(redis.call('ZMSCORE', KEYS[1] .. 'bus:unread-index:' .. group, unpack(streams)))

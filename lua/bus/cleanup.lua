@@ -9,15 +9,16 @@ ARGV[3]  limit     how many entries to drop at most, 1 to 500
 
 Returns  {cursor, dropped, entries, consumers, forgotten}
          cursor     for the next call; "" when the end was reached
-         dropped    {group, why, entries, ...}: groups that are completely removed, and how many messages they had
-                    not acknowledged
+         dropped    {group, why, entries, ...}: groups that are completely removed, and how many
+                    messages they had not acknowledged
          entries    messages that this call has dropped
-         consumers  names of dead consumers that were removed from native groups
-         forgotten  channels that were deleted, because they were empty for ten minutes or have no groups
+         consumers  how many dead consumers were removed from native groups
+         forgotten  how many channels were deleted, because they were empty for ten minutes or
+                    have no groups
 
-A group without a live consumer is removed: an ephemeral one after a minute, another when messages have waited for it as
-long as its abandon_ms says. A consumer is alive for a minute after its last call. What a dead one held is delivered
-again at once; its name is removed when it holds nothing.
+A group without a live consumer is removed: an ephemeral one after a minute, another when messages
+have waited for it as long as its abandon_ms says. A consumer is alive for a minute after its last
+call. What a dead one held is delivered again at once; its name is removed when it holds nothing.
 ]]
 -- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -31,13 +32,18 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/detach_group
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
+local CONSUMER_MS = 60000
+local EPHEMERAL_MS = 60000
+local FORGET_MS = 600000
 local limit, is_first = tonumber(ARG.limit), true -- is_first: this call has not read a channel yet
 local drops = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local dropped, removed_consumers, deleted_channels = {}, 0, 0
+local dropped = {}
+local removed_consumers = 0
+local deleted_channels = 0
 local last_calls = {}
-local phase, state = string.sub(ARG.cursor, 1, 1), read_cursor(string.match(ARG.cursor, '{.*'))
+local phase = string.sub(ARG.cursor, 1, 1)
+local state = read_cursor(string.match(ARG.cursor, '{.*'))
 
 local function is_alive(consumer)
   last_calls[consumer] = last_calls[consumer]
@@ -47,14 +53,15 @@ end
 
 -- Whether a group has a live consumer; removes the names of dead ones.
 local function has_consumer(group)
-  local key, has_live = KEYS[1] .. 'bus:consumers:' .. group, false
+  local key = KEYS[1] .. 'bus:consumers:' .. group
+  local has_live = false
   for _, consumer in ipairs(redis.call('HKEYS', key)) do
     if is_alive(consumer) then
       has_live = true
     else
       redis.call('HDEL', key, consumer)
     end
-    budget = budget - 1
+    spend_work(1)
   end
   return has_live
 end
@@ -63,7 +70,7 @@ end
 local function check_group(group)
   local settings = get_group_settings(group)
   if not settings then return end
-  budget = budget - 6
+  spend_work(6)
   local counters_key = KEYS[1] .. 'bus:g:' .. group
   local seen_ms = tonumber(redis.call('HGET', counters_key, 'seen') or nil)
   local has_messages = redis.call(
@@ -89,11 +96,11 @@ local function remove_dead_consumers(group, stream)
       facts[fields[i]] = fields[i + 1]
     end
     local name = facts.name
-    budget = budget - 2
+    spend_work(2)
     if name and name ~= CONSUMER.NOBODY and not is_alive(name) then
       if tonumber(facts.pending) > 0 then
         for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
-          budget = budget - 1
+          spend_work(1)
           redis.call(
             'ZADD',
             KEYS[1] .. 'bus:in-flight:' .. group,
@@ -142,40 +149,45 @@ local function check_streams(channel, group)
       redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, stream)
     end
   end
-  budget = budget - 1 - 4 * #channel.lanes
+  spend_work(1 + 4 * #channel.lanes)
 end
 
 local function delete_if_unused(channel, active_groups, used_ms)
   local is_empty = count_entries(channel) == 0
   if is_empty and channel.used_bytes > 0 then
-    channel.used_bytes, channel.freed = 0, true
+    channel.used_bytes = 0
+    channel.freed = true
   end
   if string.sub(channel.name, 1, 1) == CHANNEL.SESSION then return end
   if active_groups == 0 or (is_empty and now - used_ms > FORGET_MS) then delete_channel(channel) end
 end
 
--- Returns true when there is more to do for this channel; then `progress.checked` says how many of its groups are done.
+-- Returns true when there is more to do for this channel; then `progress.checked` says how many of
+-- its groups are done.
 local function clean_up_channel(name, progress)
   local used_ms = redis.call('ZSCORE', KEYS[1] .. 'bus:channels', name)
   if not used_ms then return end
-  local LEAST, size = 50, redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if budget < size and not is_first then return true end
-  local channel, active_groups = load_channel(name), 0
+  local LEAST = 50
+  local size = redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
+  if work_left < size and not is_first then return true end
+  local channel = load_channel(name)
+  local active_groups = 0
   local groups = update_channel_groups(channel, version)
   if not groups then return true end
-  budget = math.max(is_first and LEAST or 0, budget - size / 6) -- each call gets further, however many groups it had to read
+  -- each call gets further, however many groups it had to read
+  set_work_left(math.max(is_first and LEAST or 0, work_left - size / 6))
   is_first = false
   for group, status in pairs(groups) do
     if status == MEMBERSHIP.ACTIVE then active_groups = active_groups + 1 end
     if status == MEMBERSHIP.LEAVING then
       if not detach_group(channel, group, drops) then return true end
     elseif active_groups > (progress.checked or 0) then
-      if budget <= 0 then return true end
+      if work_left <= 0 then return true end
       check_streams(channel, group)
       progress.checked = active_groups
     end
   end
-  budget = budget - 10
+  spend_work(10)
   delete_if_unused(channel, active_groups, tonumber(used_ms))
 end
 
@@ -191,16 +203,17 @@ local function mark_walked(removed_groups)
       unpack(removed_groups, i, math.min(i + 1999, #removed_groups))
     )
   end
-  budget = budget - #removed_groups / 2
+  spend_work(#removed_groups / 2)
 end
 
 -- Deletes the keys of the removed groups whose messages are all dropped. Returns the next cursor.
 local function finish_removals(removed_groups)
   for i = 1, #removed_groups, 2 do
-    local group, why = removed_groups[i], string.match(removed_groups[i + 1], '^(%S+) walked$')
+    local group = removed_groups[i]
+    local why = string.match(removed_groups[i + 1], '^(%S+) walked$')
     if why then
-      if budget <= 0 then return BUS_CLEANUP.END end
-      budget = budget - 10
+      if work_left <= 0 then return BUS_CLEANUP.END end
+      spend_work(10)
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       add_leader_event(
         ARG.epoch ~= '' and ARG.epoch or '0',
@@ -211,8 +224,9 @@ local function finish_removals(removed_groups)
       if why == 'abandoned' then
         redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event bus-group-abandoned', 1)
       end
-      dropped[#dropped + 1], dropped[#dropped + 2], dropped[#dropped + 3] =
-        group, why, tonumber(count)
+      dropped[#dropped + 1] = group
+      dropped[#dropped + 1] = why
+      dropped[#dropped + 1] = tonumber(count)
       redis.call(
         'UNLINK',
         KEYS[1] .. 'bus:g:' .. group,

@@ -1,5 +1,5 @@
 --[[
-bus/expire_nonces: lets the nonces of what listeners have published expire in five minutes, as their messages have ended.
+bus/expire_nonces: lets the nonces of listeners whose messages have ended expire in five minutes.
 
 KEYS[1]  root      prefix of every key of the shard
 

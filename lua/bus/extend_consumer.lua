@@ -1,5 +1,5 @@
 --[[
-bus/extend_consumer: keeps all messages of a consumer for another visibility time, however many they are.
+bus/extend_consumer: keeps all messages of a consumer for another visibility time.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -9,7 +9,8 @@ ARGV[3]  hold_ms   for so long at least, whatever the visibility time of a group
 
 Returns  1
 
-STRING bus:consumer-extended:<consumer> has the time of the call, and hold_ms. bus/ack_and_receive reads it before it
+STRING bus:consumer-extended:<consumer> has the time of the call, and hold_ms. bus/ack_and_receive
+  reads it before it
 takes a message away from that consumer.
 ]]
 -- first, as Redis allows it at maxmemory

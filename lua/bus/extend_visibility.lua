@@ -15,7 +15,9 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge
 --- @include bus/lib/pending_entry
-local consumer, extended, at = ARG.consumer, 0, ARG_INDEX.batches
+local consumer = ARG.consumer
+local extended = 0
+local at = ARG_INDEX.batches
 
 local function extend(group, stream, id, moment)
   if find_holder(stream_key(stream), group, id) ~= consumer then return 0 end
@@ -25,7 +27,9 @@ end
 
 redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', now), consumer)
 while at <= #ARGV do
-  local group, stream, amount = ARGV[at], ARGV[at + 1], tonumber(ARGV[at + 2])
+  local group = ARGV[at]
+  local stream = ARGV[at + 1]
+  local amount = tonumber(ARGV[at + 2])
   local settings = get_group_settings(group)
   local ids_at = at + 3
   if settings then

@@ -1,24 +1,30 @@
 --[[
-bus/find_channel_cycle: records that a listener waits for room, and finds out whether full channels wait for each other.
+bus/find_channel_cycle: records a listener's wait for room in a channel, and looks for a deadlock.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    the channel in which the listener's own message takes up room
 ARGV[2]  target    the full channel
 
-Returns  1 when listeners of the target wait for room in the source, directly or through others; else 0
+Returns  1 when listeners of the target wait for room in the source, directly or through others;
+         else 0
 
-ZSET bus:room-waits:<source>: target -> when a listener last waited for it. Those who wait call every two seconds at
+ZSET bus:room-waits:<source>: target -> when a listener last waited for it. Those who wait call
+  every two seconds at
 least; a wait counts for five. At most 200 waits are read.
 ]]
 --- @include lib/clock
-local FRESH_MS, reads_left, prefix = 5000, 200, KEYS[1] .. 'bus:room-waits:'
-local key, fresh_from = prefix .. ARG.source, string.format('%.0f', now - FRESH_MS)
+local FRESH_MS = 5000
+local reads_left = 200
+local prefix = KEYS[1] .. 'bus:room-waits:'
+local key = prefix .. ARG.source
+local fresh_from = string.format('%.0f', now - FRESH_MS)
 redis.call('ZADD', key, string.format('%.0f', now), ARG.target)
 redis.call('PEXPIRE', key, FRESH_MS)
 local old = redis.call('ZCOUNT', key, '-inf', fresh_from)
 if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, reads_left) - 1) end
-local reached, seen = { ARG.target }, { [ARG.target] = true }
+local reached = { ARG.target }
+local seen = { [ARG.target] = true }
 for _, channel in ipairs(reached) do -- grows meanwhile
   if channel == ARG.source then
     redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock channels', 1)
@@ -32,7 +38,8 @@ for _, channel in ipairs(reached) do -- grows meanwhile
   for _, target in ipairs(targets) do
     reads_left = reads_left - 1
     if not seen[target] then
-      seen[target], reached[#reached + 1] = true, target
+      seen[target] = true
+      reached[#reached + 1] = target
     end
   end
 end

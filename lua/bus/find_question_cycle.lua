@@ -1,21 +1,26 @@
 --[[
-bus/find_question_cycle: records that a listener waits for an answer, and finds out whether it waits for itself.
+bus/find_question_cycle: records a listener's wait for an answer, and looks for a deadlock.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since_ms  what the first call for this wait has returned; 0 in that call
-ARGV[2...] held    JSON for each thing that the listener holds: the fields of QuestionWait and of HeldResource
+ARGV[2...] held    JSON for each thing that the listener holds: the fields of QuestionWait and of
+                   HeldResource
 
-Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none. With a cycle the wait is removed,
-         so that no other wait of it is refused.
+Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none. With a cycle the
+         wait is removed, so that no other wait of it is refused.
 
-ZSET bus:question-waits:<resource>: that JSON -> when the wait was last confirmed. Askers confirm at least every second.
-Only older waits count that were confirmed after this one began, so a wait that has ended or whose process was killed
-needs no removal. At most 200 waits are read.
+ZSET bus:question-waits:<resource>: that JSON -> when the wait was last confirmed. Askers confirm at
+  least every second.
+Only older waits count that were confirmed after this one began, so a wait that has ended or whose
+process was killed needs no removal. At most 200 waits are read.
 ]]
 --- @include lib/clock
-local FRESH_MS, KEPT_MS, reads_left = 3000, 10000, 200
-local prefix, moment = KEYS[1] .. 'bus:question-waits:', string.format('%.0f', now)
+local FRESH_MS = 3000
+local KEPT_MS = 10000
+local reads_left = 200
+local prefix = KEYS[1] .. 'bus:question-waits:'
+local moment = string.format('%.0f', now)
 for at = ARG_INDEX.held, #ARGV do
   local key = prefix .. cjson.decode(ARGV[at]).name
   redis.call('ZADD', key, moment, ARGV[at])
@@ -26,9 +31,12 @@ end
 if ARG.since_ms == '0' then return { moment, {} } end
 local mine = cjson.decode(ARGV[ARG_INDEX.held])
 local fresh_from = string.format('%.0f', math.max(tonumber(ARG.since_ms), now - FRESH_MS))
-local waits, stuck, holders = { mine }, { [mine.id] = true }, {}
+local waits = { mine }
+local stuck = { [mine.id] = true }
+local holders = {}
 
--- Returns a stored wait if its resource delays questions of this kind; fails for what coordq did not write.
+-- Returns a stored wait if its resource delays questions of this kind; fails for what coordq did
+-- not write.
 local function read_holder(text, kind)
   local wait = cjson.decode(text)
   assert(wait.limit > 0 and wait.run .. wait.agent .. wait.kind .. table.concat(wait.needs))
@@ -53,7 +61,8 @@ local function holders_of(name, kind)
     if readable and wait then
       holding[#holding + 1] = wait
       if not stuck[wait.id] then
-        waits[#waits + 1], stuck[wait.id] = wait, true
+        waits[#waits + 1] = wait
+        stuck[wait.id] = true
       end
     end
   end
@@ -62,10 +71,12 @@ end
 
 -- Whether stuck runs have all of a resource.
 local function is_exhausted(list)
-  local runs, amount = {}, 0
+  local runs = {}
+  local amount = 0
   for _, wait in ipairs(list) do
     if stuck[wait.id] and not runs[wait.run] then
-      runs[wait.run], amount = true, amount + 1
+      runs[wait.run] = true
+      amount = amount + 1
     end
     if amount >= wait.limit then return true end
   end
@@ -78,22 +89,24 @@ for _, wait in ipairs(waits) do -- grows meanwhile
   end
 end
 
--- All count as stuck at first. A wait that needs no exhausted resource will end, which may free others.
--- Returns whether it has found such a wait.
+-- All count as stuck at first. A wait that needs no exhausted resource will end, which may free
+-- others. Returns whether it has found such a wait.
 local function free_unblocked_waits()
   local changed = false
   for _, list in pairs(holders) do
     list.exhausted = nil
   end
   for at = #waits, 1, -1 do
-    local wait, blocked = waits[at], false
+    local wait = waits[at]
+    local blocked = false
     for _, name in ipairs(wait.needs) do
       local list = holders_of(name, wait.kind)
       if list.exhausted == nil then list.exhausted = is_exhausted(list) end
       blocked = blocked or list.exhausted
     end
     if stuck[wait.id] and not blocked then
-      stuck[wait.id], changed = false, true
+      stuck[wait.id] = false
+      changed = true
     end
   end
   return changed
@@ -122,7 +135,8 @@ local function find_cycle()
       local list = holders_of(name, wait.kind)
       for _, holder in ipairs(list.exhausted and list or {}) do
         if stuck[holder.id] then
-          reached[#reached + 1], holder.asker = holder, wait
+          reached[#reached + 1] = holder
+          holder.asker = wait
         end
       end
       list.exhausted = false -- visited

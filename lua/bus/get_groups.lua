@@ -6,23 +6,26 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  group     one group; "" for all
 ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms, ...}}, ...}}
+Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms,
+         ...}}, ...}}
          settings  see bus/lib/group
          streams   how many have something unread
          held      messages that its consumers hold, or that were returned and wait
 ]]
 --- @include lib/pages
-local state, groups = read_cursor(ARG.cursor), {}
+local state = read_cursor(ARG.cursor)
+local groups = {}
 
 local function describe(group)
-  local settings, consumers = redis.call('HGET', KEYS[1] .. 'bus:groups', group), {}
+  local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
+  local consumers = {}
   if not settings then return end
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     consumers[#consumers + 1] = consumer
     consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
       or '0'
   end
-  budget = budget - 8 - #consumers / 2
+  spend_work(8 + #consumers / 2)
   groups[#groups + 1] = {
     group,
     settings,

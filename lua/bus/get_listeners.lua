@@ -6,9 +6,11 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  group     its name
 ARGV[2]  left      1: also versions without a live worker that may be restarting
 
-Returns  {text, ...}: settings and listeners of each version, see bus/lib/group_versions; the live ones first
+Returns  {text, ...}: settings and listeners of each version, see bus/lib/group_versions; the live
+         ones first
 
-If no lease is left, not even that of the worker that asks, Redis was away: all versions count that have not left.
+If no lease is left, not even that of the worker that asks, Redis was away: all versions count that
+have not left.
 ]]
 --- @include lib/clock
 --- @include bus/lib/group_versions

@@ -7,19 +7,24 @@ ARGV[1]  stream    <lane><channel>, see bus/lib/channel
 ARGV[2]  entry     its id in the stream
 ARGV[3...] groups  up to 100
 
-Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
+Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for
+         one
 ]]
 --- @include bus/lib/group
 --- @include bus/lib/listener_delivery
 --- @include bus/lib/unread_groups
 --- @include bus/lib/pending_entry
-local key, id, reply, unread = KEYS[1] .. 'bus:s:' .. ARG.stream, ARG.entry, {}, {}
+local key = KEYS[1] .. 'bus:s:' .. ARG.stream
+local id = ARG.entry
+local reply = {}
+local unread = {}
 if not redis.call('XRANGE', key, id, id)[1] then return reply end
 for _, group in ipairs(unread_groups(key, id)) do
   unread[group] = true
 end
 for i = ARG_INDEX.groups, #ARGV do
-  local group, consumer = ARGV[i], ''
+  local group = ARGV[i]
+  local consumer = ''
   local holder, deliveries
   if not unread[group] then
     holder, deliveries = find_holder(key, group, id)
@@ -32,7 +37,9 @@ for i = ARG_INDEX.groups, #ARGV do
     end
   end
   if holder or unread[group] then
-    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = group, consumer, deliveries or 0
+    reply[#reply + 1] = group
+    reply[#reply + 1] = consumer
+    reply[#reply + 1] = deliveries or 0
   end
 end
 return reply

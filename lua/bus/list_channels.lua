@@ -8,12 +8,13 @@ ARGV[2]  offset    how many to skip
 ARGV[3]  limit     how many, 1 to 500
 ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out, {group, + or -, ...},
-         full_ms}, ...}}
-         full_ms: when a publisher that waits for room last found it full, 0 for never;
-         a channel that is named is also returned when it only has a capacity of its own; used_ms is 0 then
+Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out,
+         {group, + or -, ...}, full_ms}, ...}} full_ms: when a publisher that waits for room last
+         found it full, 0 for never; a channel that is named is also returned when it only has a
+         capacity of its own; used_ms is 0 then
 
-Capacities are those that apply to the next message, even if the channel has not been brought up to date.
+Capacities are those that apply to the next message, even if the channel has not been brought up to
+date.
 ]]
 --- @include lib/clock
 --- @include bus/lib/channel
@@ -21,7 +22,8 @@ Capacities are those that apply to the next message, even if the channel has not
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 
 local function describe(name, used)
-  local channel, counts = load_channel(name), {}
+  local channel = load_channel(name)
+  local counts = {}
   if channel.version ~= version and string.sub(name, 1, 1) ~= CHANNEL.SESSION then
     channel.max_entries, channel.max_bytes = capacity_of(name)
   end
@@ -29,7 +31,7 @@ local function describe(name, used)
     counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name)
   end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
-  budget = budget - 15 - #groups / 4
+  spend_work(15 + #groups / 4)
   return {
     name,
     used,
@@ -51,13 +53,14 @@ local function describe(name, used)
 end
 
 -- the cursor is the names that are left, so a channel that is published to meanwhile is listed once
-local views, key, names =
-  {}, KEYS[1] .. 'bus:channels', ARG.cursor ~= '' and ARG.cursor or ARG.names
+local views = {}
+local key = KEYS[1] .. 'bus:channels'
+local names = ARG.cursor ~= '' and ARG.cursor or ARG.names
 if names == '' then
   names = table.concat(redis.call('ZREVRANGE', key, ARG.offset, ARG.offset + ARG.limit - 1), ' ')
 end
 for at, name in string.gmatch(names, '()([^ ]+)') do
-  if budget <= 0 then return { string.sub(names, at), views } end
+  if work_left <= 0 then return { string.sub(names, at), views } end
   local used = redis.call('ZSCORE', key, name)
   if not used and redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 then used = '0' end
   if used then views[#views + 1] = describe(name, used) end

@@ -3,29 +3,36 @@ bus/publish: publishes up to 500 messages of one shard, to any channels.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that begins
-                   with ! is remembered for five minutes, for callers that may repeat it much later;
-                   "!<message id>:<channel> <owner>" for longer, see bus/lib/publish_deduplication
-ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
+ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that
+                   begins with ! is remembered for five minutes, for callers that may repeat it much
+                   later; "!<message id>:<channel> <owner>" for longer, see
+                   bus/lib/publish_deduplication
+ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room
 ARGV[3...] batches  each for one channel and lane:
          channel   a topic, @<agent>, *, ~<session> or !<group>
          lane      a LANE
-         amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small message that never
-                   expires is cheaper to deliver as: "", "<header>\n<body>", ""
+         amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small
+                   message that never expires is cheaper to deliver as: "", "<header>\n<body>", ""
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
-Returns  {cursor, {text}}. The cursor is "" after the last batch. The text has "<receivers> <taken> ..." for each batch
-         that this call has completed: how many groups get it (0: none, and it was not stored; -1: there is
-         no such agent) and how many of its messages were taken, from the first on
+Returns  {cursor, {text}}. The cursor is "" after the last batch. The text has
+         "<receivers> <taken> ..." for each batch that this call has completed: how many groups get
+         it (0: none, and it was not stored; -1: there is no such agent) and how many of its
+         messages were taken, from the first on
 
-A channel takes low messages up to 80 % of its capacity in entries and bytes, normal ones up to 100 %, critical ones up
-to 110 %; a single message always fits into an empty channel. After the first that finds no room, no other of its
-batch is taken, nor of a later batch for that channel and lane. wait: a token in bus:space:<lane><channel> says when
-there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
-loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
-Groups that are gone keep no channel full: see bus/lib/drop_inactive_groups.
+A channel takes low messages up to 80% of its capacity in entries and bytes, normal ones up to 100%,
+and critical ones up to 110%. A single message always fits into an empty channel. Once a message has
+found no room, no later one for that channel and lane is taken. Then the mode counts:
 
-A message is stored for all its groups in one call. If they are many, further calls tell them: see bus/lib/announcement.
+  wait    a token in bus:space:<lane><channel> tells the publisher when there is room
+  reject  nothing more happens
+  shed    low messages that nobody holds become dead letters, to make room for higher lanes
+  loop    as wait, with 10,000 entries and 32 MiB more, for listeners that fill the channel
+
+In each mode, bus/lib/drop_inactive_groups removes groups that are gone from a full channel.
+
+A message is stored for all its groups in one call. If they are many, further calls tell them: see
+bus/lib/announcement.
 
 The cursor is "<index of a batch in ARGV> <its messages that were taken>[+][ <full stream>...]". It
 has the + if the last call only prepared that batch's channel. An announcement that is not done
@@ -51,7 +58,6 @@ local function get_handler_nonces()
 end
 
 local BATCH_FIELDS, MESSAGE_FIELDS = 3, 3
-local ALL_WORK = budget
 
 -- Lists a stream as unread for the groups of its channel. For many groups it only begins an
 -- announcement, and the call ends with this batch.
@@ -70,7 +76,8 @@ local function lane_capacity(channel, lane)
   local share = 1
   if lane == LANE.CRITICAL then share = 1.1 end
   if lane == LANE.LOW then share = 0.8 end
-  local entries_max, bytes_max = channel.max_entries * share, channel.max_bytes * share
+  local entries_max = channel.max_entries * share
+  local bytes_max = channel.max_bytes * share
   if ARG.mode == 'loop' then return entries_max + 10000, bytes_max + 32 * 1024 * 1024 end
   return entries_max, bytes_max
 end
@@ -91,7 +98,9 @@ end
 
 -- Adds the messages from ARGV[at] on, until one finds no room. Returns their entry ids and headers.
 local function append(call, channel, lane, at, amount)
-  local key, ids, headers = KEYS[1] .. 'bus:s:' .. lane .. channel.name, {}, {}
+  local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
+  local ids = {}
+  local headers = {}
   local entries_max, bytes_max = lane_capacity(channel, lane)
   for i = 1, amount do
     local expires_ms, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
@@ -105,22 +114,19 @@ local function append(call, channel, lane, at, amount)
     elseif expires_ms == '0' then
       ids[i] = redis.call('XADD', key, '*', ENTRY_FIELD.HEADER, header, ENTRY_FIELD.BODY, body)
     else
+      -- stylua: ignore
       ids[i] = redis.call(
-        'XADD',
-        key,
-        '*',
-        ENTRY_FIELD.HEADER,
-        header,
-        ENTRY_FIELD.BODY,
-        body,
-        ENTRY_FIELD.EXPIRES,
-        string.format('%d', now + expires_ms)
+        'XADD', key, '*',
+        ENTRY_FIELD.HEADER, header,
+        ENTRY_FIELD.BODY, body,
+        ENTRY_FIELD.EXPIRES, string.format('%d', now + expires_ms)
       )
       -- Each may become a dead letter when it is read, so make read_limit allow only a few at once.
       channel.largest = math.max(channel.largest, 16384)
     end
     headers[i] = header
-    channel.entries, channel.used_bytes = channel.entries + 1, channel.used_bytes + size
+    channel.entries = channel.entries + 1
+    channel.used_bytes = channel.used_bytes + size
     if size > channel.largest then channel.largest = size end
     at = at + MESSAGE_FIELDS
   end
@@ -141,7 +147,8 @@ local function publish_batch(call, channel, lane, at, amount)
   if #ids > 0 then
     log_deliveries('published', stream, channel.group_names, ids, headers)
     set_pending_acks(channel, lane, ids, channel.group_count)
-    channel.published, channel.filled = channel.published + #ids, true
+    channel.published = channel.published + #ids
+    channel.filled = true
     announce(call, channel, stream, ids)
     table.insert(call.used_channels, now_text)
     table.insert(call.used_channels, channel.name)
@@ -162,7 +169,7 @@ local function publish_batch(call, channel, lane, at, amount)
     return channel.active_groups, #ids
   end
   channel.group_states = nil -- so that load_groups reads them again
-  call.paused = budget <= 0
+  call.paused = work_left <= 0
   if call.paused then return channel.active_groups, #ids end
   local receivers, taken =
     publish_batch(call, channel, lane, at + MESSAGE_FIELDS * #ids, amount - #ids)
@@ -170,19 +177,20 @@ local function publish_batch(call, channel, lane, at, amount)
 end
 
 -- Returns what a batch costs, or nil if it must wait for the next call. Adding the groups to a new
--- channel, creating its stream and publishing all cost work for each group, and may each take a call.
+-- channel, creating its stream and publishing all cost work for each group, and may each take a
+-- call.
 local function prepare(call, channel, lane, amount)
-  local is_first_batch = budget == ALL_WORK
+  local is_first_batch = work_left == WORK.PER_CALL
   if load_groups(channel, call.version) then
     if channel.active_groups == 0 then return 8 end
     local cost = 25 + 1.5 * amount + 2 * channel.group_count
-    local work_before = budget
+    local work_before = work_left
     -- Subscriptions may change all the time, so matching the groups again must not stop every call.
     local must_go_on = is_first_batch and call.was_prepared and work_before > 0
-    if work_before == ALL_WORK or work_before >= cost or must_go_on then
+    if work_before == WORK.PER_CALL or work_before >= cost or must_go_on then
       create_lane(channel, lane, channel.group_states)
-      local lane_existed = budget == work_before
-      if lane_existed or budget >= cost then return cost end
+      local lane_existed = work_left == work_before
+      if lane_existed or work_left >= cost then return cost end
     end
     call.only_prepared = is_first_batch
   end
@@ -195,7 +203,7 @@ end
 -- cursor, and the text for the reply.
 local function publish_all(call, at, done)
   local results = {}
-  while at <= #ARGV and budget > 0 and call.announcement == '' do
+  while at <= #ARGV and work_left > 0 and call.announcement == '' do
     local messages_at = at + BATCH_FIELDS
     local name, lane, amount = unpack(ARGV, at, messages_at - 1)
     amount = tonumber(amount)
@@ -205,10 +213,11 @@ local function publish_all(call, at, done)
     local receivers, taken =
       publish_batch(call, channel, lane, messages_at + MESSAGE_FIELDS * done, amount - done)
     done = done + taken
-    budget = budget - cost
+    spend_work(cost)
     if call.paused then break end
     results[#results + 1] = string.format('%d %d', receivers, done)
-    at, done = messages_at + MESSAGE_FIELDS * amount, 0
+    at = messages_at + MESSAGE_FIELDS * amount
+    done = 0
   end
   local cursor = ''
   if at <= #ARGV then

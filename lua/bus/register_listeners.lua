@@ -1,5 +1,5 @@
 --[[
-bus/register_listeners: records a member of a consumer group, and merges the patterns and settings of all members.
+bus/register_listeners: records a member of a group, and merges the settings of all members.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -8,32 +8,41 @@ ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see bus/lib/group_versions
-ARGV[6...] named   for a subscription that joins: the positions of the settings that it names, from 1
+ARGV[6...] named   for a subscription that joins: the positions of the settings that it names, from
+                   1
 
-Returns  the max_deliveries that was named for the group itself (see bus/lib/save_group); 0 without one, and for leave and quit
+Returns  the max_deliveries that was named for the group itself (see bus/lib/save_group); 0 without
+         one, and for leave and quit
 
-The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
-that was named for the group.
+The group gets the patterns of all versions, and the largest of their settings; but their defaults
+replace no setting that was named for the group.
 
-A version is removed ten minutes after the lease of its last worker has ended, which is time for a deploy. Only a worker
-that has renewed in time itself does that, so that an outage of Redis removes nothing; a late one extends the leases of
-the others by 15 s. A worker that joins after all others have left replaces their settings at once, but not their
-patterns: it may only be the first one to be back.
+A version is removed ten minutes after the lease of its last worker has ended, which is time for a
+deploy. Only a worker that has renewed in time itself does that, so that an outage of Redis removes
+nothing; a late one extends the leases of the others by 15 s. A worker that joins after all others
+have left replaces their settings at once, but not their patterns: it may only be the first one to
+be back.
 
-A subscription is a member without listeners. It adds patterns, changes only the settings that it names, and does not
-bring a deleted group back by a renewal. It is removed when its lease has ended, or when it is replaced.
+A subscription is a member without listeners. It adds patterns, changes only the settings that it
+names, and does not bring a deleted group back by a renewal. It is removed when its lease has ended,
+or when it is replaced.
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/group
 --- @include bus/lib/group_versions
 --- @include bus/lib/save_group
-local KEEP_MS, PAGE, LATE = 86400000, 100, '+'
+local KEEP_MS = 86400000
+local PAGE = 100
+local LATE = '+'
 -- Positions among the numbers of a group's settings, see bus/lib/group.
-local DELIVERIES_AT, EVENTS_AT = 2, 6
-local action, worker, group = ARG.action, ARG.worker, ARG.group
-local versions_key, members =
-  KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARG.version)
+local DELIVERIES_AT = 2
+local EVENTS_AT = 6
+local action = ARG.action
+local worker = ARG.worker
+local group = ARG.group
+local versions_key = KEYS[1] .. 'bus:group-versions:' .. group
+local members = members_key(group, ARG.version)
 local is_subscription = not has_listeners(ARG.text)
 
 local function add_member(name, for_ms)
@@ -75,9 +84,12 @@ local function extend_lease(version)
   redis.call('ZADD', members_key(group, version.id), lease_end, LATE)
 end
 
--- Removes the other versions that have ended. Returns the texts of the rest, and whether any was removed.
+-- Removes the other versions that have ended. Returns the texts of the rest, and whether any was
+-- removed.
 local function remove_ended()
-  local versions, texts, removed = read_versions(group), {}, false
+  local versions = read_versions(group)
+  local texts = {}
+  local removed = false
   local in_time = action == 'renew'
     and tonumber(redis.call('ZSCORE', members, worker) or 0) > now + LEASE_MS / 2
   local all_left = action == 'join' and have_all_left(versions)
@@ -98,7 +110,8 @@ local function remove_ended()
   return texts, removed
 end
 
--- Sets all numbers but the last, which follows from the patterns, to those of the group or those that are named.
+-- Sets all numbers but the last, which follows from the patterns, to those of the group or those
+-- that are named.
 local function keep_settings(numbers)
   local FORM = '^(%d+) (%d+) (%d) (%d) (%d+) '
   local own = { string.match(ARG.text, FORM) }
@@ -111,9 +124,11 @@ local function keep_settings(numbers)
   end
 end
 
--- Whether settings are within the bounds of ConsumerGroup. A damaged version must not make the whole group unreadable.
+-- Whether settings are within the bounds of ConsumerGroup. A damaged version must not make the
+-- whole group unreadable.
 local function is_valid(line)
-  local DAY_MS, settings = 86400000, parse_group_settings(line)
+  local DAY_MS = 86400000
+  local settings = parse_group_settings(line)
   return settings
     and settings.visibility <= DAY_MS
     and settings.deliveries <= 1000
@@ -137,10 +152,13 @@ end
 
 -- Returns the settings that suit all versions, and whether they include events.
 local function merge(texts)
-  local numbers, patterns, seen = { 0, 0, 0, 0, 0, 0 }, {}, {}
+  local numbers = { 0, 0, 0, 0, 0, 0 }
+  local patterns = {}
+  local seen = {}
   table.sort(texts)
   for _, text in ipairs(texts) do
-    local line, at = string.match(text, '^[^\n]*'), 0
+    local line = string.match(text, '^[^\n]*')
+    local at = 0
     for word in string.gmatch(is_valid(line) and line or '', '[^ ]+') do
       at = at + 1
       if at <= #numbers then
@@ -148,7 +166,8 @@ local function merge(texts)
           numbers[at] = math.max(numbers[at], tonumber(word) or 0)
         end
       elseif not seen[word] then
-        seen[word], patterns[#patterns + 1] = true, ' ' .. word
+        seen[word] = true
+        patterns[#patterns + 1] = ' ' .. word
       end
     end
   end

@@ -7,13 +7,15 @@ ARGV[1]  worker    its name
 ARGV[2...] groups  for each of its groups:
          group, version
 
-Returns  {group, ...}: the others, which need bus/register_listeners; that costs six times as many commands
+Returns  {group, ...}: the others, which need bus/register_listeners; that costs six times as many
+         commands
 ]]
 -- first, as Redis allows it at maxmemory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/group_versions
-local others, moment = {}, string.format('%.0f', now + LEASE_MS)
+local others = {}
+local moment = string.format('%.0f', now + LEASE_MS)
 for at = ARG_INDEX.groups, #ARGV, 2 do
   local group, version = ARGV[at], ARGV[at + 1]
   if

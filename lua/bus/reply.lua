@@ -18,38 +18,28 @@ Returns  1
 
 The client deletes what it has read; unread replies expire a minute after the last one.
 ]]
-local REMEMBERED_MS, REPLIES_MAX = 60000, 10000
+local REMEMBERED_MS = 60000
+local REPLIES_MAX = 10000
 local nonce = 'reply:' .. ARG.nonce .. ':' .. ARG.number
 if not redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
   return 1
 end
 local key = KEYS[1] .. 'bus:replies:' .. ARG.asker
+-- stylua: ignore
 redis.call(
-  'XADD',
-  key,
-  'MAXLEN',
-  '~',
-  REPLIES_MAX,
-  '*',
-  REPLY_FIELD.REQUEST,
-  ARG.request,
-  REPLY_FIELD.NUMBER,
-  ARG.number,
-  REPLY_FIELD.KIND,
-  ARG.how,
-  REPLY_FIELD.SENDER,
-  ARG.sender,
-  REPLY_FIELD.BODY,
-  ARG.body,
-  REPLY_FIELD.GROUP,
-  ARG.group,
-  REPLY_FIELD.DELIVERY,
-  ARG.nonce,
-  REPLY_FIELD.QUESTION,
-  ARG.question
+  'XADD', key, 'MAXLEN', '~', REPLIES_MAX, '*',
+  REPLY_FIELD.REQUEST, ARG.request,
+  REPLY_FIELD.NUMBER, ARG.number,
+  REPLY_FIELD.KIND, ARG.how,
+  REPLY_FIELD.SENDER, ARG.sender,
+  REPLY_FIELD.BODY, ARG.body,
+  REPLY_FIELD.GROUP, ARG.group,
+  REPLY_FIELD.DELIVERY, ARG.nonce,
+  REPLY_FIELD.QUESTION, ARG.question
 )
 redis.call('PEXPIRE', key, REMEMBERED_MS)
-local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session -- see sessions/lib/session
+-- see sessions/lib/session
+local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
 if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then
   redis.call('HSETNX', turn_nonces, '?' .. ARG.request, 'failed')
 end

@@ -1,5 +1,5 @@
 --[[
-bus/requeue_dead_letters: delivers dead letters again, to their group or to all groups of the channel.
+bus/requeue_dead_letters: delivers dead letters again, to their group or their whole channel.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -9,21 +9,25 @@ last     cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {how many were requeued}}; the others do not exist, or their group does not
 
-The letter of one group goes to the channel !<group>, so that no other group gets it again. Capacities do not apply
-here.
+The letter of one group goes to the channel !<group>, so that no other group gets it again.
+Capacities do not apply here.
 ]]
 --- @include lib/clock
 --- @include bus/lib/channel
 --- @include bus/lib/group
 --- @include bus/lib/match_groups
 --- @include bus/lib/delivery_log
-local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or ARG_INDEX.ids
+local REMEMBERED_MS = 60000
+local at = tonumber(table.remove(ARGV)) or ARG_INDEX.ids
 local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARG.nonce
 local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
 if previous then return { next_at, { tonumber(previous) } } end
-local version, requeued, first = redis.call('GET', KEYS[1] .. 'bus:version') or '0', 0, at
+local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
+local requeued = 0
+local first = at
 
--- Returns true if the next call has to do it, because this one has prepared the channel for many groups.
+-- Returns true if the next call has to do it, because this one has prepared the channel for many
+-- groups.
 local function requeue(id)
   local entry = redis.call('XRANGE', KEYS[1] .. 'bus:dead', id, id)[1]
   if not entry then return end
@@ -31,9 +35,10 @@ local function requeue(id)
   for i = 1, #entry[2], 2 do
     letter[entry[2][i]] = entry[2][i + 1]
   end
-  budget = budget - 20 - 2 * size_of(entry[2]) / COMMAND_BYTES
-  local lane, header, body =
-    letter[DEAD_FIELD.LANE], letter[DEAD_FIELD.HEADER], letter[DEAD_FIELD.BODY]
+  spend_work(20 + 2 * size_of(entry[2]) / WORK.BYTES_PER_UNIT)
+  local lane = letter[DEAD_FIELD.LANE]
+  local header = letter[DEAD_FIELD.HEADER]
+  local body = letter[DEAD_FIELD.BODY]
   local name = letter[DEAD_FIELD.CHANNEL]
   if letter[DEAD_FIELD.GROUP] ~= '' then name = CHANNEL.ONE_GROUP .. letter[DEAD_FIELD.GROUP] end
   local groups = {}
@@ -46,16 +51,12 @@ local function requeue(id)
   if #groups == 0 then return end
   create_lane(channel, lane, group_states)
   local stream = lane .. name
+  -- stylua: ignore
   local added = redis.call(
-    'XADD',
-    KEYS[1] .. 'bus:s:' .. stream,
-    '*',
-    ENTRY_FIELD.HEADER,
-    header,
-    ENTRY_FIELD.BODY,
-    body,
-    ENTRY_FIELD.ORIGINAL_CHANNEL,
-    letter[DEAD_FIELD.CHANNEL]
+    'XADD', KEYS[1] .. 'bus:s:' .. stream, '*',
+    ENTRY_FIELD.HEADER, header,
+    ENTRY_FIELD.BODY, body,
+    ENTRY_FIELD.ORIGINAL_CHANNEL, letter[DEAD_FIELD.CHANNEL]
   )
   set_pending_acks(channel, lane, { added }, #groups)
   log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { header })
@@ -65,18 +66,21 @@ local function requeue(id)
   for i = 1, math.min(#groups, MANY_GROUPS) do
     mark_unread(groups[i], stream, 1)
   end
-  channel.published, channel.filled = channel.published + 1, true
+  channel.published = channel.published + 1
+  channel.filled = true
   local size = #header + #body + ENTRY_BYTES
-  channel.used_bytes, channel.largest = channel.used_bytes + size, math.max(channel.largest, size)
-  budget = budget - 3 * #groups
+  channel.used_bytes = channel.used_bytes + size
+  channel.largest = math.max(channel.largest, size)
+  spend_work(3 * #groups)
   redis.call('ZADD', KEYS[1] .. 'bus:channels', string.format('%.0f', now), name)
   redis.call('XDEL', KEYS[1] .. 'bus:dead', id)
   requeued = requeued + 1
 end
 
-while at <= #ARGV and budget > 0 do
+while at <= #ARGV and work_left > 0 do
   if requeue(ARGV[at]) then break end
-  at, budget = at + 1, budget - 1
+  at = at + 1
+  spend_work(1)
 end
 write_channels()
 next_at = at <= #ARGV and tostring(at) or ''

@@ -8,15 +8,21 @@ ARGV[2]  cursor    "" to begin, then what the last call returned
 
 Returns  {cursor, {line, ...}}
          cursor  "" when the publication was found, or the log is at its end
-         line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
+         line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the
+                 publication
 ]]
 -- The log has the stem of an id once, and then the last two characters of each id with that stem.
-local stem, suffix = string.sub(ARG.id, 1, 20), string.sub(ARG.id, 21)
-local PAGES_MAX, key, wanted, lines = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. stem, {}
+local stem = string.sub(ARG.id, 1, 20)
+local suffix = string.sub(ARG.id, 21)
+local PAGES_MAX = 8
+local key = KEYS[1] .. 'bus:delivery-log'
+local wanted = '\t' .. stem
+local lines = {}
 
 -- Adds the lines of a page of the log. Returns whether the publication is among them.
 local function search(page)
-  local places, at = {}, string.find(page, wanted, 1, true)
+  local places = {}
+  local at = string.find(page, wanted, 1, true)
   while at do
     places[#places + 1] = at + #wanted
     at = string.find(page, wanted, at + 1, true)

@@ -3,7 +3,8 @@ bus/set_channel_capacity: sets how much a channel may hold, or all channels that
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  channel   a channel, a pattern of topics, or ** for all channels without a capacity of their own
+ARGV[1]  channel   a channel, a pattern of topics, or ** for all channels without a capacity of
+                   their own
 ARGV[2]  entries   messages that have not been acknowledged; 0 deletes the setting
 ARGV[3]  bytes     of these
 

@@ -1,5 +1,5 @@
 --[[
-bus/start_deliveries: counts the delivery of prefetched messages, and begins their visibility time anew.
+bus/start_deliveries: counts the delivery of prefetched messages, and renews their visibility.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -12,7 +12,8 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge
 --- @include bus/lib/pending_entry
-local consumer, started = ARG.consumer, {}
+local consumer = ARG.consumer
+local started = {}
 
 local function start(group, stream, id, attempt)
   local settings = get_group_settings(group)

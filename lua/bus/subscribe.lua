@@ -11,14 +11,16 @@ ARGV[5...] named   the positions of the settings that are no defaults, from 1
 
 Returns  1 when it has these settings now, 0 when it exists with others and was not changed
 
-It gets what is published from now on. It keeps the patterns of members that are live, and of listeners that may be
-restarting. bus/cleanup makes dead letters of messages that it no longer subscribes to.
+It gets what is published from now on. It keeps the patterns of members that are live, and of
+listeners that may be restarting. bus/cleanup makes dead letters of messages that it no longer
+subscribes to.
 ]]
 --- @include lib/layout
 --- @include lib/clock
 --- @include bus/lib/group_versions
 --- @include bus/lib/save_group
-local group, settings = ARG.group, ARG.settings
+local group = ARG.group
+local settings = ARG.settings
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
 if before and ARG.only_new == '1' then return before == settings and 1 or 0 end
 local wants_events = ARG.events == '1'
@@ -30,7 +32,8 @@ local function keep_patterns(version)
   if not version_patterns then return end
   local numbers, events, patterns = string.match(settings, FORM)
   if version_events == '1' then
-    wants_events, events = true, '1'
+    wants_events = true
+    events = '1'
   end
   for pattern in string.gmatch(version_patterns, ' [%w_.*-]+') do
     if not string.find(patterns .. ' ', pattern .. ' ', 1, true) then

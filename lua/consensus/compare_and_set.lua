@@ -1,5 +1,5 @@
 --[[
-consensus/compare_and_set: writes a register of `client.consensus` if it has a version; shard 0 only.
+consensus/compare_and_set: writes a register if it has the expected version; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 ARGV[1]  verify      1: refuse unless the server is alone and persistent
@@ -12,10 +12,12 @@ Returns  {refusal, data}
          data        the encoded register after the call
          an error WRONGSTORE <url>: the fleet uses that consensus store
 
-A repeated call finds a later version and writes nothing. The data holds the ids of the latest writes, by which the
-caller recognizes its own. A register is never removed, so that no version comes back.
+A repeated call finds a later version and writes nothing. The data holds the ids of the latest
+writes, by which the caller recognizes its own. A register is never removed, so that no version
+comes back.
 
-A full Redis still takes small data for a register that exists, so that a backlog of tasks ends no leader's term.
+A full Redis still takes small data for a register that exists, so that a backlog of tasks ends no
+leader's term.
 ]]
 --- @include supervisor/lib/election_mode
 --- @include consensus/lib/single_server
@@ -31,12 +33,10 @@ end
 -- first, as Redis allows it at maxmemory
 if ARG.if_version ~= '0' and #ARG.data <= SMALL_BYTES then redis.call('PERSIST', key) end
 redis.call('ZADD', KEYS[1] .. 'registers', 0, ARG.name)
+-- stylua: ignore
 redis.call(
-  'HSET',
-  key,
-  'version',
-  string.format('%.0f', tonumber(ARG.if_version) + 1),
-  'data',
-  ARG.data
+  'HSET', key,
+  'version', string.format('%.0f', tonumber(ARG.if_version) + 1),
+  'data', ARG.data
 )
 return { '', ARG.data }

@@ -1,8 +1,9 @@
 --[[
 memory/add: stores an entry, or counts it again if its digest is known in any tier; shard 0 only.
 
-A known entry keeps its text, gains the tags, and has the higher importance and the longer life. A cold one gets warm.
-If it supersedes itself, they are replaced instead; importance -1 and tags ',' then keep what it has.
+A known entry keeps its text, gains the tags, and has the higher importance and the longer life. A
+cold one gets warm. If it supersedes itself, they are replaced instead; importance -1 and tags ','
+then keep what it has.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -26,8 +27,8 @@ Returns  {'ok', new, state, body, warm, bytes, used, limit}
            body      '' unless the stored one is different
            warm, bytes  what Redis holds now
            used, limit  bytes of the memory's share of maxmemory; 0 without that
-         {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for `supersedes` {'missing'} or {'superseded', by}:
-           nothing was stored
+         {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for `supersedes` {'missing'} or
+                   {'superseded', by}: nothing was stored
 ]]
 --- @include memory/lib/memory_add
 return add_entry(read_addition(ARGV, ARG_INDEX.nonce))

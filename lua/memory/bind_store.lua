@@ -1,5 +1,5 @@
 --[[
-memory/bind_store: records the fleet's cold store, unless somebody has recorded another meanwhile; shard 0 only.
+memory/bind_store: records the fleet's cold store, unless it has changed meanwhile; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 

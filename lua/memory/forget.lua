@@ -1,8 +1,8 @@
 --[[
-memory/forget: removes an entry and its earlier versions from Redis, and leaves tombstones for the cold store; shard 0 only.
+memory/forget: removes an entry and its earlier versions, and leaves tombstones; shard 0 only.
 
-Many versions take several calls with the same nonce. The entry itself goes last, so a caller that stops half-way
-leaves no version behind that nothing leads to.
+Many versions take several calls with the same nonce. The entry itself goes last, so a caller that
+stops half-way leaves no version behind that nothing leads to.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -14,8 +14,10 @@ Returns  {found, since_us}
          since_us    no tombstone of the calls with this nonce is older
 ]]
 --- @include memory/lib/memory
-local ERASE_MAX, CALL_AGAIN = 20, -1
-local nonce, id = ARG.nonce, ARG.id
+local ERASE_MAX = 20
+local CALL_AGAIN = -1
+local nonce = ARG.nonce
+local id = ARG.id
 local began_nonce = nonce .. ':began'
 
 local function reply(was_known)

@@ -1,10 +1,11 @@
 --[[
-memory/import: stores an exported entry with its times, counters and successor, unless it is known; shard 0 only.
+memory/import: stores an exported entry with its times, counters and successor; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  known       what happens to a known entry: 'replace' if the cold store lacks its text; 'supersede' if
-                     `superseded_by` and all its successors were just imported, so that no circle can arise; else 'keep'
+ARGV[1]  known       what happens to a known entry: 'replace' if the cold store lacks its text;
+                     'supersede' if `superseded_by` and all its successors were just imported, so
+                     that no circle can arise; else 'keep'
 ARGV[2]  created_us  0 for now
 ARGV[3]  count       of its adds
 ARGV[4]  uses        by searches
@@ -17,7 +18,8 @@ Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing wa
 ]]
 --- @include memory/lib/memory_add
 local addition = read_addition(ARGV, ARG_INDEX.addition)
-local id, expires_ms = addition.id, tonumber(ARG.expires_ms)
+local id = addition.id
+local expires_ms = tonumber(ARG.expires_ms)
 
 local function link_to_successor(state)
   if state.superseded_by ~= '' or not memory.live(ARG.superseded_by) then return end
@@ -32,7 +34,8 @@ local known = memory.live(id)
 if known and ARG.known == 'supersede' then link_to_successor(known) end
 if known and (ARG.known ~= 'replace' or known.bytes > 0) then return { 'known', known.tier } end
 if known then
-  redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0) -- a full Redis refuses only the first write
+  -- a full Redis refuses only the first write
+  redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0)
   memory.delete(id)
 end
 
@@ -42,7 +45,8 @@ if reply[1] ~= 'ok' then return reply end
 local state = memory.read(id)
 if ARG.created_us ~= '0' then state.created_us = tonumber(ARG.created_us) end
 if ARG.used_ms ~= '0' then state.used_ms = tonumber(ARG.used_ms) end
-state.count, state.uses = tonumber(ARG.count), tonumber(ARG.uses)
+state.count = tonumber(ARG.count)
+state.uses = tonumber(ARG.uses)
 if ARG.superseded_by ~= id and memory.live(ARG.superseded_by) then
   state.superseded_by = ARG.superseded_by
 end

@@ -1,5 +1,5 @@
 --[[
-memory/list_states: returns a page of the entries whose text is in Redis, in the order of their ids; shard 0 only.
+memory/list_states: returns a page of the entries whose text is in Redis, by id; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -8,7 +8,8 @@ ARGV[1]  after       the last id of the page before, or ''
 Returns  {{id, state, bytes}, ...}; none after the last page
 ]]
 local PAGE = 250
-local root, rows = KEYS[1] .. 'memory:', {}
+local root = KEYS[1] .. 'memory:'
+local rows = {}
 local from = ARG.after == '' and '-' or '(' .. ARG.after
 for at, id in ipairs(redis.call('ZRANGEBYLEX', root .. 'indexed', from, '+', 'LIMIT', 0, PAGE)) do
   local key = root .. 'entry:' .. id

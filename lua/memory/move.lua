@@ -1,14 +1,14 @@
 --[[
-memory/move: takes entries or tombstones out of Redis, if they are still as the caller has read them; shard 0 only.
+memory/move: takes entries or tombstones out of Redis, unless they have changed; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       of the leader; '' for a client
 ARGV[2]  identity    of the caller's cold store; nothing happens if the fleet has another
 ARGV[3]  action      'archive': the store has the entry now; for the store 'redis' its text stays
-                     'drop': a cold entry that Redis has no room for, or one that the store knows as forgotten
-                     'purge': the store has the tombstone now
-                     'review': a cold entry leaves memory:review
+                     'drop': a cold entry that Redis has no room for, or one that the store knows as
+                     forgotten 'purge': the store has the tombstone now 'review': a cold entry
+                     leaves memory:review
 ARGV[4...] entries   id, version and uses of each; at most 50
 
 Returns  how many were changed
@@ -17,7 +17,10 @@ Returns  how many were changed
 --- @include memory/lib/memory
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
-local root, action, in_redis, changed = memory.root, ARG.action, ARG.identity == 'redis', 0
+local root = memory.root
+local action = ARG.action
+local in_redis = ARG.identity == 'redis'
+local changed = 0
 if (redis.call('HGET', root .. 'store', 'identity') or ARG.identity) ~= ARG.identity then
   return 0
 end

@@ -1,5 +1,5 @@
 --[[
-memory/promote: makes a cold entry warm, unless it was changed or forgotten since the caller read it; shard 0 only.
+memory/promote: makes a cold entry warm, unless it has changed since it was read; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -16,22 +16,21 @@ Returns  1 if it was changed, else 0
 --- @include memory/lib/memory
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
-local root, id = memory.root, ARG.id
+local root = memory.root
+local id = ARG.id
 local state = memory.read(id)
 if not state or state.tier ~= 'cold' or state.version ~= tonumber(ARG.version) then return 0 end
+-- stylua: ignore
 redis.call(
-  'HSET',
-  root .. 'entry:' .. id,
-  'body',
-  ARG.body,
-  'embedder',
-  ARG.embedder,
-  'vector',
-  ARG.vector
+  'HSET', root .. 'entry:' .. id,
+  'body', ARG.body,
+  'embedder', ARG.embedder,
+  'vector', ARG.vector
 )
 redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
 redis.call('ZADD', root .. 'indexed', 0, id)
 redis.call('ZREM', root .. 'review', id)
-state.tier, state.bytes = 'warm', #ARG.body + #ARG.vector
+state.tier = 'warm'
+state.bytes = #ARG.body + #ARG.vector
 memory.update(id, state, true)
 return 1

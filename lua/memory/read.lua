@@ -9,7 +9,8 @@ Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memor
 ]]
 --- @include memory/lib/memory
 --- @include lib/sizes
-local rows, bytes = {}, 0
+local rows = {}
+local bytes = 0
 for at, id in ipairs(ARGV) do
   rows[at] = memory.row(id)
   local _, _, body, vector = unpack(rows[at])

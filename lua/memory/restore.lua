@@ -4,7 +4,8 @@ memory/restore: makes entries of the cold store known again after Redis has lost
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       of the leader
-ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might be gone
+ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might
+                     be gone
 ARGV[3]  last_id     where the next page begins; '' at the end
 ARGV[4...] entries   id and state of each, see memory/lib/memory; at most 50
 
@@ -15,7 +16,8 @@ Returns  how many were restored
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 if now > tonumber(ARG.deadline_ms) then return 0 end
-local known, restored = memory.root .. 'known', 0
+local known = memory.root .. 'known'
+local restored = 0
 for at = ARG_INDEX.entries, #ARGV, 2 do
   local id, text = ARGV[at], ARGV[at + 1]
   if memory.forgotten(id) == 0 and redis.call('HSETNX', known, id, text) == 1 then

@@ -1,5 +1,5 @@
 --[[
-memory/set_vectors: stores vectors with the name of their embedder, for entries that are still in Redis; shard 0 only.
+memory/set_vectors: stores the vectors of entries that are still in Redis; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -12,7 +12,8 @@ Returns  0 if they are stored, else the limit in bytes that they would exceed
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
 for at = ARG_INDEX.vectors, #ARGV, 2 do
   local id, vector = ARGV[at], ARGV[at + 1]
-  local key, state = memory.root .. 'entry:' .. id, memory.live(id)
+  local key = memory.root .. 'entry:' .. id
+  local state = memory.live(id)
   if state and redis.pcall('HEXISTS', key, 'body') == 1 then
     redis.call('HSET', key, 'embedder', ARG.embedder, 'vector', vector)
     state.bytes = redis.call('HSTRLEN', key, 'body') + #vector

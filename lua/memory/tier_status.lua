@@ -1,5 +1,5 @@
 --[[
-memory/tier_status: returns which cold store the fleet uses, and how full the warm tier is; shard 0 only.
+memory/tier_status: returns the fleet's cold store, and how full the warm tier is; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 

@@ -14,7 +14,9 @@ ARGV[5...] results   id, version and tier of each result, best first; at most 50
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]
 --- @include memory/lib/memory
-local nonce, limit, rows = ARG.nonce, tonumber(ARG.limit), {}
+local nonce = ARG.nonce
+local limit = tonumber(ARG.limit)
+local rows = {}
 local counts = nonce ~= '' and not memory.earlier_result(nonce)
 if counts then memory.keep_result(nonce, 0) end
 for at = ARG_INDEX.results, #ARGV, 3 do
@@ -25,7 +27,8 @@ for at = ARG_INDEX.results, #ARGV, 3 do
   if is_wanted and tonumber(version) > memory.forgotten(id) then
     if state and (state.superseded_by == '' or ARG.superseded == '1') then
       if counts then
-        state.uses, state.used_ms = state.uses + 1, now
+        state.uses = state.uses + 1
+        state.used_ms = now
         memory.write(id, state)
         memory.review(id, state)
         redis.call('ZADD', memory.root .. 'warm', 'XX', memory.whole(now_us), id)

@@ -10,7 +10,8 @@ ARGV[4]  snapshot   the id of the new snapshot
 
 Returns  1: the caller makes it | 0: another replica does, or has done so
 
-The lease only saves work. When it has ended another replica starts too, and the first to finish wins.
+The lease only saves work. When it has ended another replica starts too, and the first to finish
+wins.
 ]]
 --- @include plans/lib/plan
 --- @include lib/read_only
@@ -20,14 +21,11 @@ local left_ms = plan_number(plan, 'trim_until') - now
 if plan.trimmer ~= ARG.snapshot and left_ms > 0 and left_ms <= TRIM_LEASE_MS then return 0 end
 local refused = read_only_error()
 if refused then return refused end
+-- stylua: ignore
 redis.call(
-  'HSET',
-  plan.key,
-  'sealed',
-  '1',
-  'trimmer',
-  ARG.snapshot,
-  'trim_until',
-  whole(now + TRIM_LEASE_MS)
+  'HSET', plan.key,
+  'sealed', '1',
+  'trimmer', ARG.snapshot,
+  'trim_until', whole(now + TRIM_LEASE_MS)
 )
 return 1

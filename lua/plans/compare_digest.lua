@@ -1,5 +1,5 @@
 --[[
-plans/compare_digest: compares a replica's digest with that of the first replica that had read as far.
+plans/compare_digest: compares a replica's digest with that of the first replica at its position.
 
 KEYS[1]  root       prefix of every key of the shard
 
@@ -17,15 +17,12 @@ The first difference at a position is the event plan-diverged.
 local plan = load_plan(ARG.name)
 if not plan.id or last_position(plan) ~= ARG.position then return 0 end
 if plan.digest_position ~= ARG.position or not plan.digest then
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    plan.key,
-    'digest_position',
-    ARG.position,
-    'digest',
-    ARG.digest,
-    'digest_by',
-    ARG.by
+    'HSET', plan.key,
+    'digest_position', ARG.position,
+    'digest', ARG.digest,
+    'digest_by', ARG.by
   )
   return 0
 end
@@ -35,15 +32,10 @@ if plan.digest_reported ~= ARG.position then
   local first = (plan.digest_by or '?') .. ' has ' .. string.sub(plan.digest, 1, 12)
   local second = ARG.by .. ' has ' .. string.sub(ARG.digest, 1, 12)
   local event = 'plan-diverged - - ' .. first .. ', ' .. second .. '\n' .. ARG.name
+  -- stylua: ignore
   redis.pcall(
-    'XADD',
-    KEYS[1] .. 'events',
-    'MAXLEN',
-    '~',
-    EVENT_ENTRIES_MAX,
-    '*',
-    ENTRY_FIELD.EVENTS,
-    event
+    'XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*',
+    ENTRY_FIELD.EVENTS, event
   )
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event plan-diverged', 1)
 end

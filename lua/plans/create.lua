@@ -24,17 +24,13 @@ if not plan.id then
   if refused then return refused end
   redis.call('ZADD', KEYS[1] .. 'plans', 0, ARG.name)
   plan.window = ARG.window_ms
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    plan.key,
-    'id',
-    ARG.id,
-    'created',
-    whole(now),
-    'updated',
-    whole(now),
-    'window',
-    plan.window
+    'HSET', plan.key,
+    'id', ARG.id,
+    'created', whole(now),
+    'updated', whole(now),
+    'window', plan.window
   )
 end
 if ARG.trim_after ~= '0' and ARG.trim_after ~= plan.trim_after then

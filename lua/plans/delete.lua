@@ -8,7 +8,8 @@ ARGV[2]  id         its id
 
 Returns  nothing
 
-Its id is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis has lost.
+Its id is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis has
+lost.
 ]]
 --- @include plans/lib/plan
 local plan = load_plan(ARG.name)

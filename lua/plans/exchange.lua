@@ -11,18 +11,23 @@ ARGV[5]  known      the last position of which the caller has heard
 ARGV[6]  delta      "" to read only
 ARGV[7]  edits      how many edits the delta has
 
-Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read, {delta, ...}}
+Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
+         {delta, ...}}
          "stored": the delta is in the stream | "read": there was none, or the stream is sealed |
          "trimmed": the plan has another snapshot | "lost": Redis has lost the entry `known` |
          {"deleted"} | {"missing"}. After "trimmed" and "lost" the page is the first of the stream.
 
-A repeat finds its delta in the page and stores nothing. Beyond the page it stores a copy, which replicas ignore.
+A repeat finds its delta in the page and stores nothing. Beyond the page it stores a copy, which
+replicas ignore.
 ]]
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only
 local plan = load_plan(ARG.name)
-local PAGE_ENTRIES, PAGE_BYTES, STREAM_BYTES, TRIM_AFTER = 256, 262144, 2097152, 5000
+local PAGE_ENTRIES = 256
+local PAGE_BYTES = 262144
+local STREAM_BYTES = 2097152
+local TRIM_AFTER = 5000
 if plan.id ~= ARG.id then
   if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then return { 'deleted' } end
   if not plan.id then return { 'missing' } end
@@ -42,13 +47,17 @@ end
 -- and whether the caller's own delta was there.
 local function read_page(position, own_delta)
   local AT_ONCE = 4 -- few, because their sizes are not known
-  local page, entries, bytes, has_own = {}, 0, 0, false
+  local page = {}
+  local entries = 0
+  local bytes = 0
+  local has_own = false
   while position ~= last and entries < PAGE_ENTRIES and bytes < PAGE_BYTES do
     local read = redis.call('XRANGE', plan.deltas_key, '(' .. position, '+', 'COUNT', AT_ONCE)
     for _, entry in ipairs(read) do
       local id, fields = unpack(entry)
       local delta = fields[2]
-      position, bytes = id, bytes + #delta
+      position = id
+      bytes = bytes + #delta
       if delta ~= '' and delta == own_delta then
         has_own = true
       elseif delta ~= '' then
@@ -63,8 +72,8 @@ end
 -- Appends a delta, and seals the stream if it has to be trimmed. Returns the delta's position.
 local function store_delta(delta)
   local position = append_delta(plan, last, delta)
-  local edits, bytes =
-    plan_number(plan, 'edits') + tonumber(ARG.edits), plan_number(plan, 'bytes') + #delta
+  local edits = plan_number(plan, 'edits') + tonumber(ARG.edits)
+  local bytes = plan_number(plan, 'bytes') + #delta
   redis.call('HSET', plan.key, 'edits', whole(edits), 'bytes', whole(bytes), 'updated', whole(now))
   local bytes_max = math.max(STREAM_BYTES, plan_number(plan, 'size'))
   if edits >= plan_number(plan, 'trim_after', TRIM_AFTER) or bytes >= bytes_max then

@@ -26,23 +26,19 @@ then
   redis.call('UNLINK', staged)
   return 0
 end
-local ids, old_ids =
-  KEYS[1] .. 'plan-conflict-ids:' .. ARG.name, KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
+local ids = KEYS[1] .. 'plan-conflict-ids:' .. ARG.name
+local old_ids = KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
 redis.call('UNLINK', plan.deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARG.base)
 if redis.call('EXISTS', ids) == 1 then redis.call('RENAME', ids, old_ids) end
 redis.call('PERSIST', staged)
 redis.call('HDEL', plan.key, 'sealed', 'trimmer', 'trim_until', 'edits', 'bytes')
+-- stylua: ignore
 redis.call(
-  'HSET',
-  plan.key,
-  'snapshot',
-  ARG.snapshot,
-  'size',
-  ARG.size,
-  'updated',
-  whole(now),
-  'generation',
-  whole(plan_number(plan, 'generation') + 1)
+  'HSET', plan.key,
+  'snapshot', ARG.snapshot,
+  'size', ARG.size,
+  'updated', whole(now),
+  'generation', whole(plan_number(plan, 'generation') + 1)
 )
 append_delta(plan, ARG.position, '') -- wakes the replicas
 return 1

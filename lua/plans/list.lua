@@ -6,20 +6,17 @@ KEYS[1]  root       prefix of every key of the shard
 ARGV[1]  after      the last name of the previous page; "" at first
 ARGV[2]  limit      1 to 200
 
-Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see plans/lib/plan
+Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see
+         plans/lib/plan
 ]]
-local rows, from = {}, ARG.after == '' and '-' or '(' .. ARG.after
+local rows = {}
+local from = ARG.after == '' and '-' or '(' .. ARG.after
 for at, name in
   ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'plans', from, '+', 'LIMIT', 0, ARG.limit))
 do
+  -- stylua: ignore
   local fields = redis.pcall(
-    'HMGET',
-    KEYS[1] .. 'plan:' .. name,
-    'created',
-    'updated',
-    'generation',
-    'size',
-    'bytes',
+    'HMGET', KEYS[1] .. 'plan:' .. name, 'created', 'updated', 'generation', 'size', 'bytes',
     'conflicts'
   )
   local deltas = redis.pcall('XLEN', KEYS[1] .. 'plan-deltas:' .. name)

@@ -1,5 +1,5 @@
 --[[
-plans/record_snapshot: adds a snapshot to the list of those in the memory, and names those that no longer fit; shard 0 only.
+plans/record_snapshot: lists a snapshot in the memory, and returns the surplus ones; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,11 +11,14 @@ ARGV[5...] forgotten  rows whose entries the caller has forgotten
 
 Returns  {row, ...}  at most 100; the caller forgets their entries, and calls again
 
-A row stays until its entry is forgotten, so the next caller completes the work of one that died. The latest snapshot
-always stays, and the latest of each plan goes last.
+A row stays until its entry is forgotten, so the next caller completes the work of one that died.
+The latest snapshot always stays, and the latest of each plan goes last.
 ]]
-local key, SURPLUS_MAX = KEYS[1] .. 'memory:plan-snapshots', 100
-local per_plan, kept_max, room = tonumber(ARG.per_plan), tonumber(ARG.kept_max), tonumber(ARG.room)
+local key = KEYS[1] .. 'memory:plan-snapshots'
+local SURPLUS_MAX = 100
+local per_plan = tonumber(ARG.per_plan)
+local kept_max = tonumber(ARG.kept_max)
+local room = tonumber(ARG.room)
 for at = ARG_INDEX.forgotten, #ARGV do
   redis.call('ZREM', key, ARGV[at])
 end
@@ -30,16 +33,19 @@ local function rows_by_rank()
   for _, row in ipairs(redis.call('ZREVRANGE', key, 0, 2 * kept_max)) do
     local plan = string.match(row, ' (%S+)') or ''
     local rank = (counts[plan] or 0) + 1
-    counts[plan], by_rank[rank] = rank, by_rank[rank] or {}
+    counts[plan] = rank
+    by_rank[rank] = by_rank[rank] or {}
     table.insert(by_rank[rank], row)
   end
   return by_rank
 end
 
-local surplus, kept = {}, 0
+local surplus = {}
+local kept = 0
 for rank, rows in ipairs(rows_by_rank()) do
   for _, row in ipairs(rows) do
-    room, kept = room - tonumber(string.match(row, ' (%d+)$') or 0), kept + 1
+    room = room - tonumber(string.match(row, ' (%d+)$') or 0)
+    kept = kept + 1
     if kept > 1 and (rank > per_plan or kept > kept_max or room < 0) then
       table.insert(surplus, row)
     end

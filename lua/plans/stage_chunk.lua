@@ -1,5 +1,5 @@
 --[[
-plans/stage_chunk: stores a part of a plan's next snapshot, which expires unless the trim is finished.
+plans/stage_chunk: stores a part of a plan's next snapshot, which expires unless the trim finishes.
 
 KEYS[1]  root       prefix of every key of the shard
 

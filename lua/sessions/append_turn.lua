@@ -4,13 +4,15 @@ sessions/append_turn: adds a turn of a participant to a session.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   its id
-ARGV[2]  nonce     new for each turn of the speaker; the same when the call is repeated after a lost reply, or a crash.
-                   Of "<position> <content>" only the position counts for a turn of a round, which comes only once
+ARGV[2]  nonce     new for each turn of the speaker; the same when the call is repeated after a lost
+                   reply, or a crash. Of "<position> <content>" only the position counts for a turn
+                   of a round, which comes only once
 ARGV[3]  speaker   their name
 ARGV[4]  to        "" for all others, or " <name> <name> "
 ARGV[5]  expects   the number that the last turn must have; -1 for any
 ARGV[6]  message   its id
-ARGV[7]  asker     "" | who asked the question that this answers, as in bus/reply; then no participant gets it
+ARGV[7]  asker     "" | who asked the question that this answers, as in bus/reply; then no
+                   participant gets it
 ARGV[8]  request   id of the question
 ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply; "" for none
 ARGV[10] header    as of any message
@@ -18,11 +20,14 @@ ARGV[11] body      JSON
 
 Returns  {status, detail, message}
          "ok", its number, and its id (those of the first call, if it was repeated) |
-         "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of `to` does not |
-         "conflict", the last turn | "not-yours", whose turn it is | "full", "turns" or "bytes"
+         "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of
+         `to` does not | "conflict", the last turn | "not-yours", whose turn it is | "full", "turns"
+         or "bytes"
 ]]
 --- @include sessions/lib/session
-local speaker, to, asker = ARG.speaker, ARG.to, ARG.asker
+local speaker = ARG.speaker
+local to = ARG.to
+local asker = ARG.asker
 local nonces_key = KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
 local session = close_if_over(load_session(ARG.session))
 local in_round = session and session.order == 'round-robin' and asker == '' and to == ''
@@ -57,25 +62,18 @@ end
 
 -- Sends the turn to whoever asked the question that it answers.
 local function add_reply()
-  local REPLIES_MS, key = 60000, KEYS[1] .. 'bus:replies:' .. asker
+  local REPLIES_MS = 60000
+  local key = KEYS[1] .. 'bus:replies:' .. asker
+  -- stylua: ignore
   redis.call(
-    'XADD',
-    key,
-    '*',
-    REPLY_FIELD.REQUEST,
-    ARG.request,
-    REPLY_FIELD.NUMBER,
-    session.turn,
-    REPLY_FIELD.KIND,
-    'last',
-    REPLY_FIELD.SENDER,
-    speaker,
-    REPLY_FIELD.BODY,
-    ARG.body,
-    REPLY_FIELD.GROUP,
-    CHANNEL.MAILBOX .. speaker,
-    REPLY_FIELD.DELIVERY,
-    ARG.delivery
+    'XADD', key, '*',
+    REPLY_FIELD.REQUEST, ARG.request,
+    REPLY_FIELD.NUMBER, session.turn,
+    REPLY_FIELD.KIND, 'last',
+    REPLY_FIELD.SENDER, speaker,
+    REPLY_FIELD.BODY, ARG.body,
+    REPLY_FIELD.GROUP, CHANNEL.MAILBOX .. speaker,
+    REPLY_FIELD.DELIVERY, ARG.delivery
   )
   redis.call('PEXPIRE', key, REPLIES_MS)
   redis.call('HSET', nonces_key, '?' .. ARG.request, 'answered')

@@ -1,5 +1,5 @@
 --[[
-sessions/cleanup: closes sessions whose time is over, and deletes those that were closed long enough ago.
+sessions/cleanup: closes sessions whose time is over, and deletes those that were kept long enough.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -14,15 +14,17 @@ redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
 --- @include sessions/lib/session
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local due_key, closed, deleted = KEYS[1] .. 'bus:sessions:due', 0, 0
+local due_key = KEYS[1] .. 'bus:sessions:due'
+local closed = 0
+local deleted = 0
 
 local function delete_session(id)
   for _, group in
     ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id))
   do
-    if budget <= 0 then return end -- it stays due
+    if work_left <= 0 then return end -- it stays due
     remove_from_session(id, string.sub(group, 2))
-    budget = budget - 6
+    spend_work(6)
   end
   redis.call(
     'UNLINK',
@@ -40,16 +42,16 @@ end
 local due =
   redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
-  if budget <= 0 then break end
+  if work_left <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
     delete_session(id)
   else
     local is_late = session['until'] > 0 and now >= session['until']
     close_session(session, is_late and 'deadline' or 'idle')
-    closed, budget =
-      closed + 1, budget - 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id)
+    closed = closed + 1
+    spend_work(5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id))
   end
-  budget = budget - 15
+  spend_work(15)
 end
-return { closed, deleted, (budget <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }
+return { closed, deleted, (work_left <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }

@@ -11,7 +11,8 @@ ARGV[4]  cursor    see lib/pages; later pages have only turns
 Returns  {cursor, turns, fields, participants, positions}; {""} when there is no such session
          fields    {name, value, ...} of HASH bus:session:<id>
          participants  {name, "<state> <at> <nth> <role>", ...}
-         positions {name, turn, pending, ...}: the last turn that each was given, and how many are not settled
+         positions {name, turn, pending, ...}: the last turn that each was given, and how many are
+                   not settled
          turns     {{id, {field, value, ...}}, ...}
 
 A session whose time is over is closed first.
@@ -21,7 +22,8 @@ A session whose time is over is closed first.
 close_if_over(load_session(ARG.session))
 local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARG.session)
 if #fields == 0 then return { '' } end
-local key, positions = KEYS[1] .. 'bus:s:' .. session_stream(ARG.session), {}
+local key = KEYS[1] .. 'bus:s:' .. session_stream(ARG.session)
+local positions = {}
 local cursor, turns = read_entries('XRANGE', key, ARG.cursor, '(' .. ARG.after .. '-0', ARG.limit)
 if ARG.cursor ~= '' then return { cursor, turns } end
 local groups = redis.pcall('XINFO', 'GROUPS', key)
@@ -32,8 +34,8 @@ for _, group in ipairs(groups.err and {} or groups) do
   end
   local at = #positions
   positions[at + 1] = string.sub(facts.name, 2)
-  positions[at + 2], positions[at + 3] =
-    string.match(facts['last-delivered-id'], '^%d+'), facts.pending
+  positions[at + 2] = string.match(facts['last-delivered-id'], '^%d+')
+  positions[at + 3] = facts.pending
 end
 return {
   cursor,

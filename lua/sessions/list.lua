@@ -7,14 +7,16 @@ ARGV[1]  name      only the open ones of this participant; "" for all
 ARGV[2]  offset    how many to skip
 ARGV[3]  limit     1 to 500
 
-Returns  {{id, changed_ms, {field, value, ...}, participants}, ...}: participants: how many there are
+Returns  {{id, changed_ms, {field, value, ...}, participants}, ...}: participants: how many there
+         are
 
 A session whose time is over is reported as closed, also if nobody has closed it yet.
 ]]
 --- @include lib/clock
 local offset = tonumber(ARG.offset)
 local key = ARG.name == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARG.name
-local page, rows = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1), {}
+local page = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1)
+local rows = {}
 for i, id in ipairs(page) do
   local participants = 0
   for _, text in ipairs(redis.call('HVALS', KEYS[1] .. 'bus:participants:' .. id)) do

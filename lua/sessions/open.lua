@@ -16,8 +16,8 @@ ARGV[10] until_ms  from now: it is closed then in any case; 0 for never
 ARGV[11...] participants  each: name, role ("" for none)
 
 Returns  {status, name}
-         "ok" | "nobody": `name` has no mailbox | "busy": `name` participates in a thousand sessions already |
-         "crowded": there are too many. If it is not ok, nothing was changed.
+         "ok" | "nobody": `name` has no mailbox | "busy": `name` participates in a thousand sessions
+         already | "crowded": there are too many. If it is not ok, nothing was changed.
 
 Opening it again by the same id has no effect.
 ]]
@@ -32,37 +32,23 @@ for at = ARG_INDEX.participants, #ARGV, 2 do
   if refused then return { refused, ARGV[at] } end
 end
 local until_ms = tonumber(ARG.until_ms)
+-- stylua: ignore
 redis.call(
-  'HSET',
-  KEYS[1] .. 'bus:session:' .. id,
-  'state',
-  'open',
-  'by',
-  ARG.by,
-  'about',
-  ARG.about,
-  'order',
-  ARG.order,
-  'turns',
-  ARG.turns,
-  'most',
-  ARG.most,
-  'people',
-  ARG.people,
-  'idle',
-  ARG.idle_ms,
-  'ttl',
-  ARG.ttl_ms,
-  'until',
-  until_ms > 0 and string.format('%.0f', now + until_ms) or '0',
-  'opened',
-  string.format('%.0f', now),
-  'turn',
-  0,
-  'bytes',
-  0,
-  'next',
-  ARGV[ARG_INDEX.participants] or ''
+  'HSET', KEYS[1] .. 'bus:session:' .. id,
+  'state', 'open',
+  'by', ARG.by,
+  'about', ARG.about,
+  'order', ARG.order,
+  'turns', ARG.turns,
+  'most', ARG.most,
+  'people', ARG.people,
+  'idle', ARG.idle_ms,
+  'ttl', ARG.ttl_ms,
+  'until', until_ms > 0 and string.format('%.0f', now + until_ms) or '0',
+  'opened', string.format('%.0f', now),
+  'turn', 0,
+  'bytes', 0,
+  'next', ARGV[ARG_INDEX.participants] or ''
 )
 local session = load_session(id)
 for at = ARG_INDEX.participants, #ARGV, 2 do

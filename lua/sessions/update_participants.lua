@@ -10,14 +10,18 @@ ARGV[4]  role      in the session; "" for none
 ARGV[5]  from      when joining: 1 to read all turns before, 0 only those from now on
 
 Returns  {status, detail}
-         "ok", detail the number of the last turn | "unknown" there is no such session | "closed", detail why |
-         "nobody": who joins has no mailbox | "busy": they participate in a thousand sessions already |
-         "crowded": there is no room for one more | "stranger": who leaves does not participate
+         "ok", detail the number of the last turn | "unknown" there is no such session | "closed",
+         detail why | "nobody": who joins has no mailbox | "busy": they participate in a thousand
+         sessions already | "crowded": there is no room for one more | "stranger": who leaves does
+         not participate
 
-The others are told by turns of kind joined and left. When the last participant has left, the session is closed.
+The others are told by turns of kind joined and left. When the last participant has left, the
+session is closed.
 ]]
 --- @include sessions/lib/session
-local new_state, name, role = ARG.verb, ARG.name, ARG.role
+local new_state = ARG.verb
+local name = ARG.name
+local role = ARG.role
 local session = close_if_over(load_session(ARG.session))
 if not session then return { 'unknown', '' } end
 local participants_key = KEYS[1] .. 'bus:participants:' .. session.id

@@ -16,6 +16,7 @@ local key = KEYS[1] .. 'spawner:' .. ARG.name
 -- first, as Redis allows it at maxmemory: running fleets must be visible when Redis is full
 redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARG.ttl_ms))
 local current = redis.call('GET', key)
+
 local function belongs_to(instance)
   return instance ~= '' and string.find(current, '"' .. instance .. '"', 1, true)
 end

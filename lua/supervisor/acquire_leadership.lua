@@ -1,12 +1,12 @@
 --[[
-supervisor/acquire_leadership: makes a supervisor the leader if there is none, or renews its lease; shard 0 only.
+supervisor/acquire_leadership: takes the leader's lease if it is free, or renews it; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      of the supervisor; no other process has it
 ARGV[2]  lease_ms  how long it leads unless it calls again
-ARGV[3]  floor     its epoch has to be higher than this: one less than the epoch it has, to keep that; else the
-                   highest it knows of, 0 for none
+ARGV[3]  floor     its epoch has to be higher than this: one less than the epoch it has, to keep
+                   that; else the highest it knows of, 0 for none
 ARGV[4]  settings  JSON: how it would lead
 ARGV[5]  info      JSON: where it runs, for lists
 
@@ -16,13 +16,16 @@ Returns  {leads, name, epoch, left_ms, since_ms, settings}
          since_ms  when it was elected, in milliseconds since 1970
          an error WRONGSTORE <url>: that consensus store elects the leaders
 
-An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a failover lost the last one. A call
-that is repeated after a lost reply returns its own election. After a failover a renewal gives a new epoch (lib/epoch).
+An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a failover lost the
+last one. A call that is repeated after a lost reply returns its own election. After a failover a
+renewal gives a new epoch (lib/epoch).
 ]]
 --- @include lib/layout
 --- @include lib/epoch
 --- @include supervisor/lib/leader
-local name, lease_ms, floor = ARG.name, tonumber(ARG.lease_ms), tonumber(ARG.floor)
+local name = ARG.name
+local lease_ms = tonumber(ARG.lease_ms)
+local floor = tonumber(ARG.floor)
 
 local function write_leader(epoch, since, settings)
   redis.call(

@@ -1,10 +1,11 @@
 --[[
-supervisor/confirm_leader: tells a shard whom the consensus store has elected, and binds the shard to that store.
+supervisor/confirm_leader: binds a shard to a consensus store, and to the leader elected there.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     of its election
-ARGV[2]  server    as supervisor/register_candidate returned it, at a time before the caller's lease ended
+ARGV[2]  server    as supervisor/register_candidate returned it, at a time before the caller's lease
+                   ended
 ARGV[3]  id        of the store
 ARGV[4]  url       of the store, without a password
 ARGV[5]  lease_ms  for how long the caller counts as the leader unless it calls again
@@ -12,15 +13,18 @@ ARGV[6]  name      of the supervisor
 ARGV[7]  on_minority  its setting, see supervisor/report_majority
 ARGV[8]  settings  JSON: how it leads; "" on shards other than 0, which do not name the leader
 
-Returns  1; an error DEPOSED when the epoch is too old or this is another server; WRONGSTORE for another store
+Returns  1; an error DEPOSED when the epoch is too old or this is another server; WRONGSTORE for
+         another store
 
-From here on the shard takes leaders' writes under this epoch only. `server` makes that independent of clocks: a call
-that was delayed past a failover is refused, even by a replica that has missed all later elections.
+From here on the shard takes leaders' writes under this epoch only. `server` makes that independent
+of clocks: a call that was delayed past a failover is refused, even by a replica that has missed all
+later elections.
 ]]
 --- @include lib/epoch
 --- @include supervisor/lib/leader
 --- @include supervisor/lib/majority
-local epoch, name = ARG.epoch, ARG.name
+local epoch = ARG.epoch
+local name = ARG.name
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = invalid_epoch_error(epoch) or wrong_store_error(ARG.id)
@@ -34,17 +38,13 @@ if tonumber(epoch) < least_epoch or not is_same_server then
 end
 if not is_known then redis.call('HDEL', BINDING_KEY, 'copied') end
 redis.call('SET', KEYS[1] .. 'epoch', epoch)
+-- stylua: ignore
 redis.call(
-  'HSET',
-  BINDING_KEY,
-  'id',
-  ARG.id,
-  'url',
-  ARG.url,
-  'epoch',
-  epoch,
-  'on-minority',
-  ARG.on_minority
+  'HSET', BINDING_KEY,
+  'id', ARG.id,
+  'url', ARG.url,
+  'epoch', epoch,
+  'on-minority', ARG.on_minority
 )
 if ARG.settings ~= '' then
   local leader = get_leader()

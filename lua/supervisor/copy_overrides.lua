@@ -1,5 +1,5 @@
 --[[
-supervisor/copy_overrides: copies a page of the operators' overrides for agents from the store; shard 0 only.
+supervisor/copy_overrides: copies a page of agents' overrides from the store; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -20,7 +20,9 @@ HASH agent-overrides keeps them also for agents that Redis does not know now, un
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if tonumber(ARG.copy) ~= binding_number('copying') then return 0 end
 for i = ARG_INDEX.agents, #ARGV, 2 do
-  local name, override, agent = ARGV[i], ARGV[i + 1], load_agent(ARGV[i])
+  local name = ARGV[i]
+  local override = ARGV[i + 1]
+  local agent = load_agent(ARGV[i])
   if override == '{}' then
     redis.call('HDEL', KEYS[1] .. 'agent-overrides', name)
   else

@@ -1,5 +1,5 @@
 --[[
-supervisor/copy_settings: begins to copy the fleet's settings from the store: fleet size and topology; shard 0 only.
+supervisor/copy_settings: copies fleet size and topology from the consensus store; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -14,7 +14,8 @@ ARGV[8]  who       who set it, on one line
 ARGV[9]  why       text on one line
 ARGV[10] summary   the topology in a few words, for the event
 
-Returns  1 go on with supervisor/copy_overrides; 0 Redis has newer settings, nothing was changed; an error WRONGSTORE
+Returns  1 go on with supervisor/copy_overrides; 0 Redis has newer settings, nothing was changed; an
+         error WRONGSTORE
 ]]
 --- @include supervisor/lib/election_mode
 --- @include topology/lib/topology

@@ -1,10 +1,11 @@
 --[[
-supervisor/forget_on_shard: removes workers from a further shard that the leader has declared dead on shard 0.
+supervisor/forget_on_shard: removes workers from another shard that were declared dead on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
-ARGV[2...] workers  each: its name, and its last heartbeat in milliseconds; one with a later heartbeat stays
+ARGV[2...] workers  each: its name, and its last heartbeat in milliseconds; one with a later
+                    heartbeat stays
 
 Returns  how many were removed
 ]]

@@ -6,10 +6,11 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  worker    its name
 ARGV[2]  silence_ms  it must have been silent for so long
 
-Returns  forgotten | alive: it sent a heartbeat lately, nothing was changed | unknown: no such worker
+Returns  forgotten | alive: it sent a heartbeat lately, nothing was changed | unknown: no such
+         worker
 
-Call it on every shard. tasks/release_worker_claims releases its claims. If it does come back, it joins as a new
-incarnation.
+Call it on every shard. tasks/release_worker_claims releases its claims. If it does come back, it
+joins as a new incarnation.
 ]]
 --- @include lib/clock
 local beat = redis.call('ZSCORE', KEYS[1] .. 'workers', ARG.worker)

@@ -1,9 +1,10 @@
 --[[
-supervisor/get_election_mode: returns the consensus store of a shard, and what the shard knows of it.
+supervisor/get_election_mode: returns what a shard knows of its consensus store.
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_ms}; see supervisor/lib/election_mode
+Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_ms}; see
+         supervisor/lib/election_mode
          id, url   empty in lease mode
 ]]
 --- @include lib/clock

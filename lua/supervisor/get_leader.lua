@@ -4,11 +4,12 @@ supervisor/get_leader: returns the leader and the other supervisors; shard 0 onl
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms, info, ...}, now_ms}
-         the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that were silent for four of
-         their leases are not listed
+         the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that
+         were silent for four of their leases are not listed
 ]]
 --- @include supervisor/lib/leader
-local leader, current = get_leader(), {}
+local leader = get_leader()
+local current = {}
 if leader then
   current = {
     leader.name,

@@ -5,12 +5,13 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  cursor    see supervisor/lib/scan_fleet
 
-Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, ...}, expect, writable,
-         read_only}
+Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, ...},
+         expect, writable, read_only}
          info      JSON, as the worker sent it with its heartbeats
          field, value  all of HASH members
          expect, writable  set by an operator, see supervisor/set_fleet_policy; 0 for nothing
-         read_only who made the fleet read-only, when and why, see supervisor/set_read_only; false when nobody did
+         read_only who made the fleet read-only, when and why, see supervisor/set_read_only; false
+                   when nobody did
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/scan_fleet

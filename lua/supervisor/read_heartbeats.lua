@@ -5,33 +5,39 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
 ARGV[2]  seen_ms   `now` of the last call whose reply the caller got, 0 for none
-ARGV[3...]         workers  those whose info it needs
+ARGV[3...] workers  those whose info it needs
 last     cursor    "" to begin, then what the last call returned
 
-Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, heartbeat_ms, ...}, expect, writable}
-         cursor    "" on the last page, which alone has more than infos: so all heartbeats are of one moment
+Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, heartbeat_ms, ...},
+         expect, writable}
+         cursor    "" on the last page, which alone has more than infos: so all heartbeats are of
+                   one moment
          seen      when any leader last read heartbeats, by its own account; 0 for never
          grace_ms  > 0: workers noticed that Redis was away, see tasks/heartbeat
          known     how many workers the member list has
          expect, writable  set by an operator, see supervisor/set_fleet_policy; 0 for nothing
 
-A read counts only when its reply has arrived: a call that waited in the buffer of a paused Redis must not hide the
-pause. So each call says when the last one was.
+A read counts only when its reply has arrived: a call that waited in the buffer of a paused Redis
+must not hide the pause. So each call says when the last one was.
 ]]
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: the fleet is watched when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local PAGE, from, infos = 100, tonumber(table.remove(ARGV)) or ARG_INDEX.workers, {}
+local PAGE = 100
+local from = tonumber(table.remove(ARGV)) or ARG_INDEX.workers
+local infos = {}
 for i = from, math.min(#ARGV, from + PAGE - 1) do
   local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
   if info then
-    infos[#infos + 1], infos[#infos + 2] = ARGV[i], info
+    infos[#infos + 1] = ARGV[i]
+    infos[#infos + 1] = info
   end
 end
 if from + PAGE <= #ARGV then return { tostring(from + PAGE), infos } end
-local members_key, policy_key = KEYS[1] .. 'members', KEYS[1] .. 'policy'
+local members_key = KEYS[1] .. 'members'
+local policy_key = KEYS[1] .. 'policy'
 local seen = tonumber(redis.call('HGET', members_key, '*seen') or '0') or 0
 local last_seen = tonumber(ARG.seen_ms)
 if last_seen > seen then redis.call('HSET', members_key, '*seen', ARG.seen_ms) end

@@ -1,5 +1,5 @@
 --[[
-supervisor/register_candidate: lists a supervisor that uses a consensus store, and returns what it needs to lead.
+supervisor/register_candidate: lists a supervisor of a consensus store, and prepares it to lead.
 
 KEYS[1]  root      prefix of every key of the shard
 

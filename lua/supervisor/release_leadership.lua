@@ -1,5 +1,5 @@
 --[[
-supervisor/release_leadership: unregisters a supervisor that shuts down, and hands over if it leads; shard 0 only.
+supervisor/release_leadership: unregisters a supervisor, and hands over if it leads; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -7,8 +7,8 @@ ARGV[1]  name      of the supervisor
 
 Returns  1 it was the leader; 0 it was not
 
-A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead of when the lease
-ends. The leadership of others is not touched.
+A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead
+of when the lease ends. The leadership of others is not touched.
 ]]
 --- @include supervisor/lib/leader
 local TOKEN_MS = 10000

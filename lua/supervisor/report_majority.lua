@@ -1,5 +1,5 @@
 --[[
-supervisor/report_majority: makes a shard read-only while nobody who uses it reaches a majority of the voters.
+supervisor/report_majority: makes a shard read-only while nobody reaches a majority of the voters.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,8 +11,8 @@ ARGV[5]  who       the caller: one word
 
 Returns  1 the shard is read-only for lack of a majority; else 0
 
-It stays writable if its last leader had on_minority = continue, or an operator has ended this read-only mode. An
-operator's own read-only mode is not touched.
+It stays writable if its last leader had on_minority = continue, or an operator has ended this
+read-only mode. An operator's own read-only mode is not touched.
 ]]
 --- @include supervisor/lib/majority
 -- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again

@@ -4,8 +4,9 @@ supervisor/set_fleet_policy: stores an operator's setting for the whole fleet; s
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for an operator
-ARGV[2]  field     expect: how many workers there should be | writable: 1, the leader must not make the fleet
-                   read-only until all workers have been reachable once; then it deletes this
+ARGV[2]  field     expect: how many workers there should be | writable: 1, the leader must not make
+                   the fleet read-only until all workers have been reachable once; then it deletes
+                   this
 ARGV[3]  value     a whole number; 0 deletes the setting
 
 Returns  1; an error WRONGSTORE <url> for `expect`: that consensus store keeps it

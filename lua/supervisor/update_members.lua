@@ -15,15 +15,16 @@ Returns  {result, ...}  ok
          alive     (dead) it has sent a heartbeat since, and nothing was changed
          unknown   (set, dead) it is not in the member list: an operator has removed it
 
-A dead worker is unregistered, so its next heartbeat, if there is one, returns known 0, and it joins again as a new
-incarnation. Its claims end with their leases.
+A dead worker is unregistered, so its next heartbeat, if there is one, returns known 0, and it joins
+again as a new incarnation. Its claims end with their leases.
 ]]
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: the member list is kept up to date when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local members_key, workers = KEYS[1] .. 'members', KEYS[1] .. 'workers'
+local members_key = KEYS[1] .. 'members'
+local workers = KEYS[1] .. 'workers'
 local replies = {}
 
 local function remove_if_silent(worker, last_seen_ms)

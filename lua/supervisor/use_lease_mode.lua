@@ -1,5 +1,5 @@
 --[[
-supervisor/use_lease_mode: returns a shard to lease mode, unless a leader of its consensus store leads.
+supervisor/use_lease_mode: returns a shard to lease mode, unless its consensus store has a leader.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -7,8 +7,9 @@ Returns  {changed, leader}
          changed   1 it was bound to a store; 0 it was not, or there is a leader
          leader    the name of that leader; else ""
 
-Topology, fleet size and overrides stay as they are, and the next store adopts them. A shard that is not bound notes
-the choice too: it may have been emptied, and a store may still have its former settings.
+Topology, fleet size and overrides stay as they are, and the next store adopts them. A shard that is
+not bound notes the choice too: it may have been emptied, and a store may still have its former
+settings.
 ]]
 --- @include lib/epoch
 --- @include supervisor/lib/leader
@@ -17,7 +18,8 @@ local is_bound = redis.call('HEXISTS', BINDING_KEY, 'id') == 1
 if not is_bound and binding_number('unbound') > 0 then return { 0, '' } end
 local leader = is_bound and get_leader()
 if leader then return { 0, leader.name } end
-redis.call('UNLINK', BINDING_KEY, KEYS[1] .. 'agent-overrides') -- first, as Redis allows it at maxmemory
+-- first, as Redis allows it at maxmemory
+redis.call('UNLINK', BINDING_KEY, KEYS[1] .. 'agent-overrides')
 local epoch = string.format('%.0f', math.max(current_epoch() + 1, now_us))
 redis.call('HSET', BINDING_KEY, 'unbound', epoch)
 if not is_bound then return { 0, '' } end

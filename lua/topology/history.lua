@@ -3,7 +3,8 @@ topology/history: returns the last versions of the topology, newest first; shard
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  cursor    "" to begin, then what the last call returned; a page has one version, which may be large
+ARGV[1]  cursor    "" to begin, then what the last call returned; a page has one version, which may
+                   be large
 
 Returns  {cursor, {{version, at_ms, who, why, text}, ...}}: up to 32, including the current one
 ]]

@@ -1,5 +1,5 @@
 --[[
-topology/set: changes the topology of the agents, if it is still the version that the caller saw; shard 0 only.
+topology/set: changes the topology of the agents, if it has the expected version; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -21,7 +21,8 @@ The version grows even when a topology is deleted, so that everybody with an old
 --- @include lib/epoch
 --- @include topology/lib/topology
 local REMEMBERED_MS = 60000
-local key, nonce_key = KEYS[1] .. 'topology', KEYS[1] .. 'event-nonce:topology:' .. ARG.nonce
+local key = KEYS[1] .. 'topology'
+local nonce_key = KEYS[1] .. 'event-nonce:topology:' .. ARG.nonce
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', key)
 local refused = stale_epoch_error(ARG.epoch)

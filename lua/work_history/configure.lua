@@ -1,5 +1,5 @@
 --[[
-work_history/configure: sets or deletes a rule for events, or the head start of better agents; shard 0 only.
+work_history/configure: changes a rule for events, or the head start of better agents; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -8,10 +8,12 @@ ARGV[2]  value     JSON; "" deletes it
 
 Returns  1, or 0 when there are 100 rules already
 
-A field holds "<since_ms> <value>". A rule that is replaced keeps its time, so that no unread event is left out.
+A field holds "<since_ms> <value>". A rule that is replaced keeps its time, so that no unread event
+is left out.
 ]]
 --- @include lib/clock
-local RULES_MAX, key = 100, KEYS[1] .. 'recorder:settings'
+local RULES_MAX = 100
+local key = KEYS[1] .. 'recorder:settings'
 if ARG.value == '' then
   redis.call('HDEL', key, ARG.field)
   return 1

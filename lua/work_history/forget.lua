@@ -1,25 +1,31 @@
 --[[
-work_history/forget: removes the summaries of a task, and leaves a tombstone for its outcome; shard 0 only.
+work_history/forget: removes the summaries of a task, and leaves a tombstone; shard 0 only.
 
-The tombstone hides the task's record from past work, and keeps a leader that is behind from storing the summary later.
+The tombstone hides the task's record from past work, and keeps a leader that is behind from storing
+the summary later.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     of this call
 ARGV[2]  id        of the task
-ARGV[3]  version   of the task at that outcome; later summaries stay | "" removes all, and leaves no tombstone
+ARGV[3]  version   of the task at that outcome; later summaries stay | "" removes all, and leaves no
+                   tombstone
 
 Returns  1 if a summary was removed or the tombstone is new, else 0
 ]]
 --- @include memory/lib/memory
 local TOMBSTONES_MAX = 10000
-local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
+local summaries = KEYS[1] .. 'task-summaries'
+local summary_times = KEYS[1] .. 'task-summaries:times'
 local tombstones = KEYS[1] .. 'task-summaries:forgotten'
-local nonce, id, version = ARG.nonce, ARG.id, tonumber(ARG.version)
+local nonce = ARG.nonce
+local id = ARG.id
+local version = tonumber(ARG.version)
 local changed = memory.earlier_result(nonce)
 if changed then return changed end
 
-redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX) -- first, as Redis allows it at maxmemory
+-- first, as Redis allows it at maxmemory
+redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX)
 changed = 0
 if version then
   changed = redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARG.version)
@@ -27,7 +33,8 @@ end
 local stored = redis.call('HGETALL', summaries) -- at most 2,000
 for at = 1, #stored, 2 do
   -- A summary is '<ms> ["<task id>", ..., <version>]'.
-  local field, text = stored[at], stored[at + 1]
+  local field = stored[at]
+  local text = stored[at + 1]
   if
     string.match(text, '^%d+ %["(%w+)"') == id
     and (not version or tonumber(string.match(text, '(%d+)%]$') or 0) <= version)

@@ -1,7 +1,8 @@
 --[[
-work_history/record: stores the entries, runs and summaries of some events, and moves the cursor past them; shard 0 only.
+work_history/record: stores what some events add to the history, and moves the cursor; shard 0 only.
 
-All is done at once, and only from the position that the caller has read, so no event is recorded twice or left out.
+All is done at once, and only from the position that the caller has read, so no event is recorded
+twice or left out.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,28 +11,35 @@ ARGV[2]  shard     whose events these are | "plans" for snapshots of plans
 ARGV[3]  after     the cursor as the caller has read it; "" if there was none
 ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
-ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; each replaces an older one
-                   of the same agent, task, event and tenant, unless work_history/forget has left a tombstone for it
+ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; each replaces an older
+                   one of the same agent, task, event and tenant, unless work_history/forget has
+                   left a tombstone for it
 ARGV[7...] entries  for each the 13 arguments of memory/add
 
-Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
+Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change
+         nothing
 ]]
 --- @include lib/epoch
 --- @include memory/lib/memory_add
-local RUNS_KEPT, RECORDS_MAX = 32, 2000
+local RUNS_KEPT = 32
+local RECORDS_MAX = 2000
 local OUTCOMES = '([' .. STATE.SUCCEEDED .. STATE.FAILED .. ']+)'
 local cursors = KEYS[1] .. 'recorder:cursors'
-local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
-local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
+local records = KEYS[1] .. 'track-records'
+local times = KEYS[1] .. 'track-records:times'
+local summaries = KEYS[1] .. 'task-summaries'
+local summary_times = KEYS[1] .. 'task-summaries:times'
 local tombstones = KEYS[1] .. 'task-summaries:forgotten'
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 if (redis.call('HGET', cursors, ARG.shard) or '') ~= ARG.after then return 'moved' end
 
-local entries, size = {}, 0
+local entries = {}
+local size = 0
 for at = ARG_INDEX.entries, #ARGV, #ADDITION_FIELDS do
   local addition = read_addition(ARGV, at)
-  entries[#entries + 1], size = addition, size + #addition.body
+  entries[#entries + 1] = addition
+  size = size + #addition.body
 end
 if entries[1] then
   if not memory.fits(size, #entries) then return 'full' end
@@ -71,7 +79,8 @@ for field, ms, outcomes in string.gmatch(ARG.runs, '(%S+ %S+) (%d+) ' .. OUTCOME
   keep(records, times, field, ms, string.sub(before .. outcomes, -RUNS_KEPT))
 end
 for field, ms, text in string.gmatch(ARG.summaries, '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
-  local before_ms = tonumber(redis.call('ZSCORE', summary_times, field) or 0) -- another shard may be ahead
+  -- another shard may be ahead
+  local before_ms = tonumber(redis.call('ZSCORE', summary_times, field) or 0)
   if tonumber(ms) >= before_ms and not is_forgotten(text) then
     keep(summaries, summary_times, field, ms, text)
   end

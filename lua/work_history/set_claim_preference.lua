@@ -1,5 +1,5 @@
 --[[
-work_history/set_claim_preference: tells a shard for ten seconds which workers leave new tasks to which others.
+work_history/set_claim_preference: says for ten seconds which workers leave new tasks to others.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -75,9 +75,9 @@ BUGS: Final = {
         frozenset({"limit", "repaired"}),
     ),
     "ack-on-delivery": PlantedBug(
-        "lua/bus/ack_and_receive.lua",
-        "  add_batch(group, stream, 1, entries)\n",
-        "  add_batch(group, stream, 1, entries)\n"
+        "lua/bus/lib/read_unread.lua",
+        "  add_batch(receiver, group, stream, 1, entries)\n",
+        "  add_batch(receiver, group, stream, 1, entries)\n"
         "  for _, entry in ipairs(entries) do\n"
         "    redis.call('XACK', key, group, entry[1])\n"
         "    release_messages(group, stream, { entry[1] }, '0')\n"
@@ -103,13 +103,13 @@ BUGS: Final = {
         frozenset({"session"}),
     ),
     "concurrent-turns": PlantedBug(
-        "lua/bus/ack_and_receive.lua",
+        "lua/bus/lib/read_unread.lua",
         "    if pending.err or pending[1] > 0 then\n",
         "    if pending.err or pending[1] > 0 and not in_session then\n",
         frozenset({"session"}),
     ),
     "short-visibility": PlantedBug(
-        "lua/bus/ack_and_receive.lua",
+        "lua/bus/lib/receiver.lua",
         "now + hold_ms",
         "now + (is_session(stream) and 1 or hold_ms)",
         frozenset({"concurrent"}),
@@ -132,14 +132,14 @@ BUGS: Final = {
     ),
     "no-priority": PlantedBug(
         "lua/bus/lib/group.lua",
-        "LANE_RANK = { c = 0, n = 2251799813685248,",
-        "LANE_RANK = { c = 9007199254740992, n = 2251799813685248,",
+        "[LANE.CRITICAL] = 0,",
+        "[LANE.CRITICAL] = 9007199254740992,",
         frozenset({"priority"}),
     ),
     "no-capacity": PlantedBug(
-        "lua/bus/lib/channel.lua",
-        "return lane == 'c' and 1.1 or lane == 'l' and 0.8 or 1\n",
-        "return lane == 'c' and 1.1 or 9\n",
+        "lua/bus/publish.lua",
+        "if lane == LANE.LOW then share = 0.8 end",
+        "if lane ~= LANE.CRITICAL then share = 9 end",
         frozenset({"capacity"}),
     ),
     "no-epoch": PlantedBug(
@@ -186,8 +186,9 @@ BUGS: Final = {
     ),
     "unhandled-is-rejected": PlantedBug(
         "lua/bus/lib/redelivery.lua",
-        "  if verdict == 'r' or verdict == 'p' then\n",
-        "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
+        "  if kind == SETTLEMENT.RETURN or kind == SETTLEMENT.DEFER then\n",
+        "  if kind == SETTLEMENT.DEFER then kind = SETTLEMENT.DEAD_LETTER end\n"
+        "  if kind == SETTLEMENT.RETURN then\n",
         frozenset({"unread"}),
     ),
     "first-steps-not-replayed": PlantedBug(
@@ -216,8 +217,8 @@ BUGS: Final = {
     ),
     "plan-drops-delta": PlantedBug(
         "lua/plans/exchange.lua",
-        "= append_delta(last, delta)",
-        "= append_delta(last, now % 2 == 0 and '' or delta)",
+        "= append_delta(plan, last, delta)",
+        "= append_delta(plan, last, now % 2 == 0 and '' or delta)",
         frozenset({"converged", "edit-lost"}),
     ),
     "plan-repeats-edits": PlantedBug(
@@ -228,8 +229,8 @@ BUGS: Final = {
     ),
     "plan-repeats-conflicts": PlantedBug(
         "lua/plans/add_conflicts.lua",
-        "    redis.call('SADD', ids, ARGV[at]) == 1\n",
-        "    redis.call('SADD', ids, ARGV[at]) >= 0\n",
+        "redis.call('SADD', ids, id) == 1\n",
+        "redis.call('SADD', ids, id) >= 0\n",
         frozenset({"conflict"}),
     ),
     "memory-cold-is-new": PlantedBug(

@@ -7,14 +7,17 @@ HASH agents holds a record for each known agent:
   <the agent's own profile: JSON>
   <an operator's override: JSON, stronger than the line above>
 
-version counts the changes of these two lines, from 1; kind is an AGENT_KIND. Each change of an agent, and each time it comes or leaves, takes the next revision of the whole registry, a
-number that only grows, in microseconds, even when a failover lost the last one. ZSET agents:moved ranks names by their
-revision, deleted ones included: a client with an older view asks for what changed since.
+version counts the changes of these two lines, from 1; kind is an AGENT_KIND. Each change of an
+agent, and each time it comes or leaves, takes the next revision of the whole registry, a number
+that only grows, in microseconds, even when a failover lost the last one. ZSET agents:moved ranks
+names by their revision, deleted ones included: a client with an older view asks for what changed
+since.
 
-Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-workers` (<agent> <worker>) and
-`worker-agents` (<worker> <agent>). A pair counts while its worker is known, so a crash needs no write. HASH
-external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside workers, HASH offline-agents since when agents are
-offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is replaced.
+Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-workers` (<agent>
+<worker>) and `worker-agents` (<worker> <agent>). A pair counts while its worker is known, so a
+crash needs no write. HASH external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside
+workers, HASH offline-agents since when agents are offline, HASH stand-ins
+`<stand-in> <who> <since_ms>` by the agent that is replaced.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event
@@ -69,7 +72,8 @@ local function write_agent(name, agent)
   note_changed(name)
 end
 
--- A consensus store may have an override for an agent that Redis has lost, see supervisor/copy_overrides.
+-- A consensus store may have an override for an agent that Redis has lost, see
+-- supervisor/copy_overrides.
 local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end
@@ -79,7 +83,9 @@ local function set_profile(name, agent, profile, kind, who)
   if agent and agent.profile == profile and agent.kind == kind then return agent, false end
   local is_known = agent ~= nil
   agent = agent or new_agent(name)
-  agent.version, agent.profile, agent.kind = agent.version + 1, profile, kind
+  agent.version = agent.version + 1
+  agent.profile = profile
+  agent.kind = kind
   write_agent(name, agent)
   if is_known then
     add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who)
@@ -88,7 +94,8 @@ local function set_profile(name, agent, profile, kind, who)
 end
 
 local function set_override(name, agent, override, who)
-  agent.version, agent.override = agent.version + 1, override
+  agent.version = agent.version + 1
+  agent.override = override
   write_agent(name, agent)
   add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who)
 end
@@ -105,7 +112,9 @@ end
 -- Returns the second words of the pairs that begin with `first`; all of them without a limit.
 local function paired_with(key, first, limit)
   -- '!' is the character after the space.
-  local from, to, seconds = '[' .. first .. ' ', '(' .. first .. '!', {}
+  local from = '[' .. first .. ' '
+  local to = '(' .. first .. '!'
+  local seconds = {}
   for _, pair in ipairs(redis.call('ZRANGEBYLEX', key, from, to, 'LIMIT', 0, limit or -1)) do
     seconds[#seconds + 1] = string.sub(pair, #first + 2)
   end

@@ -13,22 +13,25 @@ breakers/lib/breaker: reads and changes a circuit breaker, HASH breaker:<subject
   set       thresholds, if it has its own, in the form of THRESHOLDS below
   who, why  who forced it, and the reason of the last change
 
-THRESHOLDS: failures, share of calls that must be failures, least calls in the window, window_ms, recovery_ms,
-trial calls when half-open.
-`coordq/fleet/breakers/model.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
-written. A breaker that was not written for a day expires, unless it is forced or has its own thresholds.
+THRESHOLDS: failures, share of calls that must be failures, least calls in the window, window_ms,
+recovery_ms, trial calls when half-open. `coordq/fleet/breakers/model.py` has the same defaults.
+ZSET breakers ranks all subjects by when they were last written. A breaker that was not written for
+a day expires, unless it is forced or has its own thresholds.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event
 local THRESHOLDS = '5 0.5 5 60000 30000 3'
-local TENTHS, KEPT_MS = 10, 86400000
+local TENTHS = 10
+local KEPT_MS = 86400000
 
 -- Loads the breaker of a subject. read_only: the caller will not change it.
 local function load_breaker(subject, read_only)
   local key = KEYS[1] .. 'breaker:' .. subject
-  -- first, as Redis allows it at maxmemory: calls are protected, and operators can act, when Redis is full
+  -- first, as Redis allows it at maxmemory: calls are protected, and operators can act, when Redis
+  -- is full
   if not read_only then redis.call('PERSIST', key) end
-  local breaker, flat = {}, redis.call('HGETALL', key)
+  local breaker = {}
+  local flat = redis.call('HGETALL', key)
   for i = 1, #flat, 2 do
     breaker[flat[i]] = flat[i + 1]
   end
@@ -56,7 +59,8 @@ local function load_breaker(subject, read_only)
       local number, calls, failures =
         string.match(breaker[BREAKER_FIELD.BUCKET .. i] or '', '^(%d+) (%d+) (%d+)$')
       if number and tonumber(number) > tenth - TENTHS and tonumber(number) <= tenth then
-        all_calls, all_failures = all_calls + calls, all_failures + failures
+        all_calls = all_calls + calls
+        all_failures = all_failures + failures
       end
     end
     return all_calls, all_failures
@@ -67,7 +71,8 @@ local function load_breaker(subject, read_only)
     local number, old_calls, old_failures =
       string.match(breaker[field] or '', '^(%d+) (%d+) (%d+)$')
     if tonumber(number or -1) ~= tenth then
-      old_calls, old_failures = 0, 0
+      old_calls = 0
+      old_failures = 0
     end
     breaker[field] = string.format('%d %d %d', tenth, old_calls + calls, old_failures + failures)
     breaker.set_fields(field, breaker[field])
@@ -103,7 +108,8 @@ local function load_breaker(subject, read_only)
     for _, field in ipairs(obsolete) do
       breaker[field] = nil
     end
-    breaker.state, breaker.why = state, why
+    breaker.state = state
+    breaker.why = why
     breaker.set_fields('state', state, 'since', string.format('%.0f', now), 'why', why)
     if state == 'open' then
       breaker['until'] = string.format('%.0f', now + breaker.recovery_ms)

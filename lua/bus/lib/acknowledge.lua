@@ -1,8 +1,8 @@
 --[[
 bus/lib/acknowledge: ends the delivery of messages to a group: acknowledged, or made dead letters.
 
-Groups can also read the stream events, as streams whose names begin with LANE.EVENTS. Its entries are never deleted here,
-because others read them too.
+Groups can also read the stream events, as streams whose names begin with LANE.EVENTS. Its entries
+are never deleted here, because others read them too.
 ]]
 --- @include bus/lib/channel
 --- @include bus/lib/group
@@ -15,7 +15,9 @@ end
 
 -- Whether a turn of a session is for a group: see sessions/lib/session.
 local function is_addressed_to(group, fields)
-  local name, recipients, speaker = string.sub(group, 2), '*', ''
+  local name = string.sub(group, 2)
+  local recipients = '*'
+  local speaker = ''
   local AFTER_BODY = 5 -- the header and the body come first
   for i = AFTER_BODY, #fields, 2 do
     if fields[i] == ENTRY_FIELD.RECIPIENTS then
@@ -28,15 +30,18 @@ local function is_addressed_to(group, fields)
     and (recipients == '*' or string.find(recipients, ' ' .. name .. ' ', 1, true) ~= nil)
 end
 
--- Whether a turn after `id` may be for a group. Mostly there is none, or only its own answer: then nobody is woken.
+-- Whether a turn after `id` may be for a group. Mostly there is none, or only its own answer: then
+-- nobody is woken.
 local function may_have_next_turn(group, stream, id)
   local later = redis.pcall('XRANGE', stream_key(stream), '(' .. id, '+', 'COUNT', 2)
   return #later > 1 or #later == 1 and is_addressed_to(group, later[1][2])
 end
 
--- The group is done with entries that it held and has acknowledged; sizes, total: see remove_acknowledged.
+-- The group is done with entries that it held and has acknowledged; sizes, total: see
+-- remove_acknowledged.
 local function release_messages(group, stream, ids, sizes, total)
-  local members, prefix = {}, stream .. ' '
+  local members = {}
+  local prefix = stream .. ' '
   for i = 1, #ids do
     members[i] = prefix .. ids[i]
   end
@@ -72,6 +77,6 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
     end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
-  budget = budget - 10
+  spend_work(10)
   release_messages(group, stream, { id }, fields and tostring(size_of(fields)) or '0')
 end

@@ -1,8 +1,10 @@
 --[[
-bus/lib/announcement: lists a stream as unread for the groups of a channel that has many, over several calls.
+bus/lib/announcement: tells the many groups of a channel of new messages, over several calls.
 
-HASH bus:announcements: "<stream> <entry>" -> the cursor of a scan of bus:channel-groups:<channel>. The publisher goes on
-until its announcement is done. Consumers help with any that they find, so it is also done if the publisher dies.
+HASH bus:announcements: "<stream> <entry>" -> the cursor of a scan of bus:channel-groups:<channel>.
+  The publisher goes on
+until its announcement is done. Consumers help with any that they find, so it is also done if the
+publisher dies.
 ]]
 --- @include bus/lib/group
 -- Lists the stream for the next groups. Returns whether the announcement is done.
@@ -16,7 +18,7 @@ local function continue_announcement(name)
     for i = 1, #groups, 2 do
       mark_unread(groups[i], stream, 1)
     end
-    budget = budget - #groups
+    spend_work(#groups)
     if next_cursor ~= '0' then
       redis.call('HSET', key, name, next_cursor)
       return false

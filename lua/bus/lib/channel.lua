@@ -13,13 +13,13 @@ HASH bus:ch:<channel> has the fields of CHANNEL_FIELD, and these:
   in, out          how many messages were published and removed
   checked, checks  when and how often bus/lib/drop_inactive_groups has checked its groups
 HASH bus:channel-groups:<channel>: group -> its MEMBERSHIP
-HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not acknowledged it yet, for entries that
-  more than one group gets; an entry that is not listed waits for one.
+HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not acknowledged it yet, for
+  entries that more than one group gets; an entry that is not listed waits for one.
 
 load_channel reads a channel once in a call. Whoever changes its counters sets `filled` or `freed`,
 and write_channels stores those channels at the end.
 ]]
---- @include lib/work_budget
+--- @include lib/work
 --- @include lib/clock
 local ENTRY_BYTES = 100 -- counted for each entry, in addition to its header and body
 local channels = {}
@@ -63,10 +63,14 @@ local function count_entries(channel)
   return total
 end
 
--- Returns how many entries of a channel to read at once, so that their bytes fit into the budget.
+-- Returns how many entries of a channel to read at once, so that their bytes fit into the work
+-- left.
 local function read_limit(name, wanted)
   local largest = tonumber(redis.call('HGET', KEYS[1] .. 'bus:ch:' .. name, 'largest') or 0) or 0
-  return math.max(1, math.min(wanted, 128, math.floor(budget * COMMAND_BYTES / (largest + 1))))
+  return math.max(
+    1,
+    math.min(wanted, 128, math.floor(work_left * WORK.BYTES_PER_UNIT / (largest + 1)))
+  )
 end
 
 -- Whether a stream holds the turns of a session, which are kept as long as the session.
@@ -82,10 +86,12 @@ local function parse_numbers(text)
   return numbers
 end
 
--- Deletes entries that no group needs any more. If only one group reads the channel, everything before the first
--- entry that it holds can be trimmed: whole nodes of the stream at once.
+-- Deletes entries that no group needs any more. If only one group reads the channel, everything
+-- before the first entry that it holds can be trimmed: whole nodes of the stream at once.
 local function delete_entries(group, stream, channel, ids)
-  local MANY, key, removed = 16, KEYS[1] .. 'bus:s:' .. stream, 0
+  local MANY = 16
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  local removed = 0
   if #ids >= MANY then
     local groups = redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. channel.name)
     if #groups == 1 and groups[1] == group then
@@ -99,14 +105,20 @@ local function delete_entries(group, stream, channel, ids)
   return removed
 end
 
--- Notes that one more group is done with some entries, and deletes those that no group needs any more. sizes:
--- "number number ...", bytes of their fields. total: the sum of these, if it is known.
+-- Notes that one more group is done with some entries, and deletes those that no group needs any
+-- more. sizes: "number number ...", bytes of their fields. total: the sum of these, if it is known.
 local function remove_acknowledged(group, stream, ids, sizes, total)
   if is_session(stream) then return end
-  local lane, channel = string.sub(stream, 1, 1), load_channel(string.sub(stream, 2))
-  local pending_key, unneeded, bytes = KEYS[1] .. 'bus:pending-acks:' .. channel.name, ids, 0
+  local lane = string.sub(stream, 1, 1)
+  local channel = load_channel(string.sub(stream, 2))
+  local pending_key = KEYS[1] .. 'bus:pending-acks:' .. channel.name
+  local unneeded = ids
+  local bytes = 0
   if redis.call('EXISTS', pending_key) == 1 then
-    local fields, updates, obsolete, numbers = {}, {}, {}, parse_numbers(sizes)
+    local fields = {}
+    local updates = {}
+    local obsolete = {}
+    local numbers = parse_numbers(sizes)
     unneeded = {}
     for i, id in ipairs(ids) do
       fields[i] = lane .. id
@@ -133,25 +145,29 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
   end
   if #unneeded == 0 then return end
   local removed = delete_entries(group, stream, channel, unneeded)
-  channel.removed, channel.used_bytes, channel.freed =
-    channel.removed + removed, math.max(0, channel.used_bytes - bytes), true
+  channel.removed = channel.removed + removed
+  channel.used_bytes = math.max(0, channel.used_bytes - bytes)
+  channel.freed = true
 end
 
 -- New entries are kept until each of several groups has acknowledged them.
 local function set_pending_acks(channel, lane, ids, groups)
   if groups < 2 then return end
-  local fields, amount = {}, string.format('%d', groups)
+  local fields = {}
+  local amount = string.format('%d', groups)
   for i, id in ipairs(ids) do
-    fields[2 * i - 1], fields[2 * i] = lane .. id, amount
+    fields[2 * i - 1] = lane .. id
+    fields[2 * i] = amount
   end
   redis.call('HSET', KEYS[1] .. 'bus:pending-acks:' .. channel.name, unpack(fields))
 end
 
--- Wakes publishers that wait for room with tokens, for each lane apart, if any of them asked lately; they ask again
--- at least every two seconds. Publishers of normal and low messages are woken in bulk, when a fifth of the capacity
--- is free.
+-- Wakes publishers that wait for room with tokens, for each lane apart, if any of them asked
+-- lately; they ask again at least every two seconds. Publishers of normal and low messages are
+-- woken in bulk, when a fifth of the capacity is free.
 local function wake_publishers(channel)
-  local WANTED_MS, TOKENS_MAX = 2500, 64
+  local WANTED_MS = 2500
+  local TOKENS_MAX = 64
   local entries
   for lane, full_at in pairs(channel.full_at) do
     if now - full_at <= WANTED_MS then
@@ -160,7 +176,8 @@ local function wake_publishers(channel)
       entries = entries or count_entries(channel)
       local has_free_bytes = channel.used_bytes < channel.max_bytes * share or entries == 0
       if has_free_bytes and entries < channel.max_entries * share then
-        local key, tokens = KEYS[1] .. 'bus:space:' .. lane .. channel.name, {}
+        local key = KEYS[1] .. 'bus:space:' .. lane .. channel.name
+        local tokens = {}
         for i = 1, TOKENS_MAX - redis.call('LLEN', key) do
           tokens[i] = '1'
         end
@@ -174,31 +191,33 @@ end
 local function write_channels()
   for name, channel in pairs(channels) do
     if channel.freed or channel.filled then
+      -- stylua: ignore
       redis.call(
-        'HSET',
-        KEYS[1] .. 'bus:ch:' .. name,
-        CHANNEL_FIELD.USED_BYTES,
-        string.format('%d', channel.used_bytes),
-        'in',
-        string.format('%d', channel.published),
-        'out',
-        string.format('%d', channel.removed),
-        'largest',
-        string.format('%d', math.min(channel.largest, channel.used_bytes))
+        'HSET', KEYS[1] .. 'bus:ch:' .. name,
+        CHANNEL_FIELD.USED_BYTES, string.format('%d', channel.used_bytes),
+        'in', string.format('%d', channel.published),
+        'out', string.format('%d', channel.removed),
+        'largest', string.format('%d', math.min(channel.largest, channel.used_bytes))
       )
       if channel.freed then wake_publishers(channel) end
     end
   end
 end
 
--- Returns the header and the body of an entry, when it expires, and its original channel; "" for what it lacks.
+-- Returns the header and the body of an entry, when it expires, and its original channel; "" for
+-- what it lacks.
 local function split_fields(fields)
-  local header, body, expires_at, channel = '', '', '', ''
+  local header = ''
+  local body = ''
+  local expires_at = ''
+  local channel = ''
   for i = 1, #fields, 2 do
-    local name, value = fields[i], fields[i + 1]
+    local name = fields[i]
+    local value = fields[i + 1]
     if name == ENTRY_FIELD.COMPACT then
       local at = string.find(value, '\n', 1, true) or #value + 1
-      header, body = string.sub(value, 1, at - 1), string.sub(value, at + 1)
+      header = string.sub(value, 1, at - 1)
+      body = string.sub(value, at + 1)
     elseif name == ENTRY_FIELD.HEADER then
       header = value
     elseif name == ENTRY_FIELD.BODY or name == ENTRY_FIELD.EVENTS then

@@ -11,29 +11,17 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   local header, body, _, original = split_fields(fields)
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
+  -- stylua: ignore
   redis.call(
-    'XADD',
-    KEYS[1] .. 'bus:dead',
-    'MAXLEN',
-    '~',
-    DEAD_MAX,
-    '*',
-    DEAD_FIELD.GROUP,
-    group,
-    DEAD_FIELD.CHANNEL,
-    original ~= '' and original or channel,
-    DEAD_FIELD.LANE,
-    lane,
-    DEAD_FIELD.REASON,
-    reason,
-    DEAD_FIELD.DELIVERIES,
-    attempts,
-    DEAD_FIELD.HEADER,
-    header,
-    DEAD_FIELD.BODY,
-    body,
-    DEAD_FIELD.TRACEBACK,
-    traceback
+    'XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*',
+    DEAD_FIELD.GROUP, group,
+    DEAD_FIELD.CHANNEL, original ~= '' and original or channel,
+    DEAD_FIELD.LANE, lane,
+    DEAD_FIELD.REASON, reason,
+    DEAD_FIELD.DELIVERIES, attempts,
+    DEAD_FIELD.HEADER, header,
+    DEAD_FIELD.BODY, body,
+    DEAD_FIELD.TRACEBACK, traceback
   )
   spend_work(4 + (#header + #body + #traceback) / WORK.BYTES_PER_UNIT)
   if group ~= '' then change_counter(group, 'dead', 1) end

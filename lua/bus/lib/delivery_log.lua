@@ -1,20 +1,31 @@
 --[[
 bus/lib/delivery_log: records for which groups messages were stored, and which groups gave them up.
 
-Acknowledgements write nothing: a group has acknowledged what it has read, does not hold, and has not given up.
-STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM bus:delivery-log:older, which
+Acknowledgements write nothing: a group has acknowledged what it has read, does not hold, and has
+not given up.
+STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM
+  bus:delivery-log:older, which
 keeps 64 of them. Both expire a day after their last change, so a line never outlives a later one.
 
-A line: "\t<message id>\t<entry>" for each message, then "\t\r<what> <stream> <group>,<group>... <reason>\n".
-what: published, requeued, dead or dropped. Messages that were published together mostly have consecutive entries, and
-ids that differ in their last two characters. Then only these two are written, after the id of the first.
+A line: "\t<message id>\t<entry>" for each message, then "\t\r<what> <stream> <group>,<group>...
+<reason>\n". what: published, requeued, dead or dropped. Messages that were published together
+mostly have consecutive entries, and ids that differ in their last two characters. Then only these
+two are written, after the id of the first.
 ]]
 -- ids: of the entries. headers: their envelopes, which begin with the id of the message.
 local function log_deliveries(what, stream, groups, ids, headers, reason)
-  local LOG_PAGE_BYTES, PAGES_MAX, KEPT_MS, REASON_MAX = 65536, '64', '86400000', 200
+  local LOG_PAGE_BYTES = 65536
+  local PAGES_MAX = '64'
+  local KEPT_MS = '86400000'
+  local REASON_MAX = 200
   -- A header begins with {"i":"<message id>". The stem is that id without its last two characters.
-  local ID_START, STEM_END, ID_END = 7, 26, 28
-  local key, parts, sub, size = KEYS[1] .. 'bus:delivery-log', {}, string.sub, 0
+  local ID_START = 7
+  local STEM_END = 26
+  local ID_END = 28
+  local key = KEYS[1] .. 'bus:delivery-log'
+  local parts = {}
+  local sub = string.sub
+  local size = 0
   local last_stem
   for i = 1, #ids do
     local stem = what == 'published' and sub(headers[i], ID_START, STEM_END)
@@ -31,7 +42,8 @@ local function log_deliveries(what, stream, groups, ids, headers, reason)
       last_stem = stem
     end
   end
-  local text = reason and string.match(sub(reason, 1, REASON_MAX), '^%C*') or '' -- without a traceback
+  -- without a traceback
+  local text = reason and string.match(sub(reason, 1, REASON_MAX), '^%C*') or ''
   parts[#parts + 1] = '\t\r' .. what .. ' ' .. stream .. ' ' .. groups .. ' ' .. text .. '\n'
   if redis.call('APPEND', key, table.concat(parts)) >= LOG_PAGE_BYTES then
     redis.call('XADD', key .. ':older', 'MAXLEN', PAGES_MAX, '*', 'lines', redis.call('GET', key))

@@ -1,14 +1,15 @@
 --[[
-bus/lib/detach_group: drops the messages of a channel for a group that was removed, or does not subscribe to it any more.
+bus/lib/detach_group: drops a channel's messages for a group that no longer subscribes to it.
 
-A named group that still exists gets dead letters instead: the version of the code that wanted them may come back.
-The parameter `drops` is {left = how many entries this call may still drop}.
+A named group that still exists gets dead letters instead: the version of the code that wanted them
+may come back. The parameter `drops` is {left = how many entries this call may still drop}.
 ]]
 --- @include bus/lib/delivery_log
 --- @include bus/lib/dead_letter_message
 -- entries: the fields of each id, as far as they exist.
 local function record_dropped(group, stream, ids, entries)
-  local settings, headers = get_group_settings(group), {}
+  local settings = get_group_settings(group)
+  local headers = {}
   local kept = settings and not settings.ephemeral
   local reason = kept and 'unsubscribed: no live member of the group asks for this topic'
     or 'the group is not subscribed any more'
@@ -23,7 +24,9 @@ end
 
 -- Takes away entries that the group holds. Returns their ids, and the fields of each.
 local function take_held(group, stream, amount)
-  local key, ids, entries = KEYS[1] .. 'bus:s:' .. stream, {}, {}
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  local ids = {}
+  local entries = {}
   for i, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', amount)) do
     local id = pending_entry[1]
     local entry = redis.call('XRANGE', key, id, id)[1]
@@ -38,18 +41,12 @@ end
 
 -- Skips entries that the group has not read. Returns their ids, and the fields of each.
 local function take_unread(group, stream, amount)
-  local key, ids, entries = KEYS[1] .. 'bus:s:' .. stream, {}, {}
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  local ids = {}
+  local entries = {}
+  -- stylua: ignore
   local read = redis.call(
-    'XREADGROUP',
-    'GROUP',
-    group,
-    CONSUMER.NOBODY,
-    'COUNT',
-    amount,
-    'NOACK',
-    'STREAMS',
-    key,
-    '>'
+    'XREADGROUP', 'GROUP', group, CONSUMER.NOBODY, 'COUNT', amount, 'NOACK', 'STREAMS', key, '>'
   )
   for i, entry in ipairs(read and read[1] and read[1][2] or {}) do
     ids[i], entries[i] = unpack(entry)
@@ -59,7 +56,7 @@ end
 
 -- Drops what a group holds of a stream, then what it has not read. Returns whether that was all.
 local function drop_from_stream(group, stream, drops)
-  while drops.left > 0 and budget > 0 do
+  while drops.left > 0 and work_left > 0 do
     local amount = read_limit(string.sub(stream, 2), math.min(50, drops.left))
     local ids, entries = take_held(group, stream, amount)
     if #ids == 0 then
@@ -69,12 +66,12 @@ local function drop_from_stream(group, stream, drops)
     local sizes = {}
     for i, fields in ipairs(entries) do
       sizes[i] = size_of(fields)
-      budget = budget - 2 - sizes[i] / COMMAND_BYTES
+      spend_work(2 + sizes[i] / WORK.BYTES_PER_UNIT)
     end
     remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
     record_dropped(group, stream, ids, entries)
     drops.left = drops.left - #ids
-    budget = budget - 15
+    spend_work(15)
     if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
       change_counter(group, 'dropped', #ids)
     end
@@ -92,6 +89,6 @@ local function detach_group(channel, group, drops)
     redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
   end
   redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
-  budget = budget - 10
+  spend_work(10)
   return true
 end

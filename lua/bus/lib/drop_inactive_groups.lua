@@ -1,15 +1,18 @@
 --[[
-bus/lib/drop_inactive_groups: frees a full channel of the messages of inactive groups, without waiting for bus/cleanup.
+bus/lib/drop_inactive_groups: frees a full channel of the messages of inactive groups.
 
-An ephemeral group is inactive when its consumers have been silent for a minute, or for ten seconds since a publisher found
-the channel full (field `blocks` of bus:g:<group>).
+An ephemeral group is inactive when its consumers have been silent for a minute, or for ten seconds
+since a publisher found the channel full (field `blocks` of bus:g:<group>).
 ]]
 --- @include bus/lib/remove_group
 --- @include bus/lib/detach_group
 local GROUPS_PER_CHECK = 100
 
 local function is_inactive(group)
-  local SILENT_MS, BLOCKING_MS, key, last_call = 60000, 10000, KEYS[1] .. 'bus:g:' .. group, nil
+  local SILENT_MS = 60000
+  local BLOCKING_MS = 10000
+  local key = KEYS[1] .. 'bus:g:' .. group
+  local last_call = nil
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     last_call = math.max(
       last_call or 0,
@@ -26,10 +29,12 @@ local function is_inactive(group)
   return now - last_call > SILENT_MS or now - blocking_since > BLOCKING_MS
 end
 
--- Many groups take long to check, and refused publishers come back often: so once a second is enough for those, and for
--- a page of them. Returns the number of the page, or false.
+-- Many groups take long to check, and refused publishers come back often: so once a second is
+-- enough for those, and for a page of them. Returns the number of the page, or false.
 local function begin_check(channel)
-  local MANY, PAUSE_MS, key = 50, 1000, KEYS[1] .. 'bus:ch:' .. channel.name
+  local MANY = 50
+  local PAUSE_MS = 1000
+  local key = KEYS[1] .. 'bus:ch:' .. channel.name
   if channel.group_count < MANY then return 0 end
   if math.abs(now - (tonumber(redis.call('HGET', key, 'checked') or 0) or 0)) < PAUSE_MS then
     return false
@@ -44,7 +49,9 @@ end
 local function drop_inactive_groups(channel)
   local DROPS_MAX = 500
   local drops = { left = DROPS_MAX }
-  local changed, page, position = false, begin_check(channel), 0
+  local changed = false
+  local page = begin_check(channel)
+  local position = 0
   for group, status in pairs(channel.group_states) do
     local is_on_page = math.floor(position / GROUPS_PER_CHECK) == page
     if

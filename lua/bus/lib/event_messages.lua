@@ -1,9 +1,10 @@
 --[[
 bus/lib/event_messages: delivers the shard's events as messages to groups that subscribe to them.
 
-A group whose patterns begin with task, flow, fleet, ... is also a consumer group of the stream events. That stream is
-capped by those who write it, read or not. GROUP_FIELD.LAST_EVENT of bus:g:<group> is the last entry that the group has read, so that
-it can be told when entries were deleted before it read them.
+A group whose patterns begin with task, flow, fleet, ... is also a consumer group of the stream
+events. That stream is capped by those who write it, read or not. GROUP_FIELD.LAST_EVENT of
+bus:g:<group> is the last entry that the group has read, so that it can be told when entries were
+deleted before it read them.
 ]]
 --- @include bus/lib/topic
 --- @include bus/lib/receiver
@@ -32,7 +33,8 @@ local function is_later(id, other)
   return tonumber(number) > tonumber(other_number)
 end
 
--- Delivers a message bus.gap when entries were deleted before the group read them: it names the last and next entry.
+-- Delivers a message bus.gap when entries were deleted before the group read them: it names the
+-- last and next entry.
 local function report_gap(receiver, group)
   local last = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, GROUP_FIELD.LAST_EVENT)
   local first = redis.call('XRANGE', KEYS[1] .. 'events', '-', '+', 'COUNT', 1)[1]
@@ -47,20 +49,15 @@ end
 -- Delivers the new events that a group subscribes to, and acknowledges the others at once.
 local function read_events(receiver, group, settings)
   report_gap(receiver, group)
-  local key, PAGE, READ_COST = KEYS[1] .. 'events', 50, 4
+  local key = KEYS[1] .. 'events'
+  local PAGE = 50
+  local READ_COST = 4
   while receiver.room > 0 do
-    if budget <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
+    if work_left <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
     local amount = math.min(receiver.room, PAGE)
+    -- stylua: ignore
     local read = redis.pcall(
-      'XREADGROUP',
-      'GROUP',
-      group,
-      receiver.consumer,
-      'COUNT',
-      amount,
-      'STREAMS',
-      key,
-      '>'
+      'XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', amount, 'STREAMS', key, '>'
     )
     if read and read.err then -- somebody deleted the stream: begin again with the next event
       redis.pcall('XGROUP', 'CREATE', key, group, '$', 'MKSTREAM')
@@ -68,7 +65,7 @@ local function read_events(receiver, group, settings)
     end
     local entries = read and read[1] and read[1][2] or {}
     local unwanted = {}
-    budget = budget - READ_COST - 2 * #entries
+    spend_work(READ_COST + 2 * #entries)
     for _, entry in ipairs(entries) do
       local topic = topic_of(entry[2][2] or '')
       if topic and wants_topic(settings, topic) then

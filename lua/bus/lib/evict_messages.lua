@@ -31,19 +31,22 @@ local function evict_entry(channel, id, fields, unread)
   channel.used_bytes = math.max(0, channel.used_bytes - size_of(fields) - ENTRY_BYTES)
   -- Not `freed`, which would wake other publishers: the room is for the caller's message.
   channel.filled = true
-  budget = budget - 20 - 3 * channel.group_count
+  spend_work(20 + 3 * channel.group_count)
 end
 
 -- Evicts low messages until has_room() is true, and then returns 'room'. Returns 'full' if it finds
 -- no more to evict, and 'paused' if this call has no work left, so that the next one must go on.
 local function evict_low(channel, has_room)
-  local SCANNED_MAX, LOOKUPS_MAX = 200, 1000
-  if budget <= 0 then return 'paused' end
+  local SCANNED_MAX = 200
+  local LOOKUPS_MAX = 1000
+  if work_left <= 0 then return 'paused' end
   if not string.find(channel.lanes, LANE.LOW, 1, true) then return 'full' end
   local stream = LANE.LOW .. channel.name
   local key = KEYS[1] .. 'bus:s:' .. stream
   local page_size = read_limit(channel.name, 4)
-  local from, scanned, lookups = '-', 0, 0
+  local from = '-'
+  local scanned = 0
+  local lookups = 0
   -- The groups that may hold entries. They are looked up once, because a group that has not read
   -- the oldest entry holds no later one either.
   local holders
@@ -63,12 +66,12 @@ local function evict_low(channel, has_room)
       else
         evict_entry(channel, id, fields, unread or unread_groups(key, id))
         if has_room() then return 'room' end
-        if budget <= 0 then return 'paused' end
+        if work_left <= 0 then return 'paused' end
       end
       from = '(' .. id
     end
     scanned = scanned + #page
-    budget = budget - 2 * #page
+    spend_work(2 * #page)
     if #page < page_size then break end
   end
   return 'full'

@@ -4,7 +4,8 @@ bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/
 local CAPACITY_OWNER = '#' -- stands in place of a group for the pattern of a capacity
 local index_ranges = {} -- what this call has read of the index
 
--- Returns members of the index (see bus/lib/pattern_index) that begin with a text. Read once in a call.
+-- Returns members of the index (see bus/lib/pattern_index) that begin with a text. Read once in a
+-- call.
 local function indexed(text, limit)
   index_ranges[text] = index_ranges[text]
     or redis.call(
@@ -19,7 +20,8 @@ local function indexed(text, limit)
   return index_ranges[text]
 end
 
--- Calls on_match(pattern, owner) for the patterns that match a name, as in bus/lib/topic. `prefix` is the part of a pattern that has matched so far, and `rest` is what remains of the name.
+-- Calls on_match(pattern, owner) for the patterns that match a name, as in bus/lib/topic. `prefix`
+-- is the part of a pattern that has matched so far, and `rest` is what remains of the name.
 local function find_patterns(on_match, rest, prefix)
   local function report(pattern)
     for _, member in ipairs(indexed(pattern .. ' ', '-1')) do
@@ -36,7 +38,8 @@ local function find_patterns(on_match, rest, prefix)
   end
 end
 
--- Builds the index again if a build of coordq that does not know it has changed groups or capacities.
+-- Builds the index again if a build of coordq that does not know it has changed groups or
+-- capacities.
 local function check_index(version)
   local key = KEYS[1] .. 'bus:pattern-index'
   if version == '0' or indexed('#' .. version, '1')[1] == '#' .. version then return end
@@ -56,7 +59,8 @@ end
 
 -- Returns the set of the groups that get the messages of a channel.
 local function matching_groups(name)
-  local first, matching = string.sub(name, 1, 1), {}
+  local first = string.sub(name, 1, 1)
+  local matching = {}
   if first == CHANNEL.MAILBOX or first == CHANNEL.ONE_GROUP then
     local group = first == CHANNEL.ONE_GROUP and string.sub(name, 2) or name
     if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', group) == 1 then matching[group] = true end
@@ -72,16 +76,23 @@ local function matching_groups(name)
   return matching
 end
 
--- HASH bus:capacities: channel or pattern -> "<entries> <bytes>"; the channel's own counts, else the longest match.
+-- HASH bus:capacities: channel or pattern -> "<entries> <bytes>"; the channel's own counts, else
+-- the longest match.
 local function capacity_of(name)
-  local MAX_ENTRIES, MAX_BYTES, best_weight, entries, bytes = 10000, 33554432, -1, nil, nil
+  local MAX_ENTRIES = 10000
+  local MAX_BYTES = 33554432
+  local best_weight = -1
+  local entries = nil
+  local bytes = nil
   find_patterns(function(pattern, owner)
     local weight = pattern == name and 1000 or #pattern
     if owner ~= CAPACITY_OWNER or weight <= best_weight then return end
     local most, size =
       string.match(redis.call('HGET', KEYS[1] .. 'bus:capacities', pattern) or '', '^(%d+) (%d+)$')
     if most then
-      best_weight, entries, bytes = weight, tonumber(most), tonumber(size)
+      best_weight = weight
+      entries = tonumber(most)
+      bytes = tonumber(size)
     end
   end, name, '')
   return entries or MAX_ENTRIES, bytes or MAX_BYTES

@@ -1,17 +1,18 @@
 --[[
-bus/lib/group: manages consumer groups: their settings, their unread streams, and the messages their consumers hold.
+bus/lib/group: keeps the settings, unread streams and counters of consumer groups.
 
-HASH bus:groups: group -> "<visibility_ms> <deliveries> <ordered> <ephemeral> <abandon_ms> <events>[ <pattern>...]"
-ZSET bus:unread-index:<group>: streams (see bus/lib/channel) that may have something new for it, ranked by lane, then by
-  turns
-ZSET bus:in-flight:<group>: `<stream> <entry>` -> when it is delivered again, in milliseconds: messages that consumers
-  hold, or have returned. The native list of pending entries says which consumer holds each, and how often it was
-  delivered.
+HASH bus:groups: group -> "<visibility_ms> <deliveries> <ordered> <ephemeral> <abandon_ms> <events>[
+  <pattern>...]"
+ZSET bus:unread-index:<group>: streams (see bus/lib/channel) that may have something new for it,
+  ranked by lane, then by turns
+ZSET bus:in-flight:<group>: `<stream> <entry>` -> when it is delivered again, in milliseconds:
+  messages that consumers hold, or have returned. The native list of pending entries says which
+  consumer holds each, and how often it was delivered.
 ZSET bus:marker:<group>: its idle consumers block on this; a marker wakes one
 HASH bus:g:<group>: counters: taken, handled, again (redelivered), nacked, dead, dropped
 ]]
 --- @include lib/clock
---- @include lib/work_budget
+--- @include lib/work
 -- A rank is one of these plus a time in microseconds, which is less than 2 ^ 51.
 local LANE_RANK = { [LANE.CRITICAL] = 0, [LANE.NORMAL] = 2 ^ 51, [LANE.LOW] = 2 ^ 52 }
 local settings_cache, counter_changes, ranks = {}, {}, {}

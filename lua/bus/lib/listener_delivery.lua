@@ -1,13 +1,13 @@
 --[[
 bus/lib/listener_delivery: reads which messages are deferred, or suspected of crashing workers.
 
-A route names a listener in one version of the code. A deferred message is held by nobody. It stays in bus:in-flight, so
-that it goes to any consumer when no listener of its route is left.
+A route names a listener in one version of the code. A deferred message is held by nobody. It stays
+in bus:in-flight, so that it goes to any consumer when no listener of its route is left.
 
 ZSET bus:deferred:<group>|<route>: `<stream> <entry>`, ranked by lane, then by age
-HASH bus:delivery-notes:<group>: `<stream> <entry>` -> "<crashes> <state> <route> <tried>", only for messages that were
-  deferred, or whose consumer vanished. state: see SUSPICION. route:
-  where it is deferred, if it is. tried: "route,route,...", the listeners that could not read it.
+HASH bus:delivery-notes:<group>: `<stream> <entry>` -> "<crashes> <state> <route> <tried>", only for
+  messages that were deferred, or whose consumer vanished. state: see SUSPICION. route: where it is
+  deferred, if it is. tried: "route,route,...", the listeners that could not read it.
 Both expire a week after their last change. bus/lib/redelivery writes them.
 ]]
 --- @include bus/lib/group

@@ -1,14 +1,15 @@
 --[[
 bus/lib/match_groups: finds the groups that get the messages of a channel.
 
-STRING bus:version counts changes of groups and capacities; a channel with an older version is brought up to date when
-it is published to and when it is cleaned up. HASH bus:patterns has the patterns of the groups that have any. A mailbox
-@a belongs to group @a, the broadcast * goes to all groups @..., the channel !g to group g; the groups of a session ~s
-are its participants.
+STRING bus:version counts changes of groups and capacities; a channel with an older version is
+  brought up to date when
+it is published to and when it is cleaned up. HASH bus:patterns has the patterns of the groups that
+have any. A mailbox @a belongs to group @a, the broadcast * goes to all groups @..., the channel !g
+to group g; the groups of a session ~s are its participants.
 ]]
 --- @include bus/lib/channel
 -- More groups than this are told of a message by bus/lib/announcement.
-local MANY_GROUPS = 250 -- luacheck: ignore 211 (only the scripts that add messages use it)
+local MANY_GROUPS = 250
 
 -- Returns the function that matches a channel again. Subscriptions seldom change, so most calls
 -- need not create it.
@@ -17,34 +18,40 @@ local function make_matcher()
 
   -- Adds the matching groups that the channel lacks. Returns false if the next call must go on.
   local function add_groups(channel, groups, matching)
-    local added, matches, is_partial = {}, 0, false
+    local added = {}
+    local matches = 0
+    local is_partial = false
     for group in pairs(matching) do
       matches = matches + 1
       if groups[group] ~= MEMBERSHIP.ACTIVE then
-        is_partial = budget <= 0 and #added > 0
+        is_partial = work_left <= 0 and #added > 0
         if is_partial then break end
         for lane in string.gmatch(channel.lanes, '.') do
           redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '$')
         end
-        added[#added + 1], added[#added + 2] = group, MEMBERSHIP.ACTIVE
+        added[#added + 1] = group
+        added[#added + 1] = MEMBERSHIP.ACTIVE
         groups[group] = MEMBERSHIP.ACTIVE
-        budget = budget - 1 - 2 * #channel.lanes
+        spend_work(1 + 2 * #channel.lanes)
       end
     end
     if #added > 0 then
       redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, unpack(added))
     end
     if is_partial then return false end
-    budget = budget - math.min(300, math.floor(matches / 3))
+    spend_work(math.min(300, math.floor(matches / 3)))
     return true
   end
 
   local function mark_leaving_groups(channel, groups, matching)
-    local UNPACK_MAX, key, leaving = 2000, KEYS[1] .. 'bus:channel-groups:' .. channel.name, {}
+    local UNPACK_MAX = 2000
+    local key = KEYS[1] .. 'bus:channel-groups:' .. channel.name
+    local leaving = {}
     for group, status in pairs(groups) do
       if status == MEMBERSHIP.ACTIVE and not matching[group] then
         groups[group] = MEMBERSHIP.LEAVING
-        leaving[#leaving + 1], leaving[#leaving + 2] = group, MEMBERSHIP.LEAVING
+        leaving[#leaving + 1] = group
+        leaving[#leaving + 1] = MEMBERSHIP.LEAVING
       end
     end
     for i = 1, #leaving, UNPACK_MAX do
@@ -62,15 +69,12 @@ local function make_matcher()
     if next(groups) then -- nothing is stored for a channel without groups
       channel.max_entries, channel.max_bytes = capacity_of(channel.name)
       channel.version = version
+      -- stylua: ignore
       redis.call(
-        'HSET',
-        KEYS[1] .. 'bus:ch:' .. channel.name,
-        CHANNEL_FIELD.VERSION,
-        version,
-        'max',
-        channel.max_entries,
-        'bytes',
-        channel.max_bytes
+        'HSET', KEYS[1] .. 'bus:ch:' .. channel.name,
+        CHANNEL_FIELD.VERSION, version,
+        'max', channel.max_entries,
+        'bytes', channel.max_bytes
       )
     end
     return groups
@@ -82,7 +86,8 @@ local match_again
 -- Brings a channel up to date, and returns its groups: group -> MEMBERSHIP. Returns nil if the call
 -- ran out of work before all new groups were added. Nothing may be published to the channel then.
 local function update_channel_groups(channel, version)
-  local groups, stored = {}, redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. channel.name)
+  local groups = {}
+  local stored = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. channel.name)
   for i = 1, #stored, 2 do
     groups[stored[i]] = stored[i + 1]
   end
@@ -97,13 +102,15 @@ local function load_groups(channel, version)
   if channel.group_states then return true end
   channel.group_states = update_channel_groups(channel, version)
   if not channel.group_states then return false end
-  local active, count = {}, 0
+  local active = {}
+  local count = 0
   for group, status in pairs(channel.group_states) do
     count = count + 1
     if status == MEMBERSHIP.ACTIVE then active[#active + 1] = group end
   end
-  channel.group_count, channel.active_groups, channel.group_names =
-    count, #active, table.concat(active, ',')
+  channel.group_count = count
+  channel.active_groups = #active
+  channel.group_names = table.concat(active, ',')
   channel.entries = count_entries(channel)
   if channel.entries == 0 then channel.used_bytes = 0 end
   return true
@@ -113,15 +120,11 @@ end
 local function create_lane(channel, lane, groups)
   if string.find(channel.lanes, lane, 1, true) then return end
   for group in pairs(groups) do
+    -- stylua: ignore
     redis.pcall(
-      'XGROUP',
-      'CREATE',
-      KEYS[1] .. 'bus:s:' .. lane .. channel.name,
-      group,
-      '0',
-      'MKSTREAM'
+      'XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '0', 'MKSTREAM'
     )
-    budget = budget - 2
+    spend_work(2)
   end
   channel.lanes = channel.lanes .. lane
   redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, 'lanes', channel.lanes)

@@ -1,12 +1,16 @@
 --[[
-bus/lib/pattern_index: keeps the patterns of groups and capacities in an order in which a topic can be looked up.
+bus/lib/pattern_index: keeps the patterns of groups and capacities sorted, for looking up topics.
 
-ZSET bus:pattern-index, all of score 0: "<pattern> <group>" for bus:patterns, "<pattern> #" for bus:capacities, and
-"#<version>": the value of bus:version that it is up to date with. Without that, bus/lib/find_patterns builds it again.
+ZSET bus:pattern-index, all of score 0: "<pattern> <group>" for bus:patterns, "<pattern> #" for
+  bus:capacities, and
+"#<version>": the value of bus:version that it is up to date with. Without that,
+bus/lib/find_patterns builds it again.
 ]]
--- Replaces the patterns ("pattern pattern ...") of a group, or of #, and counts that change in bus:version.
+-- Replaces the patterns ("pattern pattern ...") of a group, or of #, and counts that change in
+-- bus:version.
 local function change_patterns(owner, before, after)
-  local key, version = KEYS[1] .. 'bus:pattern-index', redis.call('INCR', KEYS[1] .. 'bus:version')
+  local key = KEYS[1] .. 'bus:pattern-index'
+  local version = redis.call('INCR', KEYS[1] .. 'bus:version')
   if version > 1 and redis.call('ZREM', key, '#' .. version - 1) == 0 then return end
   for pattern in string.gmatch(before or '', '[^ ]+') do
     redis.call('ZREM', key, pattern .. ' ' .. owner)

@@ -1,13 +1,15 @@
 --[[
-bus/lib/publish_deduplication: remembers the messages that a handler has published, for as long as it can run again.
+bus/lib/publish_deduplication: remembers what a handler has published, while it can run again.
 
-A HASH on the shard of the channel has the field m:<message id> with the reply of bus/publish, up to 100,000 fields.
+A HASH on the shard of the channel has the field m:<message id> with the reply of bus/publish, up to
+100,000 fields.
 
-For a listener the owner is "=<digest>", and the hash is bus:listener-nonces:<owner>. It expires a week after it was
-created, or by bus/expire_nonces.
+For a listener the owner is "=<digest>", and the hash is bus:listener-nonces:<owner>. It expires a
+week after it was created, or by bus/expire_nonces.
 
-For a task the owner is its id, and the hash is spawned:<id> (see tasks/lib/spawn), which tasks/lib/retention deletes. A task of
-another shard learns of it by `published` in the outbox, and then needs the first message as it would need a task.
+For a task the owner is its id, and the hash is spawned:<id> (see tasks/lib/spawn), which
+tasks/lib/retention deletes. A task of another shard learns of it by `published` in the outbox, and
+then needs the first message as it would need a task.
 ]]
 -- Has tasks/lib/retention delete the hash of a task. Returns false if it is too late for that.
 local function link_to_task(task_id, message_id)
@@ -20,7 +22,7 @@ local function link_to_task(task_id, message_id)
     if not task or task.state == STATE.SUCCEEDED or task.state == STATE.CANCELLED then
       return false
     end
-    if not string.find(task.flags, FLAG.NEEDS_OTHERS, 1, true) then
+    if not has_flag(task, FLAG.NEEDS_OTHERS) then
       add_flag(task, FLAG.NEEDS_OTHERS)
       redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task), 'KEEPTTL')
     end
@@ -40,9 +42,12 @@ local function find_handler_nonce(owner, message_id)
   return redis.call('HGET', nonces_key(owner), 'm:' .. message_id)
 end
 
--- Stores the reply. Returns whether it is sure to be kept for five minutes, which it is not for a task: the hash is deleted when the task succeeds.
+-- Stores the reply. Returns whether it is sure to be kept for five minutes, which it is not for a
+-- task: the hash is deleted when the task succeeds.
 local function save_handler_nonce(owner, message_id, reply)
-  local FIELDS_MAX, LISTENER_MS, key = 100000, 604800000, nonces_key(owner)
+  local FIELDS_MAX = 100000
+  local LISTENER_MS = 604800000
+  local key = nonces_key(owner)
   local fields = redis.call('HLEN', key)
   if fields >= FIELDS_MAX then return false end
   if fields == 0 and not is_listener(owner) and not link_to_task(owner, message_id) then

@@ -21,29 +21,32 @@ local function drop_expired(group, stream, entries)
   return remaining or entries
 end
 
--- Returns the next turn of a session for a group, and skips those that are for others; nil if the budget ends first.
+-- Returns the next turn of a session for a group, and skips those that are for others; nil if the
+-- work_left ends first.
 local function next_turn(receiver, group, key)
-  while budget > 0 do
+  while work_left > 0 do
     local read =
       redis.pcall('XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', 1, 'STREAMS', key, '>')
     local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
     redis.call('XACK', key, group, entry[1])
-    budget = budget - 5 - size_of(entry[2]) / COMMAND_BYTES
+    spend_work(5 + size_of(entry[2]) / WORK.BYTES_PER_UNIT)
   end
 end
 
 -- Delivers new messages of a stream.
 local function read_stream(receiver, group, settings, stream, amount)
-  local key, unread_key = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:unread-index:' .. group
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
   local in_session = is_session(stream)
-  budget = budget - 6
+  spend_work(6)
   if settings.ordered or in_session then
     amount = 1 -- and only when the group holds no earlier entry
     local pending = redis.pcall('XPENDING', key, group)
     if pending.err or pending[1] > 0 then
-      redis.call('ZREM', unread_key, stream) -- the stream is listed again when that entry is settled
+      -- the stream is listed again when that entry is settled
+      redis.call('ZREM', unread_key, stream)
       return
     end
   end
@@ -53,16 +56,10 @@ local function read_stream(receiver, group, settings, stream, amount)
     if not entries then return end
   else
     if amount > 1 then amount = read_limit(string.sub(stream, 2), amount) end
+    -- stylua: ignore
     local read = redis.pcall(
-      'XREADGROUP',
-      'GROUP',
-      group,
-      receiver.consumer,
-      'COUNT',
-      string.format('%d', amount),
-      'STREAMS',
-      key,
-      '>'
+      'XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', string.format('%d', amount),
+      'STREAMS', key, '>'
     )
     entries = read and not read.err and read[1] and read[1][2] or {}
   end
@@ -80,20 +77,17 @@ end
 
 -- Delivers new messages of the streams whose rank is at most `lane_end`. Streams take turns.
 local function read_unread(receiver, group, settings, lane_end)
-  local STREAMS_PER_PAGE, ENTRIES_PER_TURN = '8', 32
-  while receiver.room > 0 and budget > 0 do
+  local STREAMS_PER_PAGE = '8'
+  local ENTRIES_PER_TURN = 32
+  while receiver.room > 0 and work_left > 0 do
+    -- stylua: ignore
     local streams = redis.call(
-      'ZRANGEBYSCORE',
-      KEYS[1] .. 'bus:unread-index:' .. group,
-      '-inf',
-      lane_end,
-      'LIMIT',
-      '0',
+      'ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', '0',
       STREAMS_PER_PAGE
     )
     if #streams == 0 then return end
     for _, stream in ipairs(streams) do
-      if receiver.room <= 0 or budget <= 0 then return end
+      if receiver.room <= 0 or work_left <= 0 then return end
       read_stream(
         receiver,
         group,

@@ -32,9 +32,12 @@ end
 
 -- Adds entries to the reply. It is flat, because Redis sends each nested list in its own packet.
 local function add_batch(receiver, group, stream, attempt, entries, note)
-  local COMPACT_WIDTH, FULL_WIDTH = 2, 4
+  local COMPACT_WIDTH = 2
+  local FULL_WIDTH = 4
   local batches = receiver.batches
-  local at, width, bytes = #batches + 1, COMPACT_WIDTH, 0
+  local at = #batches + 1
+  local width = COMPACT_WIDTH
+  local bytes = 0
   for i = 1, #entries do
     local fields = entries[i][2]
     if fields[1] ~= ENTRY_FIELD.COMPACT then width = FULL_WIDTH end
@@ -45,7 +48,8 @@ local function add_batch(receiver, group, stream, attempt, entries, note)
     batches[at] = batches[at] .. ' ' .. note.state .. note.tried
   end
   for i = 1, #entries do
-    local id, fields = entries[i][1], entries[i][2]
+    local id = entries[i][1]
+    local fields = entries[i][2]
     batches[at + 1] = id
     if width == COMPACT_WIDTH then
       local message = fields[2]
@@ -60,13 +64,16 @@ local function add_batch(receiver, group, stream, attempt, entries, note)
     end
     at = at + width
   end
-  budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
+  spend_work(8 + 1.5 * #entries + bytes / WORK.BYTES_PER_UNIT)
 end
 
 -- Marks entries as held by the consumer. `deliveries` is how many they had before, by default 0.
 local function hold_entries(receiver, group, settings, stream, entries, deliveries)
-  local MANY, hold_ms = 24, math.max(settings.visibility, receiver.hold_ms)
-  local scored, prefix, due = {}, stream .. ' ', string.format('%d', now + hold_ms)
+  local MANY = 24
+  local hold_ms = math.max(settings.visibility, receiver.hold_ms)
+  local scored = {}
+  local prefix = stream .. ' '
+  local due = string.format('%d', now + hold_ms)
   for i = 1, #entries do
     scored[2 * i - 1] = due
     scored[2 * i] = prefix .. entries[i][1]
@@ -85,13 +92,15 @@ local function hold_entries(receiver, group, settings, stream, entries, deliveri
   local uncounted = '0'
   if counts_later(receiver, group, deliveries + 1) then
     uncounted = '1'
-    local key, consumer = stream_key(stream), receiver.consumer
+    local key = stream_key(stream)
+    local consumer = receiver.consumer
     for _, entry in ipairs(entries) do
       redis.call('XCLAIM', key, group, consumer, 0, entry[1], 'RETRYCOUNT', deliveries, 'JUSTID')
     end
   end
   -- The first and the last id are enough, because the consumer holds nothing else between them.
-  local first_id, last_id = entries[1][1], entries[#entries][1]
+  local first_id = entries[1][1]
+  local last_id = entries[#entries][1]
   local receipt = group .. ' ' .. prefix .. first_id .. ' ' .. last_id .. ' ' .. uncounted
   receiver.receipts[#receiver.receipts + 1] = receipt
   receiver.room = receiver.room - #entries

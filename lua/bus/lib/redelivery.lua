@@ -31,9 +31,11 @@ local function count_crash(note, deliveries, deliveries_max)
   return math.max(0, math.min(deliveries, deliveries_max - 1))
 end
 
--- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of this one.
+-- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of
+-- this one.
 local function postpone(receiver, group, settings, member, holder, note)
-  local DEFERRED_MS, moment = 10000, 0
+  local DEFERRED_MS = 10000
+  local moment = 0
   if holder ~= CONSUMER.NOBODY then
     moment = extended_until(holder, settings)
   elseif
@@ -48,11 +50,12 @@ local function postpone(receiver, group, settings, member, holder, note)
   return true
 end
 
--- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter of it.
+-- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter
+-- of it.
 local function redeliver(receiver, group, settings, member)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
   local key = stream_key(stream)
-  budget = budget - 6
+  spend_work(6)
   local holder, deliveries = find_holder(key, group, id)
   if not holder then
     redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
@@ -89,13 +92,15 @@ local function redeliver(receiver, group, settings, member)
 end
 
 local function redeliver_due(receiver, group, settings)
-  local PAGE, key, moment = 32, KEYS[1] .. 'bus:in-flight:' .. group, string.format('%d', now)
-  while receiver.room > 0 and budget > 0 do
+  local PAGE = 32
+  local key = KEYS[1] .. 'bus:in-flight:' .. group
+  local moment = string.format('%d', now)
+  while receiver.room > 0 and work_left > 0 do
     local due =
       redis.call('ZRANGEBYSCORE', key, '-inf', moment, 'LIMIT', 0, math.min(receiver.room, PAGE))
     if #due == 0 then return end
     for _, member in ipairs(due) do
-      if budget > 0 then redeliver(receiver, group, settings, member) end
+      if work_left > 0 then redeliver(receiver, group, settings, member) end
     end
   end
 end
@@ -103,13 +108,14 @@ end
 -- Delivers deferred messages of all lanes up to `lane_end`.
 local function read_deferred(receiver, group, settings, lane_end, routes)
   for _, route in ipairs(routes) do
-    local key, most = deferred_key(group, route.name), math.min(receiver.room, route.room)
+    local key = deferred_key(group, route.name)
+    local most = math.min(receiver.room, route.room)
     local members = {}
     if most > 0 then
       members = redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most)
     end
     for _, member in ipairs(members) do
-      if budget <= 0 then return end
+      if work_left <= 0 then return end
       redis.call('ZREM', key, member)
       route.room = route.room - 1
       if read_note(group, member).route == route.name then
@@ -119,10 +125,12 @@ local function read_deferred(receiver, group, settings, lane_end, routes)
   end
 end
 
--- Makes all that a consumer of this name held due at once: it has crashed and joined again. Its streams are
--- found among the messages that are due last; what that misses is due after its visibility time.
+-- Makes all that a consumer of this name held due at once: it has crashed and joined again. Its
+-- streams are found among the messages that are due last; what that misses is due after its
+-- visibility time.
 local function release_previous(receiver, group)
-  local held, streams = KEYS[1] .. 'bus:in-flight:' .. group, {}
+  local held = KEYS[1] .. 'bus:in-flight:' .. group
+  local streams = {}
   redis.call(
     'HSET',
     KEYS[1] .. 'bus:consumers:' .. group,
@@ -141,7 +149,8 @@ local function release_previous(receiver, group)
   end
 end
 
--- Returns a time in the past that sorts as the entries of a stream do, so that returned ones keep their order.
+-- Returns a time in the past that sorts as the entries of a stream do, so that returned ones keep
+-- their order.
 local function due_in_order(id)
   local ms, number = string.match(id, '^(%d+)-(%d+)$')
   return string.format(
@@ -186,8 +195,9 @@ end
 local function return_message(receiver, kind, group, stream, detail, id, attempt)
   if not may_settle(receiver, kind, group, stream, id, attempt) then return end
   local delay_ms, reason = string.match(detail, '^(%d+) (.*)$')
-  local key, member, due =
-    stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay_ms)
+  local key = stream_key(stream)
+  local member = stream .. ' ' .. id
+  local due = string.format('%.0f', now + delay_ms)
   if kind == SETTLEMENT.RUN_ALONE then
     local note = read_note(group, member)
     note.state = SUSPICION.RUNS_ALONE
@@ -215,7 +225,8 @@ end
 
 -- Builds the reply of an earlier call from its receipts, as far as the consumer holds the messages.
 local function repeat_reply(receiver, receipts)
-  local WANT_MAX, RECEIPT = 500, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)'
+  local WANT_MAX = 500
+  local RECEIPT = '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)'
   for group, stream, first_id, last_id, uncounted in string.gmatch(receipts, RECEIPT) do
     local key = stream_key(stream)
     local held = redis.call('XPENDING', key, group, first_id, last_id, WANT_MAX, receiver.consumer)

@@ -1,21 +1,27 @@
 --[[
 bus/lib/save_group: creates a consumer group, or changes its settings and patterns.
 
-HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or bus/subscribe has named,
-by their position in bus/lib/group. Listeners use them instead of their defaults. They are removed with the group.
-SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written for them.
+HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or
+  bus/subscribe has named,
+by their position in bus/lib/group. Listeners use them instead of their defaults. They are removed
+with the group.
+SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written
+  for them.
 ]]
 --- @include bus/lib/topic
 --- @include bus/lib/pattern_index
 local function get_explicit_settings(group)
-  local named, LEAST, MOST = {}, { 100, 1, 0, 0, 0 }, { 86400000, 1000, 1, 1, 315360000000 }
+  local named = {}
+  local LEAST = { 100, 1, 0, 0, 0 }
+  local MOST = { 86400000, 1000, 1, 1, 315360000000 }
   for at, value in
     string.gmatch(
       redis.call('HGET', KEYS[1] .. 'bus:explicit-settings', group) or '',
       '([1-5])=(%d+)'
     )
   do
-    local position, number = tonumber(at), tonumber(value)
+    local position = tonumber(at)
+    local number = tonumber(value)
     if number >= LEAST[position] and number <= MOST[position] then named[position] = number end
   end
   return named
@@ -23,7 +29,8 @@ end
 
 -- Stores `named`, together with the values that `settings` has at these positions.
 local function save_explicit_settings(group, named, settings, positions)
-  local values, words = { string.match(settings, '^(%d+) (%d+) (%d) (%d) (%d+) ') }, {}
+  local values = { string.match(settings, '^(%d+) (%d+) (%d) (%d) (%d+) ') }
+  local words = {}
   for _, at in ipairs(positions) do
     named[tonumber(at)] = tonumber(values[tonumber(at)])
   end

@@ -10,7 +10,11 @@ read events, or do not exist, are always selected. The cursor is the state of th
   more   whether a group with messages was left out
 ]]
 --- @include bus/lib/receiver
-local CRITICAL, OVERDUE, NORMAL, LOW, ALWAYS = 1, 2, 3, 4, 5
+local CRITICAL = 1
+local OVERDUE = 2
+local NORMAL = 3
+local LOW = 4
+local ALWAYS = 5
 
 -- Returns how urgent a group is. If it has nothing for this consumer, returns nil and when its next
 -- message is due. `line` is the group's line of receiver.limits, or "".
@@ -18,13 +22,13 @@ local function urgency_of(group, line)
   local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group) or ''
   local exists_without_events = string.find(settings, '^%d+ %d+ %d %d %d+ 0')
   if not exists_without_events then return ALWAYS end
-  local unread_key, held_key =
-    KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group
+  local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
+  local held_key = KEYS[1] .. 'bus:in-flight:' .. group
   if redis.call('EXISTS', unread_key, held_key) == 0 then return nil end
   local want, route_limits = string.match(line, '(%d+)(.*)')
   local inbox = { name = group, route_limits = route_limits or '' }
   refresh(inbox)
-  budget = budget - 4
+  spend_work(4)
   if want == '0' then
     if inbox.head then add_markers(group, 1) end -- another consumer may have room
     return nil
@@ -53,11 +57,11 @@ end
 
 -- Sorts the next groups into state.found, as far as this call may.
 local function rank_groups(state, names, lines, groups_max, on_join)
-  while state.at <= #names and budget > 0 do
+  while state.at <= #names and work_left > 0 do
     local group = names[state.at]
     if on_join then
       if get_group_settings(group) then on_join(group) end
-      budget = budget - 5
+      spend_work(5)
     end
     local urgency, due = urgency_of(group, lines[state.at] or '')
     if urgency == ALWAYS or (urgency and #state.found[urgency] < groups_max) then
@@ -67,7 +71,7 @@ local function rank_groups(state, names, lines, groups_max, on_join)
     end
     if due then state.due = math.min(math.floor(due), state.due or math.huge) end
     state.at = state.at + 1
-    budget = budget - 2
+    spend_work(2)
   end
 end
 
@@ -77,9 +81,10 @@ local function select_groups(group_names, limits, cursor, groups_max, on_join)
   local WORK_TO_RECEIVE = 250
   local state = { at = 1, found = { {}, {}, {}, {}, {} } }
   if cursor ~= '' then state = cjson.decode(cursor) end
-  local names, lines = list_matches(group_names, '[^ ]+'), list_matches(limits, '\n[^\n]*')
+  local names = list_matches(group_names, '[^ ]+')
+  local lines = list_matches(limits, '\n[^\n]*')
   rank_groups(state, names, lines, groups_max, on_join)
-  if state.at <= #names or budget < WORK_TO_RECEIVE then return cjson.encode(state) end
+  if state.at <= #names or work_left < WORK_TO_RECEIVE then return cjson.encode(state) end
   local selected, selected_lines = {}, {}
   for urgency, positions in ipairs(state.found) do
     for _, at in ipairs(positions) do

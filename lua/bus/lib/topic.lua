@@ -1,8 +1,8 @@
 --[[
 bus/lib/topic: matches topics against patterns.
 
-`*` stands for one word, `**` at the end for any number of words, even none. coordq/work/handlers/topics.py does the same; the two
-are tested against each other.
+`*` stands for one word, `**` at the end for any number of words, even none.
+coordq/work/handlers/topics.py does the same; the two are tested against each other.
 ]]
 local function topic_matches(pattern, topic)
   local rest = topic

@@ -4,7 +4,8 @@ bus/lib/unread_groups: finds the groups that have not read an entry of a stream 
 -- Returns the groups that have not read the entry, and those of the others that hold any entry.
 local function unread_groups(key, id)
   local unread, holding, is_before, ms, number = {}, {}, {}, string.match(id, '^(%d+)-(%d+)$')
-  local groups, place_of = redis.call('XINFO', 'GROUPS', key), {}
+  local groups = redis.call('XINFO', 'GROUPS', key)
+  local place_of = {}
   for i = 1, #(groups[1] or {}), 2 do
     place_of[groups[1][i]] = i + 1
   end

@@ -1,7 +1,8 @@
 --[[
-consensus/lib/single_server: finds out whether a failover, a restart or eviction could undo a write to this server.
+consensus/lib/single_server: finds out whether a failover, restart or eviction could undo a write.
 
-Scripts ask in each call, because a server can gain a replica, or restart with other settings, at any time.
+Scripts ask in each call, because a server can gain a replica, or restart with other settings, at
+any time.
 ]]
 -- Returns why this server cannot keep decisions, or nil if it is alone and persistent.
 local function why_unsafe()

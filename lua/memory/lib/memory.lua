@@ -1,10 +1,12 @@
 --[[
 memory/lib/memory: reads and changes the entries of the agents' memory; shard 0 only.
 
-The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
-spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
-has ids only, so that nothing forgotten can be read there. A state's `bytes` are those of its text and vector in Redis.
-ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an entry's earlier versions can be found.
+The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the
+FIELDS below, with spaces between them. The text is in HASH memory:entry:<id>, until it moves to the
+cold store. STREAM memory:changes has ids only, so that nothing forgotten can be read there. A
+state's `bytes` are those of its text and vector in Redis.
+ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an entry's earlier
+  versions can be found.
 ]]
 --- @include lib/clock
 local memory = { root = KEYS[1] .. 'memory:' }
@@ -32,9 +34,14 @@ do
     .. '([%d.e-]+) (%l+) '
     .. string.rep('([^ ]*) ', 4)
     .. '(.*)$'
-  local CHANGES_MAX, NONCES_MAX, NONCE_US = 10000, 200000, 3600 * 1000000
-  -- What Redis needs beside the data, in bytes: for a state, for the key of a text, for an item of another key.
-  local STATE_BYTES, TEXT_BYTES, ITEM_BYTES = 220, 600, 110
+  local CHANGES_MAX = 10000
+  local NONCES_MAX = 200000
+  local NONCE_US = 3600 * 1000000
+  -- What Redis needs beside the data, in bytes: for a state, for the key of a text, for an item of
+  -- another key.
+  local STATE_BYTES = 220
+  local TEXT_BYTES = 600
+  local ITEM_BYTES = 110
   local MAXMEMORY_SHARE = 0.25
   local limit, used
   local relinks_left = 50 -- in one script
@@ -69,7 +76,8 @@ do
     return limit
   end
 
-  -- Estimates how many bytes the memory uses; 0 without maxmemory. Within a script the answer stays the same.
+  -- Estimates how many bytes the memory uses; 0 without maxmemory. Within a script the answer stays
+  -- the same.
   function memory.used()
     if not used and memory.limit() > 0 then
       local items = redis.call('ZCARD', root .. 'nonces') + redis.call('ZCARD', root .. 'forgotten')
@@ -92,14 +100,9 @@ do
 
   -- Returns the ids of up to `most` entries that an entry has superseded directly.
   function memory.earlier(id, most)
+    -- stylua: ignore
     local ids = redis.call(
-      'ZRANGEBYLEX',
-      root .. 'earlier',
-      '[' .. id .. ' ',
-      '(' .. id .. '!',
-      'LIMIT',
-      0,
-      most
+      'ZRANGEBYLEX', root .. 'earlier', '[' .. id .. ' ', '(' .. id .. '!', 'LIMIT', 0, most
     )
     for at, link in ipairs(ids) do
       ids[at] = string.sub(link, #id + 2)
@@ -111,8 +114,8 @@ do
     redis.call('ZREM', root .. 'earlier', successor .. ' ' .. id)
   end
 
-  -- Returns what an entry adds to the counters: its group, the bytes of hot and warm, and all its bytes in Redis.
-  -- It also returns the entry's successor.
+  -- Returns what an entry adds to the counters: its group, the bytes of hot and warm, and all its
+  -- bytes in Redis. It also returns the entry's successor.
   local function counted(state)
     local size = STATE_BYTES + #state.namespace + #state.scope + #state.tags
     if state.bytes > 0 then size = size + TEXT_BYTES + state.bytes end
@@ -169,22 +172,18 @@ do
     recount(id, old, state.counted)
   end
 
-  -- Makes the clients read an entry again. The time tells this change from one that a failover has lost.
+  -- Makes the clients read an entry again. The time tells this change from one that a failover has
+  -- lost.
   function memory.changed(id)
+    -- stylua: ignore
     redis.call(
-      'XADD',
-      root .. 'changes',
-      'MAXLEN',
-      '~',
-      cap(CHANGES_MAX),
-      '*',
-      id,
-      memory.whole(now_us)
+      'XADD', root .. 'changes', 'MAXLEN', '~', cap(CHANGES_MAX), '*',
+      id, memory.whole(now_us)
     )
   end
 
-  -- Stores a state under a new version, and notifies the clients. Versions are times, which say what is newest.
-  -- So a change that no agent made is `minor`, and adds only 1.
+  -- Stores a state under a new version, and notifies the clients. Versions are times, which say
+  -- what is newest. So a change that no agent made is `minor`, and adds only 1.
   function memory.update(id, state, minor)
     state.version = math.max(minor and 0 or now_us, state.version + 1)
     memory.write(id, state)
@@ -202,7 +201,8 @@ do
     redis.call('ZREM', root .. 'warm', id)
     if not (keep_body and state) then drop_body(id) end
     if not state then return memory.changed(id) end
-    state.tier, state.bytes = 'cold', keep_body and state.bytes or 0
+    state.tier = 'cold'
+    state.bytes = keep_body and state.bytes or 0
     memory.update(id, state, true)
   end
 
@@ -251,7 +251,8 @@ do
     return true
   end
 
-  -- Removes up to `most` hot entries whose time is over. Returns how many; `most` if more may be left.
+  -- Removes up to `most` hot entries whose time is over. Returns how many; `most` if more may be
+  -- left.
   function memory.expire(most)
     local ids =
       redis.call('ZRANGEBYSCORE', root .. 'hot', '-inf', memory.whole(now), 'LIMIT', 0, most)

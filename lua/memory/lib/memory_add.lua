@@ -71,17 +71,20 @@ end
 
 -- An entry that supersedes itself is changed in place. That counts as no add.
 local function reset_in_place(state, addition)
-  local KEEP_IMPORTANCE, KEEP_TAGS = '-1', ','
+  local KEEP_IMPORTANCE = '-1'
+  local KEEP_TAGS = ','
   if addition.importance ~= KEEP_IMPORTANCE then state.importance = addition.importance end
   if addition.tags ~= KEEP_TAGS then state.tags = '' end
-  state.count, state.expires_ms = state.count - 1, math.min(state.expires_ms, now)
+  state.count = state.count - 1
+  state.expires_ms = math.min(state.expires_ms, now)
 end
 
 local function merged_tags(state, addition)
   local tags, seen = {}, {}
   for tag in string.gmatch(state.tags .. ',' .. addition.tags, '[^,]+') do
     if not seen[tag] then
-      seen[tag], tags[#tags + 1] = true, tag
+      seen[tag] = true
+      tags[#tags + 1] = tag
     end
   end
   return tags
@@ -105,9 +108,11 @@ end
 
 -- Puts the text into the hot or warm tier, and changes `state`. Returns a refusal, or nil.
 local function store_in_tier(addition, state, ttl_ms, stored_body, vector)
-  local root, id = memory.root, addition.id
-  local key, has_body, tags =
-    root .. 'entry:' .. id, stored_body ~= '', merged_tags(state, addition)
+  local root = memory.root
+  local id = addition.id
+  local key = root .. 'entry:' .. id
+  local has_body = stored_body ~= ''
+  local tags = merged_tags(state, addition)
   local expires = ttl_ms > 0 and state.expires_ms > 0 -- an entry that stays never begins to expire
   local tier = expires and 'hot' or 'warm'
   local bytes = has_body and #stored_body + #vector or #addition.body
@@ -128,7 +133,9 @@ local function store_in_tier(addition, state, ttl_ms, stored_body, vector)
     redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
   end
   redis.call('ZADD', root .. 'indexed', 0, id)
-  state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
+  state.tier = tier
+  state.bytes = bytes
+  state.tags = table.concat(tags, ',')
   return nil
 end
 
@@ -147,7 +154,8 @@ end
 
 -- Stores an entry. Returns what memory/add returns.
 local function add_entry(addition)
-  local id, old_id = addition.id, addition.supersedes
+  local id = addition.id
+  local old_id = addition.supersedes
   local _, _, stored_body, vector = unpack(memory.row(id))
   local earlier = memory.earlier_result(addition.nonce)
   if earlier then return added_reply(addition, earlier, memory.live(id), stored_body) end
@@ -168,9 +176,11 @@ local function add_entry(addition)
   if tonumber(addition.importance) > tonumber(state.importance) then
     state.importance = addition.importance
   end
-  state.count, state.used_ms = state.count + 1, now
+  state.count = state.count + 1
+  state.used_ms = now
   if old and old.superseded_by == '' and old_id ~= id then
-    old.superseded_by, state.superseded_by = id, ''
+    old.superseded_by = id
+    state.superseded_by = ''
     memory.update(old_id, old)
     memory.review(old_id, old)
   end

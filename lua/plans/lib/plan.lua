@@ -15,16 +15,17 @@ A plan is a snapshot and a stream of the deltas that were made on it. HASH plan:
   digest...             see plans/compare_digest
   conflict...           see plans/add_conflicts
 
-A position is the id of a stream entry. It ends with the time in microseconds, so that a server which lost
-entries in a failover does not give their positions to others.
+A position is the id of a stream entry. It ends with the time in microseconds, so that a server
+which lost entries in a failover does not give their positions to others.
 ]]
 --- @include lib/clock
-local TRIM_LEASE_MS = 3000 -- luacheck: ignore 211 (only the scripts that trim use it)
+local TRIM_LEASE_MS = 3000
 
 -- Returns the fields of a plan, with `key` and `deltas_key`. It has no `id` if it does not exist.
 local function load_plan(name)
   local key = KEYS[1] .. 'plan:' .. name
-  local plan, fields = {}, redis.call('HGETALL', key)
+  local plan = {}
+  local fields = redis.call('HGETALL', key)
   for at = 1, #fields, 2 do
     plan[fields[at]] = fields[at + 1]
   end

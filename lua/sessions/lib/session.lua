@@ -7,17 +7,21 @@ HASH bus:session:<id>
   about    its subject, JSON; by: who opened it; opened, closed: when, in milliseconds
   turn     number of the last turn; bytes: headers and bodies of all turns
   turns, most, people  the most turns, bytes and participants
-  order    free | round-robin: turns for everybody are said in the order of joining; turns for some participants at
-           any time
+  order    free | round-robin: turns for everybody are said in the order of joining; turns for some
+           participants at any time
   next     whose turn it is, in a round
-  idle, ttl, until  in milliseconds: how long without a turn until it is closed; how long it is kept after that; when
-           it is closed in any case, 0 for never
-HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": state: see PARTICIPANT; at: the last turn when
-  they joined; nth: how many had joined or been invited before
-HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn;
-  "?<message id>" -> answered | failed, for questions: a later run repeats one that has failed
-STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, with a header, a body, the speaker and the recipients (see ENTRY_FIELD): "*" all others, "-" nobody, or " <name> <name> "
-ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup has to look at it
+  idle, ttl, until  in milliseconds: how long without a turn until it is closed; how long it is kept
+                    after that; when it is closed in any case, 0 for never
+HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": state: see PARTICIPANT; at: the
+  last turn when they joined; nth: how many had joined or been invited before
+HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call
+  adds no second turn; "?<message id>" -> answered | failed, for questions: a later run repeats one
+  that has failed
+STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, with a header, a
+  body, the speaker and the recipients (see ENTRY_FIELD): "*" all others, "-" nobody, or
+  " <name> <name> "
+ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup
+  has to look at it
 ZSET bus:sessions:of:<name>: open sessions of a participant
 ]]
 --- @include bus/lib/group
@@ -40,7 +44,8 @@ local SESSION_FIELDS = {
   'until',
 }
 
-local TO_ALL, TO_NOBODY = '*', '-'
+local TO_ALL = '*'
+local TO_NOBODY = '-'
 
 local function session_stream(id)
   return LANE.NORMAL .. CHANNEL.SESSION .. id
@@ -66,7 +71,8 @@ end
 
 -- Returns the participants in a state, in any order.
 local function participants_of(id, state)
-  local participants, all = {}, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. id)
+  local participants = {}
+  local all = redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. id)
   for i = 1, #all, 2 do
     local status, position = string.match(all[i + 1], '^(%l) %d+ (%d+) ')
     if status == state then
@@ -104,27 +110,21 @@ end
 -- Adds a turn, and lists it as unread for its recipients.
 local function add_turn(session, speaker, recipients, header, body)
   local stream = session_stream(session.id)
-  session.turn, session.bytes = session.turn + 1, session.bytes + #header + #body
+  session.turn = session.turn + 1
+  session.bytes = session.bytes + #header + #body
+  -- stylua: ignore
   redis.call(
-    'XADD',
-    KEYS[1] .. 'bus:s:' .. stream,
-    session.turn .. '-0',
-    ENTRY_FIELD.HEADER,
-    header,
-    ENTRY_FIELD.BODY,
-    body,
-    ENTRY_FIELD.RECIPIENTS,
-    recipients,
-    ENTRY_FIELD.SPEAKER,
-    speaker
+    'XADD', KEYS[1] .. 'bus:s:' .. stream, session.turn .. '-0',
+    ENTRY_FIELD.HEADER, header,
+    ENTRY_FIELD.BODY, body,
+    ENTRY_FIELD.RECIPIENTS, recipients,
+    ENTRY_FIELD.SPEAKER, speaker
   )
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    KEYS[1] .. 'bus:session:' .. session.id,
-    'turn',
-    session.turn,
-    'bytes',
-    session.bytes
+    'HSET', KEYS[1] .. 'bus:session:' .. session.id,
+    'turn', session.turn,
+    'bytes', session.bytes
   )
   touch_session(session)
   if recipients == TO_NOBODY then return end
@@ -164,16 +164,14 @@ end
 -- Nothing more can be said; participants can still read everything.
 local function close_session(session, why)
   local participants = participants_of(session.id, PARTICIPANT.JOINED)
-  session.state, session.why = 'closed', why
+  session.state = 'closed'
+  session.why = why
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    KEYS[1] .. 'bus:session:' .. session.id,
-    'state',
-    'closed',
-    'why',
-    why,
-    'closed',
-    string.format('%.0f', now)
+    'HSET', KEYS[1] .. 'bus:session:' .. session.id,
+    'state', 'closed',
+    'why', why,
+    'closed', string.format('%.0f', now)
   )
   add_notice(session, 'closed', { why = why })
   count_sessions('sessions', -1)
@@ -189,7 +187,8 @@ local function close_if_over(session)
   local due = tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', session.id) or math.huge)
   local is_late = session['until'] > 0 and now >= session['until']
   if is_late or due <= now then
-    redis.call('PERSIST', KEYS[1] .. 'bus:sessions') -- after a first write, Redis allows more at maxmemory
+    -- after a first write, Redis allows more at maxmemory
+    redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
     close_session(session, is_late and 'deadline' or 'idle')
   end
   return session
@@ -206,7 +205,8 @@ end
 
 -- from: the new participant reads everything after this turn.
 local function add_participant(session, name, role, from)
-  local group, key = CHANNEL.MAILBOX .. name, KEYS[1] .. 'bus:s:' .. session_stream(session.id)
+  local group = CHANNEL.MAILBOX .. name
+  local key = KEYS[1] .. 'bus:s:' .. session_stream(session.id)
   redis.pcall('XGROUP', 'DESTROY', key, group)
   redis.call('XGROUP', 'CREATE', key, group, from .. '-0', 'MKSTREAM')
   redis.call(
@@ -223,7 +223,8 @@ end
 
 -- The group no longer reads the session, and holds nothing of it.
 local function remove_from_session(id, name)
-  local group, stream = CHANNEL.MAILBOX .. name, session_stream(id)
+  local group = CHANNEL.MAILBOX .. name
+  local stream = session_stream(id)
   for _, pending in
     ipairs(redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group, '-', '+', 1000))
   do

@@ -4,14 +4,18 @@ supervisor/lib/election_mode: binds a shard to the consensus store that elects i
 HASH store-binding on each shard:
   id, url       of the store; without them the shard is in lease mode
   epoch         the only one that may write, see supervisor/confirm_leader
-  majority      until when, in ms since 1970, a majority of the voters counts as reachable from this Redis
-  on-minority   the leader's setting; forced: an operator keeps the shard writable until there is a majority again
+  majority      until when, in ms since 1970, a majority of the voters counts as reachable from this
+                Redis
+  on-minority   the leader's setting; forced: an operator keeps the shard writable until there is a
+                majority again
   unbound       when an operator last chose lease mode, in microseconds since 1970
-  copying, copied  the version of the fleet's settings whose copy was last begun, and completed; shard 0 only
+  copying, copied  the version of the fleet's settings whose copy was last begun, and completed;
+                   shard 0 only
 ]]
 local BINDING_KEY = KEYS[1] .. 'store-binding'
 
--- Returns the error for a caller that does not use the store of this shard, or nil. id: '' for no store.
+-- Returns the error for a caller that does not use the store of this shard, or nil. id: '' for no
+-- store.
 local function wrong_store_error(id)
   local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
   if not store_id or store_id == id then return nil end

@@ -1,8 +1,9 @@
 --[[
 supervisor/lib/leader: lists the supervisors, and reads who leads them; shard 0 only.
 
-STRING leader, `<name> <epoch> <since_ms> <settings>`, expires with the leader's lease. STRING last-leader,
-`<name>` or `<name> resigned`, still names the last winner after that, and STRING leader-seen says when it last led.
+STRING leader, `<name> <epoch> <since_ms> <settings>`, expires with the leader's lease. STRING
+last-leader, `<name>` or `<name> resigned`, still names the last winner after that, and STRING
+leader-seen says when it last led.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event

@@ -1,5 +1,5 @@
 --[[
-supervisor/lib/majority: notes that a process has reached both this shard and a majority of the voters.
+supervisor/lib/majority: notes that a process reaches both this shard and a majority of the voters.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event

@@ -1,27 +1,22 @@
 --[[
 topology/lib/topology: writes a version of the topology; shard 0 only.
 
-HASH topology holds v, at (ms), who, why and text; LIST topology:past the last 32 versions, newest first, each
-"<v> <at> <who>", why and text on three lines.
+HASH topology holds v, at (ms), who, why and text; LIST topology:past the last 32 versions, newest
+first, each "<v> <at> <who>", why and text on three lines.
 ]]
 --- @include lib/leader_event
 local HISTORY_MAX = 32
 
 local function write_topology(epoch, version, at, text, who, why, summary)
   local history_key = KEYS[1] .. 'topology:past'
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    KEYS[1] .. 'topology',
-    TOPOLOGY_FIELD.VERSION,
-    version,
-    'at',
-    at,
-    'who',
-    who,
-    'why',
-    why,
-    'text',
-    text
+    'HSET', KEYS[1] .. 'topology',
+    TOPOLOGY_FIELD.VERSION, version,
+    'at', at,
+    'who', who,
+    'why', why,
+    'text', text
   )
   redis.call(
     'LPUSH',
