@@ -30,6 +30,12 @@ class LENGTH:
     """The id of a task or a flow."""
     TIME: Final = 9
     """A time in base32hex, such as the one that begins an id."""
+    UNIQUE_DIGEST: Final = 22
+    """The digest of a unique key."""
+    INLINE_MAX: Final = 2048
+    """Longer arguments and outcomes are stored outside the record."""
+    PAGE: Final = 262_144
+    """A reply with several values ends with the one that brings it to so many bytes."""
 
 
 # -- Tasks ---------------------------------------------------------------------------------------
@@ -182,6 +188,103 @@ class OPTION:
     """The digest of its name and arguments, if the caller has chosen its id."""
     PLAN: Final = "P"
     """The plan that has started it."""
+
+
+class STATES:
+    """Sets of states, for `string.find(STATES.ENDED, task.state, 1, true)` and for patterns."""
+
+    ENDED: Final = "sfc"
+    """Succeeded, failed or cancelled."""
+    BLOCKED: Final = "wp"
+    """Waiting or suspended, so the task may be waiting for other tasks."""
+    UNFINISHED: Final = "qrdwp"
+    """Every state of a task that has not ended."""
+    ALL: Final = "qrsdwpfc"
+    """Every state."""
+
+
+class OUTCOME:
+    """How a run has ended, as a worker tells `tasks/finish`."""
+
+    SUCCEEDED: Final = "s"
+    """The handler has returned a result."""
+    RETRY: Final = "t"
+    """It has failed, and runs again after a delay."""
+    FAILED: Final = "f"
+    """It has failed for good."""
+    SNOOZE: Final = "z"
+    """It runs again after a delay, without using an attempt."""
+    RELEASE: Final = "l"
+    """It goes back to the head of its ready list, without using an attempt."""
+    CANCELLED: Final = "c"
+    """The worker has stopped it."""
+    SUSPEND: Final = "p"
+    """It waits, see `tasks/lib/suspend`."""
+    RATE_LIMITED: Final = "k"
+    """A snooze that also pauses a limit for all workers."""
+    REROUTE: Final = "h"
+    """A snooze that workers with other code may cut short, see `tasks/lib/reroute`."""
+
+
+class ENQUEUED:
+    """What `tasks/enqueue` has done with a task."""
+
+    CREATED: Final = "+"
+    """This call or an earlier one has created it."""
+    DUPLICATE: Final = "="
+    """Another task holds its unique key. The id of that task follows."""
+    NO_ROOM: Final = "-"
+    """The queue is full, or this shard's share of it."""
+    SHED: Final = "!"
+    """The queue was full of tasks at least as urgent, so it is a dead letter."""
+    ID_CONFLICT: Final = "?"
+    """Its id was enqueued with another name or other arguments."""
+
+
+class UNIQUE_MODE:
+    """What a request does to the task that holds its unique key. Without a mode it is refused."""
+
+    REPLACE: Final = "r"
+    """A holder that has not started gets the new arguments."""
+    DEBOUNCE: Final = "d"
+    """The holder also begins its delay again, at most until the key expires."""
+    KEEP_LAST: Final = "k"
+    """Like REPLACE, but if the holder is running, the new task is created and waits for it."""
+
+
+class SPAWN_MODE:
+    """How a child belongs to the task that spawns it."""
+
+    ATTACHED: Final = "a"
+    """It is cancelled with its parent."""
+    DETACHED: Final = "d"
+    """It runs whatever becomes of its parent."""
+
+
+class LIMIT_WINDOW:
+    """How a limit counts its rate."""
+
+    BUCKET: Final = "b"
+    """With a token bucket."""
+    SLIDING: Final = "s"
+    """With a sliding window."""
+    SHARED_BUCKET: Final = "B"
+    """With a token bucket on shard 0, for all shards."""
+    SHARED_SLIDING: Final = "S"
+    """With a sliding window on shard 0, for all shards."""
+
+
+class LIMIT_POLICY:
+    """What happens to a task when all slots of a limit are taken."""
+
+    QUEUE: Final = "q"
+    """It waits."""
+    CANCEL_OLDEST: Final = "o"
+    """The oldest of the competing tasks is cancelled."""
+    CANCEL_NEWEST: Final = "n"
+    """The newest of the competing tasks is cancelled."""
+    SKIP: Final = "s"
+    """It is cancelled."""
 
 
 class DUE:

@@ -4,8 +4,10 @@ lib/read_only: refuses new work while STRING read-only exists.
 supervisor/set_read_only writes it. Enqueues, unless they are forced, and claims check it first. Heartbeats, finishes,
 releases, cancels and all reads go on.
 ]]
--- Returns the error for a caller that wants new work, or nil.
-local function read_only_error()
+-- Returns the error for a caller that wants new work, or nil. An enqueue passes its argument
+-- `on_full`, which ends with "!" if the enqueue is forced.
+local function read_only_error(on_full)
+  if on_full and string.sub(on_full, -1) == '!' then return nil end
   local why = redis.call('GET', KEYS[1] .. 'read-only')
   return why and redis.error_reply('STOPPED ' .. why) or nil
 end

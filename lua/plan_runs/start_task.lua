@@ -7,20 +7,19 @@ ARGV[1]  plan      its name
 ARGV[2]  item      its id
 ARGV[3]  replaces  "" or the id of the item's run, which is replaced if it has ended
 ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
-ARGV[5...]         the arguments of tasks/enqueue for one task without a unique key
+ARGV[5]  on_full   as in tasks/enqueue
+ARGV[6...] groups  as in tasks/enqueue, with one task without a unique key
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
          {"no-plan"}      the plan was deleted
          {"no-item"}      this incarnation of the item was removed
          else as tasks/enqueue
 ]]
-local requests_at, make_room = 5, nil
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
 --- @include plan_runs/lib/plan_runs
-local refused = refuse_start(ARG.item, ARG.replaces, ARG.entry)
-  or ignore_read_only == '' and read_only_error()
+local refused = refuse_start(ARG.item, ARG.replaces, ARG.entry) or read_only_error(ARG.on_full)
 if refused then return refused end
-local answer = create_tasks()
-if answer[1] == 'ok' and answer[2] == '+' then store_run(ARG.item, ARG.entry, now) end
+local answer = create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups))
+if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then store_run(ARG.item, ARG.entry, now) end
 return answer

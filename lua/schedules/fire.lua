@@ -14,7 +14,7 @@ ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
 ARGV[10] policy    which missed occurrences run: skip | one | all
 ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see tasks/lib/create_tasks for reject-now
-ARGV[12...]        the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
+ARGV[12...] groups the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it
          {"skipped", why}    nothing was enqueued, and the schedule continues with the next occurrence
@@ -29,7 +29,6 @@ Returns  {"fired", id}       also when an earlier call did it
 An occurrence whose task can never fit into its queue is skipped, also with wait.
 A run by hand ignores pauses and earlier runs.
 ]]
-local requests_at, make_room = 11, nil
 --- @include lib/epoch
 --- @include lib/leader_event
 --- @include tasks/lib/finalize_task
@@ -38,7 +37,9 @@ local requests_at, make_room = 11, nil
 local RUNS_MAX = 20
 local UNCHECKED_MAX_MS = 2000 -- a scheduler looks at a due schedule every second
 local epoch, name, words, missed = ARG.epoch, ARG.name, ARG.words, tonumber(ARG.missed)
-local manual, id = ARG.due_ms == '', ARGV[22]
+local manual = ARG.due_ms == ''
+local group = read_groups(ARGV, ARG_INDEX.groups)[1]
+local id = group and group.values[group.first]
 local key = KEYS[1] .. 'schedule:' .. name
 
 local function report(what, detail)
@@ -117,10 +118,9 @@ end
 
 -- Whether the task is too large even for the empty queue. Its occurrence would stay due for ever.
 local function can_never_fit()
-  local spec = ARGV[12]
-  local args = ARGV[23]
-  local max_bytes = get_queue_settings(ARGV[13]).max_bytes
-  return max_bytes > 0 and #spec + 1 + #args > max_bytes
+  local args = group.values[group.first + 1]
+  local max_bytes = get_queue_settings(group.queue).max_bytes
+  return max_bytes > 0 and #group.spec + 1 + #args > max_bytes
 end
 
 local function fire(runs)
@@ -131,14 +131,14 @@ local function fire(runs)
   if #live > 0 and ARG.overlap == 'skip' then
     return skip('run ' .. live[1].id .. ' has not ended')
   end
-  local reply = create_tasks()
-  if reply[2] == '-' and not manual and can_never_fit() then
-    return skip('the task is larger than max_bytes of queue ' .. ARGV[13])
+  local enqueued = create_tasks(ARG.on_full, { group })
+  if enqueued[2] == ENQUEUED.NO_ROOM and not manual and can_never_fit() then
+    return skip('the task is larger than max_bytes of queue ' .. group.queue)
   end
-  if reply[2] == '-' then return queue_full_reply(ARGV[13]) end
-  if reply[1] == 'full' then
-    if manual then return reply end
-    return skip('queue ' .. ARGV[13] .. ' is full')
+  if enqueued[2] == ENQUEUED.NO_ROOM then return queue_full_reply(group.queue) end
+  if enqueued[1] == 'full' then
+    if manual then return enqueued end
+    return skip('queue ' .. group.queue .. ' is full')
   end
   record_run(runs)
   advance()

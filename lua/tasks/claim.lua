@@ -26,12 +26,22 @@ Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ..
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/plain_claim
-local plain_reply = claim_plain(true)
+local claim_request = {
+  claimant = ARG.claimant,
+  nonce = ARG.nonce,
+  want = ARG.want,
+  lease_ms = ARG.lease_ms,
+  queues = ARG.queues,
+  served = ARG.served,
+}
+local plain_reply = claim_plain(claim_request, true)
 if plain_reply then
   write_counters()
   write_events()
   return plain_reply
 end
+
+-- The general path.
 --- @include tasks/lib/record
 --- @include tasks/lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
@@ -39,31 +49,21 @@ local function claim()
   --- @include tasks/lib/finalize_task
   --- @include tasks/lib/promote
   --- @include tasks/lib/grant_claims
-  local reply, more = find_previous_grant(ARG.claimant, ARG.nonce), 0
+  local granted, more = find_previous_grant(ARG.claimant, ARG.nonce), 0
   local next_due, waited_ms
   -- fails here if somebody else's data is in the way, and not when tasks have left their lists
   redis.call('ZCARD', KEYS[1] .. 'lease')
-  if not reply then
+  if not granted then
     next_due = promote()
     local tasks
     tasks, more, next_due =
       choose_tasks(ARG.queues, ARG.served, tonumber(ARG.want), ARG.claimant, next_due)
-    reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
+    granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
     if more == 1 then wake_others(ARG.queues, ARG.served) end
     flush_changes()
   end
-  if limits_module then next_due = limits_module.next_due(next_due, #reply > 0) end
-  local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
-  local requests = limits_module
-    and limits_module.shared_module
-    and limits_module.shared_module.requests
-  return {
-    reply,
-    wait_ms,
-    more,
-    redis.call('SCARD', KEYS[1] .. 'routes'),
-    waited_ms or -1,
-    requests,
-  }
+  local next_due_ms, permit_requests = next_call_hints(next_due, #granted > 0)
+  local routes = redis.call('SCARD', KEYS[1] .. 'routes')
+  return { granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }
 end
 return claim()

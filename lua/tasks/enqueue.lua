@@ -5,25 +5,19 @@ KEYS[1]  root      prefix of every key of the shard; the script touches nothing 
 
 ARGV[1]  on_full   reject (all or nothing) | wait (as many as fit) | force; with a "!" at the end also while
                    the fleet is read-only, see lib/read_only
-ARGV[2...]         groups of tasks that differ only in id and arguments, each:
+ARGV[2...] groups  of tasks that differ only in id and arguments, each:
          spec        the record's spec line
          queue       its queue
          list        <priority><route>, and ~<tenant> if it has one
          delay       milliseconds from now, 0 = ready now; or @<milliseconds since 1970>
          expires_ms  queue timeout, 0 = none
          total_ms    total timeout, 0 = none
-         unique      "" or the digest of the unique key, followed by a letter for what happens when its holder
-                     still waits to be started: none: the new task is refused; r the holder gets the new
-                     arguments; d so, and its delay starts again, at most until the key expires; k so, and a
-                     holder that is running does not refuse the new task, which then waits for that run
+         unique      "" or the digest of the unique key, which a UNIQUE_MODE may follow
          unique_ms   0 = unique until the task has ended, else for so long
          mailbox     "" or who is told of the end, see tasks/notify_on_completion
          amount      how many tasks follow, each: id, args (a JSON object)
 
-Returns  {"ok", s1, s2, ...}     one status per task in order: "+" created (also by an earlier call with the
-                                 same id), "=<id>" refused: <id> holds its unique key, "-" the queue is full,
-                                 or the share of this shard: see tasks/lib/create_tasks; "?" refused: the id was enqueued
-                                 with another name or other arguments, see tasks/lib/given_id
+Returns  {"ok", s1, s2, ...}     the status of each task in order, see ENQUEUED
          {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
@@ -31,11 +25,14 @@ Enqueueing an id twice has one effect, so a call whose reply was lost may simply
 ]]
 --- @include lib/layout
 --- @include tasks/lib/plain_enqueue
-local requests_at, make_room = 1, nil
+if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
+
+-- The general path.
 --- @include lib/clock
 --- @include lib/event
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
-return ignore_read_only == '' and read_only_error() or create_tasks()
+return read_only_error(ARG.on_full)
+  or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups))

@@ -4,7 +4,7 @@ tasks/enqueue_shedding: creates tasks like tasks/enqueue, and makes room by shed
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  on_full   shed or shed-now (see tasks/lib/create_tasks), with a "!" as in tasks/enqueue
-ARGV[2...]         as in tasks/enqueue
+ARGV[2...] groups  as in tasks/enqueue
 
 Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as urgent, so this one
          was shed itself and is a dead letter. "-" means that the call has shed enough, about 15 tasks: call again
@@ -19,8 +19,8 @@ limit take room as well, and go before others of their priority: a hundred of th
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
 --- @include tasks/lib/shed
-local requests_at, make_room = 1, shed_for_room
 --- @include tasks/lib/create_tasks
-local answer = ignore_read_only == '' and read_only_error() or create_tasks()
+local answer = read_only_error(ARG.on_full)
+  or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shed_for_room)
 flush_changes()
 return answer

@@ -1,36 +1,50 @@
 --[[
-tasks/get_records: returns the records of tasks, as many as its budget of bytes allows.
+tasks/get_records: returns the records of tasks, up to about 256 KiB.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  large     0: a task comes without a result of 16 KiB or more
+ARGV[1]  large     1 to get every result, 0 to leave out those of 16 KiB or more
 ARGV[2...]         ids, at most 500
 
 Returns  {record, ...}  of the first ids, at least one; nil for a task that is gone, "" for a key of another type
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
---- @include lib/sizes
 local LARGE = 16 * 1024
-local result_max, reply, bytes = ARG.large == '0' and LARGE or math.huge, {}, 0
-for i = 1, #ARGV - 1 do
-  local text = redis.pcall('GET', KEYS[1] .. 't:' .. ARGV[i + 1])
-  if type(text) == 'table' then text = '' end
-  local task = text and (#text > LARGE or string.find(text, '\n@', 1, true)) and parse_record(text)
-  if task then
-    task.id = ARGV[i + 1]
-    text = with_outcome(task, result_max)
-  end
-  bytes = bytes + #(text or '')
-  if task and task.state == STATE.SUCCEEDED then
-    local stop = args_end(task)
-    if
-      (tonumber(string.match(text, '^\n@(%d+)', stop + 1) or '') or #text - stop - 1) >= result_max
-    then
-      text = string.sub(text, 1, stop)
-    end
-  end
-  reply[i] = text
-  if bytes >= PAGE_BYTES then break end
+local result_bytes_max = ARG.large == '0' and LARGE or math.huge
+
+-- Returns the size of the result in a record's last line, which is the result or "@<bytes>".
+local function result_size(text, newline_at)
+  local stored_apart = string.match(text, '^\n@(%d+)', newline_at)
+  return stored_apart and tonumber(stored_apart) or #text - newline_at
 end
-return reply
+
+-- Returns what the reply has for a task, and how many bytes were read for it.
+local function read_record(id)
+  local text = redis.pcall('GET', KEYS[1] .. 't:' .. id)
+  if not text then return false, 0 end
+  if type(text) == 'table' then return '', 0 end -- an error: the key has another type
+
+  -- Most records are small and complete, and need not be parsed.
+  local may_change = #text > LARGE or string.find(text, '\n@', 1, true)
+  local task = may_change and parse_record(text)
+  if not task then return text, #text end
+
+  task.id = id
+  text = with_outcome(task, result_bytes_max)
+  local end_of_args = args_end(task)
+  if task.state == STATE.SUCCEEDED and result_size(text, end_of_args + 1) >= result_bytes_max then
+    return string.sub(text, 1, end_of_args), #text
+  end
+  return text, #text
+end
+
+local records = {}
+local bytes = 0
+for at = ARG_INDEX.ids, #ARGV do
+  local record, bytes_read = read_record(ARGV[at])
+  records[#records + 1] = record
+  bytes = bytes + bytes_read
+  if bytes >= LENGTH.PAGE then break end
+end
+return records

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  request   who asks for which child, see tasks/lib/spawn
 ARGV[2]  on_full   as in tasks/enqueue and tasks/enqueue_shedding
-ARGV[3...]         one group of one task, as in tasks/enqueue
+ARGV[3...] groups  one group of one task, as in tasks/enqueue
 
 Returns  what these two return, or, with nothing changed:
          {"stale"}          the claim is no longer held
@@ -18,10 +18,11 @@ Returns  what these two return, or, with nothing changed:
 --- @include lib/read_only
 --- @include tasks/lib/shed
 --- @include tasks/lib/spawn
-local requests_at, make_room = 2, string.find(ARG.on_full, '^shed') and shed_for_room
 --- @include tasks/lib/create_tasks
 local answer = spawn_child(ARG.request, function()
-  return ignore_read_only == '' and read_only_error() or create_tasks()
+  local room_maker = string.find(ARG.on_full, '^shed') and shed_for_room
+  return read_only_error(ARG.on_full)
+    or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), room_maker)
 end)
 flush_changes()
 return answer

@@ -52,8 +52,8 @@ BUGS: Final = {
     ),
     "missing-enqueue": PlantedBug(
         "lua/tasks/lib/create_tasks.lua",
-        "  add_record(group, id, args, size)\n  return '+'",
-        "  if now % 10 > 0 then add_record(group, id, args, size) end\n  return '+'",
+        "  add_record(group, id, args, size)\n  return ENQUEUED.CREATED",
+        "  if now % 10 > 0 then add_record(group, id, args, size) end\n  return ENQUEUED.CREATED",
         frozenset({"lost"}),
     ),
     "early-join": PlantedBug(

@@ -9,7 +9,13 @@ task that would start now is cancelled. On several shards, shard 0 decides all t
 ]]
 --- @include limits/lib/limit_state
 local admission_module = nil
-local checks_left = 48 -- how much more a claim may do for tenants and limits; the unit is about eight commands
+-- How many more checks of tenants and limits a claim may make, of about eight commands each. This is
+-- apart from lib/work, so that a call which has used up its work on due members still claims.
+local checks_left = 48
+
+local function spend_checks(amount)
+  checks_left = checks_left - amount
+end
 
 local function get_admission()
   if admission_module then return admission_module end
@@ -86,7 +92,8 @@ local function get_admission()
         holds = true
       end
       if limit then
-        checks_left, charged[slot] = checks_left - (charged[slot] and 1 or 2), true
+        spend_checks(charged[slot] and 1 or 2)
+        charged[slot] = true
       end
       if
         limit
@@ -104,7 +111,7 @@ local function get_admission()
 
   local function cancel_waiting(task, slot, reason)
     ended_ids[task.id], refused_until = true, {} -- what it held is free
-    checks_left = checks_left - 2
+    spend_checks(2)
     remove_from_backlog(task)
     end_task(
       task,
@@ -117,7 +124,7 @@ local function get_admission()
   admission.cancel_waiting = cancel_waiting
 
   local function hold_back(task, entry, slot, wake_ms)
-    checks_left = checks_left - (held_back[slot] and 0.25 or 2)
+    spend_checks(held_back[slot] and 0.25 or 2)
     local batch = held_back[slot] or { wake_ms = wake_ms, entries = {} }
     batch.wake_ms = math.min(batch.wake_ms, wake_ms)
     batch.entries[#batch.entries + 1], batch.entries[#batch.entries + 2] = task, entry
@@ -204,7 +211,7 @@ local function get_admission()
     end
     write_held_back()
     local competitors, outcome = competitors_of(task, slot), nil
-    checks_left = checks_left - #competitors / 8
+    spend_checks(#competitors / 8)
     table.sort(competitors, is_older)
     -- on several shards more than one may have gathered while the holders were checked
     for at = 1, math.min(#competitors - limit.concurrency, limit.is_shared and COMPETITORS_MAX or 1) do

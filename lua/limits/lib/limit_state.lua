@@ -509,18 +509,12 @@ local function get_limits()
     add_event(task.id, 'limit-slots-released', task)
   end
 
-  -- Ends a claim. kind: the letter of its outcome, or "<letter> <units>" with its real cost. body: for k the
-  -- slot to pause. Returns the letter of what happens to the task.
-  function limits.end_claim(task, kind, delay_ms, body)
-    if #kind > 1 then limits.book(task, task.fence, tonumber(string.sub(kind, 3))) end
-    kind = string.sub(kind, 1, 1)
-    local keep_paid = kind == 'l' or kind == 'p' or kind == 'h'
+  -- Ends a claim with an OUTCOME. `units` is what the run has really cost, or nil.
+  function limits.end_claim(task, kind, units)
+    if units then limits.book(task, task.fence, units) end
+    local keep_paid = kind == OUTCOME.RELEASE or kind == OUTCOME.SUSPEND or kind == OUTCOME.REROUTE
     if keep_paid then limits.keep_paid(task) end
     limits.release(task, keep_paid)
-    if kind ~= 'k' then return kind end
-    limits.pause(body, now + delay_ms)
-    limits.shared().spread_pause(body, now + delay_ms)
-    return 'z'
   end
 
   -- Whether any limit or pause exists; read once in a call.

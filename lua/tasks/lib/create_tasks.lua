@@ -1,8 +1,11 @@
 --[[
 tasks/lib/create_tasks: creates tasks from requests.
 
-Shared by tasks/enqueue, tasks/enqueue_shedding and schedules/fire, whose headers describe arguments and results.
-`requests_at` is the position of on_full, after which the groups follow. `make_room` is nil, or from tasks/lib/shed.
+A script reads its arguments with read_groups, and passes them to create_tasks. A group is a run of
+tasks that differ only in id and arguments. tasks/enqueue describes the arguments and the result.
+
+The records are first collected in memory, and then written with one MSETNX. If that finds an
+existing task, as in a call that is repeated, they are collected again without those that exist.
 
 A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
 but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
@@ -10,40 +13,52 @@ but answers "-", until the caller has asked the other shards and passes reject-n
 --- @include lib/event
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
---- @include lib/sizes
-local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see limits/lib/limit_state
-local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
-local records, large_args, room_left, reply
+-- The parameters of create_tasks.
+local on_full, has_asked_other_shards, make_room
+-- What collect_all has gathered.
+local records, large_args -- keys and values for MSET
+local room_left -- by queue, see room_in
+local reply
+local handled -- id -> the digest of its content, or true
+local new_args -- newer arguments for tasks that wait
+-- What has to be undone after an error.
 local written = false
-local handled, taken_keys = {}, {} -- ids that this call has handled -> digest or true; unique keys that it took -> id
-local new_args = {} -- newer arguments for tasks that wait
-local DIGEST = 22
+local taken_keys = {} -- unique key -> the id for which this call has taken it
 
+-- Returns the milliseconds until "@<moment>", or those that the text gives.
 local function delay_of(text)
   local moment = string.match(text, '^@(%d+)$')
   return moment and math.max(0, tonumber(moment) - now) or tonumber(text)
 end
 
-local function read_groups()
-  local groups, at = {}, requests_at + 1
-  while at <= #ARGV do
+-- Returns the groups in a list of arguments, from the index `at` on. Ids and arguments are not
+-- copied: they alternate in `group.values`, from `group.first` to `group.last`.
+local function read_groups(values, at)
+  local FIELDS = 10
+  local groups = {}
+  while at <= #values do
+    local spec, queue, list, delay, expires_ms, total_ms, unique, unique_ms, mailbox, amount =
+      unpack(values, at, at + FIELDS - 1)
     local group = {
-      spec = ARGV[at],
-      queue = ARGV[at + 1],
-      list = ARGV[at + 2],
-      delay_ms = delay_of(ARGV[at + 3]),
-      expires_ms = tonumber(ARGV[at + 4]),
-      total_ms = tonumber(ARGV[at + 5]),
-      unique = string.sub(ARGV[at + 6], 1, DIGEST),
-      mode = string.sub(ARGV[at + 6], DIGEST + 1),
-      unique_ms = ARGV[at + 7],
-      mailbox = ARGV[at + 8],
-      amount = tonumber(ARGV[at + 9]),
-      first = at + 10,
+      spec = spec,
+      queue = queue,
+      list = list,
+      delay_ms = delay_of(delay),
+      expires_ms = tonumber(expires_ms),
+      total_ms = tonumber(total_ms),
+      unique = string.sub(unique, 1, LENGTH.UNIQUE_DIGEST),
+      mode = string.sub(unique, LENGTH.UNIQUE_DIGEST + 1),
+      unique_ms = unique_ms,
+      mailbox = mailbox,
+      values = values,
+      first = at + FIELDS,
+      last = at + FIELDS + 2 * tonumber(amount) - 1,
     }
-    group.digest = string.find(group.spec, ' I=', 1, true) and string.match(group.spec, ' I=(%x+)')
+    if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then
+      group.digest = string.match(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
+    end
     groups[#groups + 1] = group
-    at = at + 10 + 2 * group.amount
+    at = group.last + 1
   end
   return groups
 end
@@ -52,32 +67,32 @@ end
 local function find_existing(groups)
   local existing = {}
   for _, group in ipairs(groups) do
-    for at = group.first, group.first + 2 * group.amount - 1, 2 do
-      existing[ARGV[at]] = redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[at]) == 1
+    for at = group.first, group.last, 2 do
+      local id = group.values[at]
+      existing[id] = redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1
     end
   end
   return existing
 end
 
 -- Returns how many more tasks and bytes a queue takes, less what this call has added; false: no limit.
-local function room_in(name)
-  local left = room_left[name]
-  if left == nil then
-    local settings = get_queue_settings(name)
-    left = false
-    if settings.bounded then
-      local tasks, bytes = backlog_of(name)
-      --- @include shards/lib/backlog_share
-      local share = get_share(name)
-      left = {
-        tasks = settings.high > 0 and (share and share.tasks or settings.high) - tasks or math.huge,
-        bytes = settings.max_bytes > 0 and (share and share.bytes or settings.max_bytes) - bytes
-          or math.huge,
-        may_grow = share and when ~= 'now',
-      }
-    end
-    room_left[name] = left
+local function room_in(queue)
+  local left = room_left[queue]
+  if left ~= nil then return left end
+  local settings = get_queue_settings(queue)
+  left = false
+  if settings.bounded then
+    --- @include shards/lib/backlog_share
+    local tasks, bytes = backlog_of(queue)
+    local share = get_share(queue)
+    local bounds = share or { tasks = settings.high, bytes = settings.max_bytes }
+    left = {
+      tasks = settings.high > 0 and bounds.tasks - tasks or math.huge,
+      bytes = settings.max_bytes > 0 and bounds.bytes - bytes or math.huge,
+      may_grow = share and not has_asked_other_shards,
+    }
   end
+  room_left[queue] = left
   return left
 end
 
@@ -97,13 +112,15 @@ local function get_replacements()
 
   -- As find_unique_holder below, for modes in which the newer arguments count while the holder waits.
   function replacements.find_holder(group, id, args, key, holder)
-    local text = taken_keys[key] and 'q' or redis.call('MGET', KEYS[1] .. 't:' .. holder)[1]
+    local text = taken_keys[key] and STATE.READY or redis.call('MGET', KEYS[1] .. 't:' .. holder)[1]
     local state = text and string.sub(text, 1, 1)
-    if state and string.find('qdw', state, 1, true) then
+    if state and string.find(STATE.READY .. STATE.SCHEDULED .. STATE.WAITING, state, 1, true) then
       new_args[#new_args + 1] = { holder = holder, args = args, group = group, key = key }
       return holder
     end
-    if group.mode == 'r' and (state or group.unique_ms ~= '0') then return holder end
+    if group.mode == UNIQUE_MODE.REPLACE and (state or group.unique_ms ~= '0') then
+      return holder
+    end
     take_unique_key(group, key, id)
     return nil
   end
@@ -132,7 +149,7 @@ local function get_replacements()
       string.match(redis.call('GET', key) or '', '^([^\n]+)\n([^\n]+)\n([^\n]*)(.*)$')
     if not status then return end
     local state, version, rest = string.match(status, '^(%l)(%d+)(.*)$')
-    local is_large = #change.args > INLINE_MAX
+    local is_large = #change.args > LENGTH.INLINE_MAX
     local old_bytes = body == '@' and redis.call('STRLEN', large) or #body
     if is_large then
       redis.call('SET', large, change.args)
@@ -147,7 +164,7 @@ local function get_replacements()
     )
     local queue, name = string.match(spec, '^([^ ]+) ([^ ]+)')
     if state ~= 'w' then change_counter(queue, 'bytes', #change.args - old_bytes) end
-    if state == 'd' and change.group.mode == 'd' then restart_delay(change) end
+    if state == 'd' and change.group.mode == UNIQUE_MODE.DEBOUNCE then restart_delay(change) end
     add_event(
       change.holder,
       'replaced',
@@ -191,13 +208,15 @@ end
 
 local function add_record(group, id, args, size)
   local body = args
-  if #args > INLINE_MAX then
+  if #args > LENGTH.INLINE_MAX then
     large_args[#large_args + 1] = KEYS[1] .. 'p:' .. id
     large_args[#large_args + 1] = args
     body = '@'
   end
-  local status = (group.delay_ms > 0 and 'd1' or 'q1')
-    .. (group.mailbox ~= '' and ' 0 0 0 0 - ' .. group.mailbox .. ' -' or '')
+  local status = group.delay_ms > 0 and STATE.SCHEDULED .. '1' or STATE.READY .. '1'
+  if group.mailbox ~= '' then
+    status = status .. ' 0 0 0 0 - ' .. group.mailbox .. ' ' .. FLAG.NONE
+  end
   local at = #records
   records[at + 1] = KEYS[1] .. 't:' .. id
   records[at + 2] = status .. '\n' .. group.spec .. '\n' .. body
@@ -206,47 +225,67 @@ local function add_record(group, id, args, size)
   handled[id] = group.digest or true
 end
 
-local function create_task(group, id, args, existing)
-  if handled[id] then return group.digest and handled[id] ~= group.digest and '?' or '+' end
+-- Returns the status of a task that this call or an earlier one has seen; nil for a new one.
+local function status_if_known(group, id, args, existing)
+  if handled[id] then
+    local differs = group.digest and handled[id] ~= group.digest
+    return differs and ENQUEUED.ID_CONFLICT or ENQUEUED.CREATED
+  end
   if group.digest then
     --- @include tasks/lib/given_id
     local is_same = is_same_request(id, group.digest, group.spec, args)
-    if is_same ~= nil then return is_same and '+' or '?' end
+    if is_same ~= nil then return is_same and ENQUEUED.CREATED or ENQUEUED.ID_CONFLICT end
   end
   if existing and existing[id] then
     if group.unique ~= '' then release_unique_keys(id) end
-    return '+'
+    return ENQUEUED.CREATED
   end
-  local size = #group.spec + 1 + #args
-  local left = on_full ~= 'force' and room_in(group.queue)
-  if left then
-    local fits = left.tasks >= 1 and left.bytes >= size
-    if not fits and (not make_room or left.may_grow) then return '-' end
-    fits = fits or make_room(group, id, args, left, size)
-    if fits == nil then return '-' end
-    if not fits then
-      handled[id] = group.digest or true
-      return '!'
-    end
-    left.tasks, left.bytes = left.tasks - 1, left.bytes - size
-  end
-  local holder = group.unique ~= '' and find_unique_holder(group, id, args)
-  if holder then
-    -- this task may have held the key in a call whose reply was lost, and have ended since
-    return redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and '+' or '=' .. holder
-  end
-  add_record(group, id, args, size)
-  return '+'
+  return nil
 end
 
-local function create_all(groups, existing)
+-- Takes a task's room from what is `left` in a bounded queue. Returns a status if there is none.
+local function take_room(group, id, args, left, size)
+  if left.tasks < 1 or left.bytes < size then
+    if not make_room or left.may_grow then return ENQUEUED.NO_ROOM end
+    local refusal = make_room(group, id, args, left, size)
+    if refusal == ENQUEUED.SHED then handled[id] = group.digest or true end
+    if refusal then return refusal end
+  end
+  left.tasks = left.tasks - 1
+  left.bytes = left.bytes - size
+  return nil
+end
+
+-- Collects the record of a task, unless the task is known or refused. Returns its status.
+local function collect_task(group, id, args, existing)
+  local may_be_known = handled[id] or group.digest or existing
+  local status = may_be_known and status_if_known(group, id, args, existing)
+  if status then return status end
+
+  local size = #group.spec + 1 + #args
+  local left = on_full ~= 'force' and room_in(group.queue)
+  local refusal = left and take_room(group, id, args, left, size)
+  if refusal then return refusal end
+
+  local holder = group.unique ~= '' and find_unique_holder(group, id, args)
+  if holder then
+    -- This task may have held the key in a call whose reply was lost, and have ended since.
+    if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then return ENQUEUED.CREATED end
+    return ENQUEUED.DUPLICATE .. holder
+  end
+  add_record(group, id, args, size)
+  return ENQUEUED.CREATED
+end
+
+-- Collects all records and statuses anew. Returns the name of a queue that is full, or nil.
+local function collect_all(groups, existing)
   records, large_args, room_left, reply, handled, new_args = {}, {}, {}, { 'ok' }, {}, {}
   local full = nil
   for _, group in ipairs(groups) do
     group.ids, group.bytes = {}, 0
-    for at = group.first, group.first + 2 * group.amount - 1, 2 do
-      local status = create_task(group, ARGV[at], ARGV[at + 1], existing)
-      if status == '-' then full = group.queue end
+    for at = group.first, group.last, 2 do
+      local status = collect_task(group, group.values[at], group.values[at + 1], existing)
+      if status == ENQUEUED.NO_ROOM then full = group.queue end
       reply[#reply + 1] = status
     end
   end
@@ -255,14 +294,16 @@ end
 
 local function set_timers(group)
   local due = {}
-  local function at(ms, member)
+  local function add_timer(ms, member)
     due[#due + 1] = now + ms
     due[#due + 1] = member
   end
   for _, id in ipairs(group.ids) do
-    if group.delay_ms > 0 then at(group.delay_ms, id) end
-    if group.expires_ms > 0 then at(group.delay_ms + group.expires_ms, 'x' .. id) end
-    if group.total_ms > 0 then at(group.total_ms, 'y' .. id) end
+    if group.delay_ms > 0 then add_timer(group.delay_ms, id) end
+    if group.expires_ms > 0 then
+      add_timer(group.delay_ms + group.expires_ms, DUE.QUEUE_TIMEOUT .. id)
+    end
+    if group.total_ms > 0 then add_timer(group.total_ms, DUE.TOTAL_TIMEOUT .. id) end
   end
   redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
   -- a worker must learn that something is due earlier now
@@ -272,10 +313,19 @@ local function set_timers(group)
   end
 end
 
+-- Puts the new tasks of a group into their ready list or into ZSET due, and counts them.
 local function queue_group(group)
   local amount = #group.ids
   if amount == 0 then return end
-  if group.mode == 'k' then redis.call('HSETNX', KEYS[1] .. 'limits', 'once', ONE_AT_ONCE) end
+  if group.mode == UNIQUE_MODE.KEEP_LAST then
+    -- The task waits for a running holder through this limit, see limits/lib/limit_state.
+    local ONE_AT_ONCE = '0 0 0 '
+      .. LIMIT_WINDOW.BUCKET
+      .. ' 1 '
+      .. LIMIT_POLICY.QUEUE
+      .. ' 0 0 {"concurrency":1}'
+    redis.call('HSETNX', KEYS[1] .. 'limits', 'once', ONE_AT_ONCE)
+  end
   local delayed = group.delay_ms > 0
   if delayed or group.expires_ms > 0 or group.total_ms > 0 then set_timers(group) end
   if not delayed then push_ready(group.queue, group.list, group.ids) end
@@ -301,20 +351,20 @@ local function queue_full_reply(name)
 end
 
 local function write_groups(groups)
-  local full = create_all(groups, make_room and find_existing(groups))
+  local full = collect_all(groups, make_room and find_existing(groups))
   -- these tasks themselves may fill the queue, created by a call whose reply was lost
-  if full and not make_room then full = create_all(groups, find_existing(groups)) end
+  if full and not make_room then full = collect_all(groups, find_existing(groups)) end
   if full and on_full == 'reject' then
     if not room_left[full].may_grow then return queue_full_reply(full) end
     release_unique_keys()
     for at = 2, #reply do
-      reply[at] = '-'
+      reply[at] = ENQUEUED.NO_ROOM
     end
     return reply
   end
   -- one write for all, which fails if any of them exists; only then it is checked which
   if #records > 0 and redis.call('MSETNX', unpack(records)) == 0 then
-    create_all(groups, find_existing(groups))
+    collect_all(groups, find_existing(groups))
     if #records > 0 then redis.call('MSET', unpack(records)) end
   end
   written = true
@@ -353,8 +403,12 @@ local function undo(groups)
   end
 end
 
-local function create_tasks()
-  local groups = read_groups()
+-- Creates the tasks, and returns the reply of tasks/enqueue. `mode` is its argument on_full.
+-- `room_maker` is nil, or shed_for_room of tasks/lib/shed.
+local function create_tasks(mode, groups, room_maker)
+  on_full = string.match(mode, '^%l*')
+  has_asked_other_shards = string.find(mode, '-now', 1, true) ~= nil
+  make_room = room_maker
   local success, answer = pcall(write_groups, groups)
   if success then return answer end
   undo(groups)

@@ -1,11 +1,13 @@
 --[[
 tasks/lib/finalize_task: ends a task, and cleans up what belongs to it.
 
-Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, by default 600, or a day
-with steps; at least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
-requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while they are needed, see tasks/lib/retention.
-The unique key is released if it is still this task's.
-Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
+end_task is the entry point. It frees the task's limit slots, unique key and timers, stores the
+record, and tells waiting clients, the schedule and the plan. Children and flows are only noted:
+the script must end with flush_changes() of flows/lib/propagate_completion, which tells them.
+
+The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it is
+requeued, purged, or pushed out by DEAD_MAX younger ones. Both stay longer while other tasks need
+them, see tasks/lib/retention.
 ]]
 --- @include lib/event
 --- @include tasks/lib/make_ready
@@ -16,33 +18,39 @@ Clients that wait for the task find its record in their mailbox, and its schedul
 --- @include tasks/lib/put_backs
 --- @include tasks/lib/retention
 --- @include lib/sizes
-local ended_ids = {}
+local ended_ids = {} -- for LIST ended, see tasks/lib/ended
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
 -- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see tasks/lib/outcome.
 -- task: already in its new state.
 local function store_outcome(task, outcome)
   if not outcome or outcome == '' then return nil end
-  local is_large, start, stop = #outcome > INLINE_MAX, nil, nil
-  if is_large and task.state ~= STATE.SUCCEEDED then
-    start = select(2, string.find(outcome, ',"traceback":"', 1, true))
-    stop = start and string.find(outcome, '","reason":"', start + 1, true)
+  if #outcome > LENGTH.INLINE_MAX then
+    -- The record keeps nothing of a result, and all of an error but its traceback.
+    local summary
+    if task.state == STATE.SUCCEEDED then
+      summary = ''
+    else
+      local _, opening_quote = string.find(outcome, ',"traceback":"', 1, true)
+      local closing_quote = opening_quote
+        and string.find(outcome, '","reason":"', opening_quote + 1, true)
+      if closing_quote then
+        summary = string.sub(outcome, 1, opening_quote - 1)
+          .. 'null'
+          .. string.sub(outcome, closing_quote + 1)
+      end
+    end
+    if summary then
+      redis.call('SET', KEYS[1] .. 'o:' .. task.id, outcome)
+      return '@' .. #outcome .. summary
+    end
   end
-  if is_large and (task.state == STATE.SUCCEEDED or stop) then
-    redis.call('SET', KEYS[1] .. 'o:' .. task.id, outcome)
-    return '@'
-      .. #outcome
-      .. (
-        stop and string.sub(outcome, 1, start - 1) .. 'null' .. string.sub(outcome, stop + 1) or ''
-      )
-  end
-  if string.find(task.text, '\n@', task.args_start, true) then
-    redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
-  end
+  local had_large_outcome = string.find(task.text, '\n@', task.args_start, true)
+  if had_large_outcome then redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id) end
   return outcome
 end
 
--- A line of the field runs: "<slot_ms> <id> <state, - until it ended> <ms>".
+-- Notes the end of a task in its schedule. A line of the field runs is "<slot_ms> <id> <state, - until it ended> <ms>".
 local function update_schedule_run(task, name, state)
   local key = KEYS[1] .. 'schedule:' .. name
   local runs = redis.pcall('HGET', key, 'runs')
@@ -67,6 +75,7 @@ local function store_plan_outcome(plan, id, state, task)
   )
 end
 
+-- Removes the unique key, timers and cancel request of an ended task, and updates its schedule.
 local function clean_up_options(task)
   local unique = option(task, OPTION.UNIQUE)
   if unique and not option(task, OPTION.UNIQUE_FOR) then
@@ -115,70 +124,86 @@ local function add_unreadable_dead_letter(id, queue, name)
   )
 end
 
--- Whether children or a flow have to be told of the task's end.
-local function has_dependents(task)
-  if has_flag(task, FLAG.END_PROPAGATED) then return false end
-  return string.find(task.options, ' ' .. OPTION.FLOW .. '=', 1, true) ~= nil
-    or has_flag(task, FLAG.HAS_CHILDREN)
-end
-
-local function note_ended(task, outcome)
+-- Notes a task whose children or flow must be told of its end. Returns true the first time.
+local function note_for_dependents(task, outcome)
+  local has_children = has_flag(task, FLAG.HAS_CHILDREN)
+  if has_flag(task, FLAG.END_PROPAGATED) then
+    -- It was requeued after an earlier end, and others may have begun to wait for it since.
+    if has_children and not has_flag(task, FLAG.RETRY_PROPAGATES) then
+      ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
+    end
+    return false
+  end
+  local has_dependents = has_children
+    or string.find(task.options, ' ' .. OPTION.FLOW .. '=', 1, true)
+  if not has_dependents then return false end
   ended_tasks[#ended_tasks + 1] = task
-  task.ran_ms, task.outcome = task.state == STATE.RUNNING and now - tonumber(task.since), outcome
+  task.ran_ms = task.state == STATE.RUNNING and now - tonumber(task.since)
+  task.outcome = outcome
   add_flag(task, FLAG.END_PROPAGATED)
+  return true
 end
 
--- state: s, f or c. outcome: JSON for the record's last line. The caller has removed the task from where it
--- was (lease, ready list, due), and has changed nothing else.
+-- Writes the record of an ended task, and decides how long it lives.
+local function write_ended_record(task, text)
+  local is_in_flow = has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
+  local needs_review = has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED)
+  if task.state == STATE.FAILED then
+    add_dead_letter(task, text)
+  else
+    ended_ids[#ended_ids + 1] = task.id
+    if is_in_flow or needs_review or has_flag(task, FLAG.NEEDED_BY_OTHERS) then
+      -- It must not expire yet. tasks/lib/retention decides when it goes.
+      redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
+    else
+      write_expiring_record(task, text, result_ttl_ms(task, text))
+    end
+  end
+  if needs_review then
+    if task.state == STATE.CANCELLED then get_retention().cancel_children(task) end
+    get_retention().review(task.id)
+  end
+end
+
+-- Tells the clients that wait for a task's end, or that read its output.
+local function notify_clients(task, text, outcome)
+  if task.mailbox ~= '-' then
+    -- The message has the whole error, because a requeue may replace o:<id> before it is read.
+    if task.state ~= STATE.SUCCEEDED then text = format_record(task, outcome) end
+    notify_mailboxes(task.mailbox, { task.id .. '\n' .. text })
+  end
+  if has_flag(task, FLAG.HAS_OUTPUT) then wake_readers(task.id) end
+end
+
+-- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and
+-- `detail` goes into the event. The caller has removed the task from where it was (its lease, its
+-- ready list or ZSET due), and has changed nothing else.
 local function end_task(task, state, outcome, detail)
   if has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then get_limits().release(task) end
   forget_put_backs(task)
-  local plain = task.options == '' and task.flags == FLAG.NONE
-  local dependents = not plain and has_dependents(task)
-  if dependents then
-    note_ended(task, outcome)
-  elseif
-    not plain
-    and has_flag(task, FLAG.HAS_CHILDREN)
-    and not has_flag(task, FLAG.RETRY_PROPAGATES)
-  then
-    ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
+  local is_plain = task.options == '' and task.flags == FLAG.NONE
+  local is_skipped = false
+  if not is_plain then
+    -- These come before the change of state, since they measure how long the task ran.
+    local is_first_end = note_for_dependents(task, outcome)
+    is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)
+    store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task)
   end
-  if not plain then store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task) end
-  task.state, task.version, task.since = state, task.version + 1, now
-  if state == 's' and has_checkpoint(task) then delete_checkpoint(task) end
+
+  task.state = state
+  task.version = task.version + 1
+  task.since = now
+  if state == STATE.SUCCEEDED and has_checkpoint(task) then delete_checkpoint(task) end
   local text = format_record(task, store_outcome(task, outcome))
-  if not plain then clean_up_options(task) end
-  local in_flow = not plain and has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
-  local linked = has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.NEEDS_OTHERS .. FLAG.PURGED)
-  if state ~= 'f' then ended_ids[#ended_ids + 1] = task.id end
-  if state == 'f' then
-    add_dead_letter(task, text)
-  elseif in_flow or linked then
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
-  else
-    write_expiring_record(task, text, result_ttl_ms(task, text))
-  end
-  if linked and has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED) then
-    if state == 'c' then get_retention().cancel_children(task) end
-    get_retention().review(task.id)
-  end
-  if task.mailbox ~= '-' then
-    -- a message has the whole error, which a requeue may replace before it is read; a large result stays in o:<id>
-    notify_mailboxes(
-      task.mailbox,
-      { task.id .. '\n' .. (state == 's' and text or format_record(task, outcome)) }
-    )
-  end
-  if has_flag(task, FLAG.HAS_OUTPUT) then wake_readers(task.id) end
-  local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
-  change_counter(task.queue, what, 1)
-  add_event(
-    task.id,
-    dependents and has_flag(task, FLAG.SKIPPED) and 'skipped' or what,
-    task,
-    detail
-  )
+  if not is_plain then clean_up_options(task) end
+  write_ended_record(task, text)
+  notify_clients(task, text, outcome)
+
+  local counter = 'succeeded'
+  if state == STATE.FAILED then counter = 'failed' end
+  if state == STATE.CANCELLED then counter = 'cancelled' end
+  change_counter(task.queue, counter, 1)
+  add_event(task.id, is_skipped and 'skipped' or counter, task, detail)
 end
 
 --- @include tasks/lib/suspend

@@ -1,6 +1,8 @@
 --[[
 tasks/lib/grant_claims: gives the best ready tasks to one claimant, each with a lease and a fence.
 
+choose_tasks takes tasks from their ready lists, and grant_claims then starts them. A list whose name ends with "~" stands for the lists of several tenants, see tasks/lib/tenant_fairness.
+
 A grant ends with the task whose record and arguments bring it to 256 KiB, or that uses up `checks_left`
 of limits/lib/limit_admission: about 48 tasks of different tenants or with one limit, or 16 with both and a key each.
 ]]
@@ -9,6 +11,7 @@ of limits/lib/limit_admission: about 48 tasks of different tenants or with one l
 --- @include limits/lib/limit_admission
 local SUSPECT_CRASHES = 2
 
+-- Returns the text of a record with its arguments in place, if they are stored in p:<id>.
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
   local args = redis.call('MGET', KEYS[1] .. 'p:' .. task.id)[1] or '@' -- without them it must not run
@@ -53,7 +56,7 @@ local function mark_suspect(task, holder)
   end
 end
 
--- tasks: records in state q, with id. Returns {id, record, ...}, and for how many ms the one in the middle was ready.
+-- Starts ready tasks that have left their lists. Returns {id, record, ...}, and for how many ms the one in the middle was ready.
 local function grant_claims(tasks, claimant, nonce, lease_ms)
   if #tasks == 0 then return {} end
   local middle = tasks[math.ceil(#tasks / 2)]
@@ -61,20 +64,20 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     math.max(0, now - (middle.since == '0' and ready_ms_of(middle.id) or middle.since))
   local worker = string.match(claimant, '^[^:]+')
   local first = next_fence()
-  local sets, reply, members, starts = {}, {}, {}, {}
+  local records, reply, members, starts = {}, {}, {}, {}
   local all_waited_ms = 0
   for i, task in ipairs(tasks) do
     change_counter(task.queue, 'ready', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
     change_counter(task.queue, 'running', 1)
     change_counter(task.queue, 'started', 1)
-    local ready_ms = task.since == '0' and ready_ms_of(task.id) or task.since + 0
+    local ready_ms = task.since == '0' and ready_ms_of(task.id) or tonumber(task.since)
     if ready_ms < now then all_waited_ms = all_waited_ms + now - ready_ms end
     task.state, task.version, task.attempt = 'r', task.version + 1, task.attempt + 1
     task.fence, task.since, task.worker = string.format('%d', first + i - 1), now, worker
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)
-    sets[2 * i - 1], sets[2 * i] = KEYS[1] .. 't:' .. task.id, text
+    records[2 * i - 1], records[2 * i] = KEYS[1] .. 't:' .. task.id, text
     members[i] = task.id .. '|' .. task.fence
     reply[2 * i - 1], reply[2 * i] = task.id, with_time_left(task, with_large_args(task, text))
     if task.options ~= '' then note_start(task, starts) end
@@ -82,7 +85,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   end
   change_counter(middle.queue, 'waited_ms', all_waited_ms) -- only for the history, which adds up all queues
   count_starts(starts)
-  redis.call('MSET', unpack(sets))
+  redis.call('MSET', unpack(records))
   write_leases(members, first, claimant, nonce, lease_ms)
   return reply, waited_ms
 end
@@ -112,7 +115,8 @@ local function pop_entries(queue, list, amount)
   return entries
 end
 
-local limits_exist, bytes_left = false, PAGE_BYTES
+local limits_exist = false -- whether tasks have to pass limits/lib/limit_admission
+local bytes_left = LENGTH.PAGE
 
 -- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a worker for them.
 local function return_entries(queue, list, entries, first, texts, owners)
@@ -133,15 +137,35 @@ local function return_entries(queue, list, entries, first, texts, owners)
   wake_workers(queue, list, 1)
 end
 
--- Takes tasks from a list; those that a limit refuses wait there. seen: ids that this call has taken, because an
--- id may be in a list more than once, and its record says ready until the call grants it.
--- Returns how many entries it has read, or math.huge if a budget is used up.
+-- Adds a ready task to `tasks`, unless a limit makes it wait or ends it.
+local function take_task(task, entry, tasks, seen)
+  local AT_SIGN = 64
+  bytes_left = bytes_left - #task.text
+  local has_large_args = string.byte(task.text, task.args_start) == AT_SIGN
+  if has_large_args then bytes_left = bytes_left - task_bytes(task) end
+  local decision = not limits_exist or get_admission().admit(task, entry)
+  if decision == true then tasks[#tasks + 1] = task end
+  seen[task.id] = decision ~= 'parked' -- this call may still let a parked task start
+end
+
+-- Counts an entry of a list that tenants share. `owner` is its tenant's turn, if they take turns.
+local function count_turn(owner, was_used)
+  if not owner then return spend_checks(1) end
+  if not owner.is_counted then spend_checks(1) end
+  owner.is_counted = true
+  if not was_used then get_fairness().note_unused_turn(owner) end
+end
+
+-- Moves up to `amount` tasks from a list to `tasks`. Returns how many entries it has read, or
+-- math.huge if the grant has no bytes or checks left. `seen` has the ids that this call has taken:
+-- an id may be in a list twice, and its record says ready until the call grants it.
 local function take_tasks(queue, list, amount, tasks, seen)
   local entries, owners = pop_entries(queue, list, amount)
   if #entries == 0 then return 0 end
-  local keys, is_shared = {}, string.sub(list, -1) == '~'
+  local is_shared = string.sub(list, -1) == '~'
+  local keys = {}
   for i, entry in ipairs(entries) do
-    keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, 22)
+    keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, LENGTH.ID)
   end
   local texts = redis.call('MGET', unpack(keys))
   for i, text in ipairs(texts) do
@@ -149,27 +173,24 @@ local function take_tasks(queue, list, amount, tasks, seen)
       return_entries(queue, list, entries, i, texts, owners)
       return math.huge
     end
-    local id, before = string.sub(entries[i], 1, 22), #tasks
-    local task = text and string.match(id, '^[0-9a-v]*()') == 23 and parse_record(text)
+    local id = string.sub(entries[i], 1, LENGTH.ID)
+    local is_id = string.match(id, '^[0-9a-v]*()') == LENGTH.ID + 1
+    local task = text and is_id and parse_record(text)
+    local taken_before = #tasks
     if not task then
       add_unreadable_dead_letter(id, queue, route_of(list))
     elseif task.state == STATE.READY and not seen[id] then
-      task.id, seen[id] = id, true
-      bytes_left = bytes_left
-        - #text
-        - (string.byte(text, task.args_start) == 64 and task_bytes(task) or 0) -- 64: @
-      local verdict = not limits_exist or get_admission().admit(task, entries[i])
-      if verdict == true then tasks[#tasks + 1] = task end
-      if verdict == 'parked' then seen[id] = nil end -- this call may still let it start
+      task.id = id
+      take_task(task, entries[i], tasks, seen)
     end
-    if is_shared and not (owners and owners[i].is_counted) then checks_left = checks_left - 1 end
-    if owners then owners[i].is_counted = true end
-    if owners and #tasks == before then get_fairness().note_unused_turn(owners[i]) end
+    if is_shared then count_turn(owners and owners[i], #tasks > taken_before) end
   end
-  return checks_left <= 0 and math.huge or #entries
+  if checks_left <= 0 then return math.huge end
+  return #entries
 end
 
-local served_routes = nil -- as a set, with their number at index 1
+local served_routes = nil -- as a set, made on first use
+local served_count = 0
 local searched = {} -- the last result of search_index, by queue
 
 local function serves(served, list)
@@ -181,18 +202,18 @@ end
 -- Returns the lists of a long index that the caller serves, best first. It reads all lists or looks up the caller's
 -- routes, whichever is less, so the work does not grow with the routes of others. Also returns how much that was.
 local function search_index(key, served)
-  local LISTS_PER_ROUTE, found, ranks, size = 8, {}, {}, redis.call('ZCARD', key)
+  local LISTS_PER_ROUTE, matching, ranks, size = 8, {}, {}, redis.call('ZCARD', key)
   if not served_routes then
-    served_routes = { 0 }
+    served_routes = {}
     for route in string.gmatch(served, '[^ ]+') do
-      served_routes[route], served_routes[1] = true, served_routes[1] + 1
+      served_routes[route], served_count = true, served_count + 1
     end
   end
-  if size <= LISTS_PER_ROUTE * served_routes[1] then
+  if size <= LISTS_PER_ROUTE * served_count then
     for _, list in ipairs(redis.call('ZRANGE', key, 0, -1)) do
-      if served_routes[string.match(list, '^.?([^~]*)')] then found[#found + 1] = list end
+      if served_routes[string.match(list, '^.?([^~]*)')] then matching[#matching + 1] = list end
     end
-    return found, size
+    return matching, size
   end
   for route in string.gmatch(served, '[^ ]+') do
     local fair = route .. '~'
@@ -208,35 +229,35 @@ local function search_index(key, served)
     }
     for i, rank in ipairs(redis.call('ZMSCORE', key, unpack(names))) do
       if rank then
-        found[#found + 1], ranks[names[i]] = names[i], tonumber(rank)
+        matching[#matching + 1], ranks[names[i]] = names[i], tonumber(rank)
       end
     end
   end
-  table.sort(found, function(a, b)
+  table.sort(matching, function(a, b)
     return ranks[a] < ranks[b] or ranks[a] == ranks[b] and a < b
   end)
-  return found, LISTS_PER_ROUTE * served_routes[1]
+  return matching, LISTS_PER_ROUTE * served_count
 end
 
--- Returns the best lists of a queue that the caller serves, `enough` of them if there are so many, and the work.
+-- Returns the best lists of a queue that the caller serves, `enough` of them if there are so many, and how many names it has read.
 local function served_lists(queue, served, enough)
-  local key, found = KEYS[1] .. 'ready-index:' .. queue, {}
+  local key, matching = KEYS[1] .. 'ready-index:' .. queue, {}
   local lists = redis.call('ZRANGE', key, '0', '31')
   for _, list in ipairs(lists) do
-    if serves(served, list) then found[#found + 1] = list end
-    if #found == enough then return found, #lists end
+    if serves(served, list) then matching[#matching + 1] = list end
+    if #matching == enough then return matching, #lists end
   end
-  if #lists < 32 then return found, #lists end
-  local all, work = search_index(key, served)
+  if #lists < 32 then return matching, #lists end
+  local all, lookups = search_index(key, served)
   searched[queue] = all
-  return all, 2 * work
+  return all, 2 * lookups
 end
 
--- Returns the best list of a queue that the caller may take from, whether it serves another one, and the work.
+-- Returns the best list of a queue that the caller may take from, whether it serves another one, and how many names it has read.
 local function best_list(queue, served, preference)
-  local lists, work = served_lists(queue, served, preference and math.huge or 2)
+  local lists, lookups = served_lists(queue, served, preference and math.huge or 2)
   for i, list in ipairs(lists) do
-    if not (preference and preference.leaves(queue, list)) then return list, i < #lists, work end
+    if not (preference and preference.leaves(queue, list)) then return list, i < #lists, lookups end
   end
 end
 
@@ -265,63 +286,111 @@ local function get_preference(worker)
   return preference
 end
 
--- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, `more` as in tasks/claim,
--- and next_due or the earlier end of another's head start. While the fleet is read-only it returns no tasks, and the
--- caller asks again every second: the end of that mode wakes nobody.
-local function choose_tasks(queues, served, want, claimant, next_due)
-  local SCAN_MAX, WORK_MAX, work = want + 25, 2000, 0
-  local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
-  -- one command asks for all that is rare
-  local rare = redis.call(
+-- Takes the tasks that were rerouted to the claimant's code. Returns whether there may be more.
+local function take_rerouted(choice, key)
+  if redis.call('EXISTS', key) == 0 then return false end
+  local rerouted, has_more
+  rerouted, has_more, bytes_left = get_reroute().take(key, choice.want, bytes_left)
+  for _, task in ipairs(rerouted) do
+    if get_admission().admit(task, task.id) == true then
+      table.insert(choice.tasks, task)
+      choice.seen[task.id] = true
+    end
+  end
+  return has_more
+end
+
+-- Returns whether a choice has all its tasks, or has searched as much as one call may.
+local function is_choice_full(choice)
+  return #choice.tasks >= choice.want or choice.entries_left <= 0 or choice.lookups_left <= 0
+end
+
+-- Takes tasks from the best lists of a queue, until the choice is full or the queue has no more.
+local function take_from_queue(choice, queue, served, preference)
+  local TURN_MAX = 8 -- after so many tasks, another list may be the best
+  local checks_per_task = limits_exist and 3 or 1
+  local lookups_per_turn = limits_exist and 64 or 16
+  while not is_choice_full(choice) and not get_queue_settings(queue).paused do
+    local list, has_other_lists, lookups = best_list(queue, served, preference)
+    if not list then return end
+    local amount = choice.want - #choice.tasks
+    if has_other_lists then amount = math.min(amount, TURN_MAX) end
+    if string.sub(list, -1) == '~' then
+      -- Take no more than can be checked, because it is costly to give tenants their turns back.
+      amount = math.min(amount, math.ceil(checks_left / checks_per_task))
+    end
+    local entries_read = take_tasks(queue, list, amount, choice.tasks, choice.seen)
+    choice.entries_left = choice.entries_left - math.max(1, entries_read)
+    choice.lookups_left = choice.lookups_left - lookups_per_turn - lookups
+    if not has_other_lists and entries_read < amount then return end
+  end
+end
+
+-- Returns whether the shard is read-only, whether better agents get a head start, and whether there
+-- are limits, pauses or rerouted tasks. Usually one command tells that none of this is so.
+local function read_rare_keys(reroute_key)
+  local root = KEYS[1]
+  local count = redis.call(
     'EXISTS',
-    KEYS[1] .. 'read-only',
-    KEYS[1] .. 'limits',
-    KEYS[1] .. 'pauses',
+    root .. 'read-only',
+    root .. 'limits',
+    root .. 'pauses',
     reroute_key,
-    KEYS[1] .. 'claim-preference'
+    root .. 'claim-preference'
   )
-  if rare > 0 and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then
-    return {}, -1, math.min(next_due or math.huge, now + 1000)
-  end
-  local preference = rare > 0
-    and redis.call('EXISTS', KEYS[1] .. 'claim-preference') == 1
-    and get_preference(string.match(claimant, '^[^/:]*'))
-  limits_exist = rare > (preference and 1 or 0)
-  local tasks, seen, scanned = {}, {}, 0
-  local rerouted, more_rerouted
-  if limits_exist and redis.call('EXISTS', reroute_key) == 1 then
-    rerouted, more_rerouted, bytes_left = get_reroute().take(reroute_key, want, bytes_left)
-    for _, task in ipairs(rerouted) do
-      if get_admission().admit(task, task.id) == true then
-        tasks[#tasks + 1], seen[task.id] = task, true
-      end
-    end
-  end
-  for name in string.gmatch(queues, '[^ ]+') do
-    while
-      #tasks < want
-      and scanned < SCAN_MAX
-      and work < WORK_MAX
-      and not get_queue_settings(name).paused
-    do
-      local list, others, lists_read = best_list(name, served, preference)
-      if not list then break end
-      local amount = others and math.min(want - #tasks, 8) or want - #tasks
-      -- it is costly to give tenants their turns back
-      if string.sub(list, -1) == '~' then
-        amount = math.min(amount, math.ceil(checks_left / (limits_exist and 3 or 1)))
-      end
-      local found = take_tasks(name, list, amount, tasks, seen)
-      scanned, work = scanned + math.max(1, found), work + (limits_exist and 64 or 16) + lists_read
-      if not others and found < amount then break end
-    end
+  if count == 0 then return false, false, false end
+  if redis.call('EXISTS', root .. 'read-only') == 1 then return true, false, false end
+  local preference_count = redis.call('EXISTS', root .. 'claim-preference')
+  return false, preference_count == 1, count > preference_count
+end
+
+-- Takes the best tasks from their lists; the parameters are those of tasks/claim. Returns the tasks,
+-- `more` as in tasks/claim, and `next_due` or an earlier time at which to ask again.
+local function choose_tasks(queues, served, want, claimant, next_due)
+  local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
+  local is_read_only, has_preference
+  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key)
+  local due_or_never = next_due or math.huge
+  -- The end of read-only mode wakes nobody, so the caller has to ask again every second.
+  if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
+  local preference = has_preference and get_preference(string.match(claimant, '^[^/:]*'))
+
+  local choice = {
+    want = want,
+    tasks = {},
+    seen = {},
+    entries_left = want + 25, -- some entries of ready lists are out of date, or have to wait
+    lookups_left = 2000, -- the unit is reading one name from a queue's index of lists
+  }
+  local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
+  for queue in string.gmatch(queues, '[^ ]+') do
+    take_from_queue(choice, queue, served, preference)
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local full = #tasks >= want or scanned >= SCAN_MAX or work >= WORK_MAX or more_rerouted
+  local may_have_more = is_choice_full(choice) or has_more_rerouted
+  local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
+
+  local more = 0
   if preference then
-    preference.note_claim(queues, served, not full)
-    next_due = preference.due and math.min(preference.due, next_due or math.huge) or next_due
+    preference.note_claim(queues, served, not may_have_more)
+    if preference.due then -- tasks are held back until another agent's head start ends
+      next_due = math.min(preference.due, due_or_never)
+      more = -1
+    end
   end
-  return tasks, full and 1 or preference and preference.due and -1 or 0, next_due
+  if may_have_more then more = 1 end
+  return tasks, more, next_due
+end
+
+-- Returns `next_due_ms` and the requests for permits, for the reply of tasks/claim. If the caller
+-- `is_busy`, another worker is woken to learn when a limit has room again.
+local function next_call_hints(next_due, is_busy)
+  local permit_requests
+  if limits_module then
+    next_due = limits_module.next_due(next_due, is_busy)
+    permit_requests = limits_module.shared_module and limits_module.shared_module.requests
+  end
+  if not next_due then return -1, permit_requests end
+  return math.max(0, math.floor(next_due - now)), permit_requests
 end

@@ -1,13 +1,28 @@
 --[[
 tasks/lib/plain_claim: claims new plain tasks, if all that the claimant could take are in one list.
 
-This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua/README.md. It reads their ARGV[1] to ARGV[6].
+This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua/README.md.
+A `request` has the arguments of tasks/claim by name. tasks/lib/record describes the text of a record.
 ]]
+--- @include lib/event
+--- @include tasks/lib/ready_lists
 --- @include tasks/lib/lease
 -- Returns queue, name and options of a spec line, unless it has an option that a claim or a success has to act on.
 local function read_plain_spec(spec)
   local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
-  if queue and (options == '' or not string.find(options, ' [^bCghKmprty]')) then
+  local OTHER_OPTION = ' [^'
+    .. OPTION.BACKOFF
+    .. OPTION.COST
+    .. OPTION.ESTIMATE
+    .. OPTION.HEADERS
+    .. OPTION.MAX_CRASHES
+    .. OPTION.MAX_ATTEMPTS
+    .. OPTION.PRIORITY
+    .. OPTION.REQUIREMENT
+    .. OPTION.RESULT_TTL
+    .. OPTION.RUN_TIMEOUT
+    .. ']'
+  if queue and (options == '' or not string.find(options, OTHER_OPTION)) then
     return queue, name, options
   end
 end
@@ -19,7 +34,7 @@ local function find_only_list(queues, served)
     local lists = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, '0', '7')
     if #lists == LISTS_MAX then return nil end
     for _, list in ipairs(lists) do
-      if string.sub(list, -1) == '~' then return nil end
+      if string.sub(list, -1) == '~' then return nil end -- tenants take turns in this list
       if string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true) then
         if only then return nil end
         only, only_queue = list, queue
@@ -31,7 +46,7 @@ end
 
 -- Whether a limit applies to all tasks of a list, see limits/lib/limit_state.
 local function has_limit(queue, list)
-  local found = redis.pcall(
+  local limits = redis.pcall(
     'HMGET',
     KEYS[1] .. 'limits',
     'queue',
@@ -39,102 +54,153 @@ local function has_limit(queue, list)
     'task',
     'task:' .. string.match(list, '^.([^@]*)')
   )
-  return found.err or found[1] or found[2] or found[3] or found[4]
+  return limits.err or limits[1] or limits[2] or limits[3] or limits[4]
 end
 
--- Returns what grant_claims returns and whether the list has more; or nil, and then nothing was changed.
-local function grant_plain(queue, list, want)
-  local sub, prefix, key = string.sub, KEYS[1] .. 't:', KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  local ids, keys = redis.call('LRANGE', key, '0', ARGV[3]), {}
-  local next_entry = table.remove(ids, want + 1)
-  for i, id in ipairs(ids) do
-    keys[i] = prefix .. id
+-- Reads the head of a record, which is all up to the "{" of its arguments. Returns the head, the
+-- end of its first line, the task's name and its mailbox; or nil unless the task is new and plain.
+local function read_ready_head(text, queue)
+  local head, other_fields, status_end, spec =
+    string.match(text, '^(' .. STATE.READY .. '1([^\n]*)()\n([^\n]+)\n{)')
+  if not head then return nil end
+  local mailbox = '-'
+  if other_fields ~= '' then mailbox = string.match(other_fields, '^ 0 0 0 0 %- ([^ ]+) %-$') end
+  local own_queue, name = read_plain_spec(spec)
+  if not mailbox or own_queue ~= queue then return nil end
+  return head, status_end, name, mailbox
+end
+
+-- Prepares the claims of `ids` without writing. Returns nil unless all are plain and of one name.
+local function prepare_plain_grant(queue, ids, worker)
+  local sub = string.sub
+  local prefix = KEYS[1] .. 't:'
+  local keys = {}
+  for i = 1, #ids do
+    keys[i] = prefix .. ids[i]
   end
-  if #ids == 0 or redis.call('ZCARD', KEYS[1] .. 'lease') < 0 then return nil end -- ZCARD fails at a foreign key
-  local texts, first = redis.call('MGET', unpack(keys)), next_fence()
-  local worker, task = string.match(ARGV[1], '^[^:]+'), { version = '2', queue = queue }
-  local sets, members, fences, reply, seen, bytes, waited_ms = {}, {}, {}, {}, {}, 0, 0
-  local bytes_left = 256 * 1024 -- as in tasks/lib/grant_claims, which takes over if the tasks do not fit
-  local head, status_end, status -- most records begin like the one before them, up to the "{" of their arguments
+  local texts = redis.call('MGET', unpack(keys))
+  local first_fence = next_fence()
+  local records, members, fences, reply, seen = {}, {}, {}, {}, {}
+  local bytes, waited_ms = 0, 0
+  local bytes_left = LENGTH.PAGE -- tasks/lib/grant_claims takes over if the tasks do not fit
+  local head, status_end, common_name, after_fence
   for i, id in ipairs(ids) do
     local text = texts[i]
-    if
-      bytes_left <= 0
-      or not text
-      or seen[id]
-      or #id ~= 22
-      or string.match(id, '^[0-9a-v]*()') ~= 23
-    then
-      return nil
-    end
+    local is_id = #id == LENGTH.ID and string.match(id, '^[0-9a-v]*()') == LENGTH.ID + 1
+    if not is_id or not text or seen[id] or bytes_left <= 0 then return nil end
+    seen[id] = true
     bytes_left = bytes_left - #text
+
+    -- Most records begin like the one before them, and need not be parsed.
     if not head or sub(text, 1, #head) ~= head then
-      local rest, spec
-      head, rest, status_end, spec = string.match(text, '^(q1([^\n]*)()\n([^\n]+)\n{)')
-      local mailbox = head
-        and (rest == '' and '-' or string.match(rest, '^ 0 0 0 0 %- ([^ ]+) %-$'))
-      if not mailbox then return nil end
-      local own_queue, name = read_plain_spec(spec)
-      if own_queue ~= queue or name ~= (task.name or name) then return nil end
-      task.name, status = name, ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' -'
+      local name, mailbox
+      head, status_end, name, mailbox = read_ready_head(text, queue)
+      common_name = common_name or name
+      if not head or name ~= common_name then return nil end
+      -- The first attempt, no crashes, since, worker, mailbox and flags.
+      after_fence = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' ' .. FLAG.NONE
     end
-    local fence = string.format('%d', first + i - 1)
-    local record = 'r2 ' .. fence .. status .. sub(text, status_end)
-    seen[id], fences[i], members[i], bytes =
-      true, fence, id .. '|' .. fence, bytes + #text - status_end
-    sets[2 * i - 1], sets[2 * i], reply[2 * i - 1], reply[2 * i] = keys[i], record, id, record
-    waited_ms = waited_ms + math.max(0, now - tonumber(sub(id, 1, 9), 32))
+
+    local fence = string.format('%d', first_fence + i - 1)
+    local record = STATE.RUNNING .. '2 ' .. fence .. after_fence .. sub(text, status_end)
+    fences[i] = fence
+    members[i] = id .. '|' .. fence
+    records[2 * i - 1], records[2 * i] = keys[i], record
+    reply[2 * i - 1], reply[2 * i] = id, record
+    bytes = bytes + #text - status_end
+    local created_ms = tonumber(sub(id, 1, LENGTH.TIME), 32)
+    if created_ms < now then waited_ms = waited_ms + now - created_ms end
   end
+  return {
+    name = common_name,
+    first_fence = first_fence,
+    fences = fences,
+    members = members,
+    records = records,
+    reply = reply,
+    bytes = bytes,
+    waited_ms = waited_ms,
+  }
+end
+
+-- Claims the first tasks of a list. Returns {id, record, ...}, for how long the task in the middle
+-- was ready, and whether the list has more; or nil, and then nothing has changed.
+local function grant_plain(queue, list, request)
+  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
+  -- This reads one entry more than is wanted, which gives the list its new rank.
+  local ids = redis.call('LRANGE', key, '0', request.want)
+  local next_entry = table.remove(ids, tonumber(request.want) + 1)
+  if #ids == 0 then return nil end
+  redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
+  local worker = string.match(request.claimant, '^[^:]+')
+  local grant = prepare_plain_grant(queue, ids, worker)
+  if not grant then return nil end
+
   redis.call('LTRIM', key, string.format('%d', #ids), '-1')
   rank_list(queue, list, next_entry)
-  redis.call('MSET', unpack(sets))
-  write_leases(members, first, ARGV[1], ARGV[2], tonumber(ARGV[4]))
+  redis.call('MSET', unpack(grant.records))
+  local lease_ms = tonumber(request.lease_ms)
+  write_leases(grant.members, grant.first_fence, request.claimant, request.nonce, lease_ms)
+  local task = { version = '2', queue = queue, name = grant.name, fence = '' }
   for i, id in ipairs(ids) do
-    task.fence = fences[i]
+    task.fence = grant.fences[i]
     add_event(id, 'running', task, worker)
   end
   change_counter(queue, 'ready', -#ids)
-  change_counter(queue, 'bytes', -bytes)
+  change_counter(queue, 'bytes', -grant.bytes)
   change_counter(queue, 'running', #ids)
   change_counter(queue, 'started', #ids)
-  change_counter(queue, 'waited_ms', waited_ms)
-  return reply, math.max(0, now - ready_ms_of(ids[math.ceil(#ids / 2)])), next_entry
+  change_counter(queue, 'waited_ms', grant.waited_ms)
+  local middle_id = ids[math.ceil(#ids / 2)]
+  return grant.reply, math.max(0, now - ready_ms_of(middle_id)), next_entry ~= nil
 end
 
--- Returns the reply of tasks/claim; or nil, and then nothing was changed. The caller writes counters and events.
--- wake: whether to leave a marker for another worker if the list has more.
-local function claim_plain(wake)
-  local root, want = KEYS[1], tonumber(ARGV[3])
-  if #ARGV[5] > 200 then return nil end
-  local rare = redis.call(
+-- Returns whether the short path can answer a request. If so, it also returns when the next member
+-- of ZSET due is due, and the list to take from with its queue, if there is one.
+local function check_plain_claim(request)
+  local QUEUES_LENGTH_MAX = 200
+  if #request.queues > QUEUES_LENGTH_MAX then return false end
+  local root = KEYS[1]
+  local code_version = string.match(request.served, '^ #(%x+)') or ''
+  local rare_keys = redis.call(
     'EXISTS',
     root .. 'read-only',
     root .. 'limits',
     root .. 'pauses',
-    root .. 'reroute:' .. (string.match(ARGV[6], '^ #(%x+)') or ''),
+    root .. 'reroute:' .. code_version,
     root .. 'claim-preference'
   )
-  if rare > 1 or rare == 1 and redis.call('EXISTS', root .. 'limits') == 0 then return nil end
+  -- Limits may exist, as long as none applies to the list.
+  local has_only_limits = rare_keys == 1 and redis.call('EXISTS', root .. 'limits') == 1
+  if rare_keys > 0 and not has_only_limits then return false end
+
   local next_due = tonumber(redis.call('ZRANGE', root .. 'due', '0', '0', 'WITHSCORES')[2])
-  if next_due and next_due <= now or get_last_grant(ARGV[1], ARGV[2]) then return nil end
-  local list, queue = find_only_list(ARGV[5], ARGV[6])
-  if
-    list == nil
-    or list and (get_queue_settings(queue).paused or rare == 1 and has_limit(queue, list))
-  then
-    return nil
-  end
-  local reply, waited_ms, has_more = {}, -1, nil
+  if next_due and next_due <= now then return false end
+  local is_repeated = get_last_grant(request.claimant, request.nonce)
+  if is_repeated then return false end
+
+  local list, queue = find_only_list(request.queues, request.served)
+  if list == nil then return false end
+  if list == false then return true, next_due end
+  if get_queue_settings(queue).paused then return false end
+  if has_only_limits and has_limit(queue, list) then return false end
+  return true, next_due, list, queue
+end
+
+-- Returns the reply of tasks/claim; or nil, and then nothing has changed. With `wakes_others`, it
+-- wakes another worker if the list has more. The caller writes counters and events.
+local function claim_plain(request, wakes_others)
+  local is_plain, next_due, list, queue = check_plain_claim(request)
+  if not is_plain then return nil end
+  local granted = {}
+  local waited_ms = -1
   if list then
-    reply, waited_ms, has_more = grant_plain(queue, list, want)
+    local has_more
+    granted, waited_ms, has_more = grant_plain(queue, list, request)
+    if not granted then return nil end
+    if wakes_others and has_more then wake_workers(queue, list, 1, true) end
   end
-  if not reply then return nil end
-  if wake and has_more then wake_workers(queue, list, 1, true) end
-  return {
-    reply,
-    next_due and math.floor(next_due - now) or -1,
-    #reply == 2 * want and 1 or 0,
-    redis.call('SCARD', root .. 'routes'),
-    waited_ms,
-  }
+  local next_due_ms = next_due and math.floor(next_due - now) or -1
+  local more = #granted == 2 * tonumber(request.want) and 1 or 0
+  return { granted, next_due_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms }
 end

@@ -1,70 +1,64 @@
 --[[
 tasks/lib/plain_enqueue: creates one task that is ready at once, in a queue without settings.
 
-This is the short path of tasks/enqueue, see "Plain tasks" in lua/README.md. It returns from the script, or changes nothing.
+This is the short path of tasks/enqueue, see "Plain tasks" in lua/README.md. It includes nothing,
+and writes by itself what tasks/lib/create_tasks writes through other libraries.
 ]]
-if
-  ARGV[11] == '1'
-  and not ARGV[14]
-  and ARGV[5] == '0'
-  and ARGV[6] == '0'
-  and ARGV[7] == '0'
-  and ARGV[8] == ''
-then
-  local call, try, root = redis.call, redis.pcall, KEYS[1]
-  local spec, queue, list, mailbox, id, args =
-    ARGV[2], ARGV[3], ARGV[4], ARGV[10], ARGV[12], ARGV[13]
-  local name, counters = string.match(list, '^2([^@~]+)$'), root .. 'queue:' .. queue
-  if
-    name
-    and #args <= 2048
-    and not string.find(spec, ' I=', 1, true)
-    and call('EXISTS', root .. 'read-only') == 0
-    and not call('HGET', counters, 'settings')
-    and call(
-      'SET',
-      root .. 't:' .. id,
-      (mailbox == '' and 'q1\n' or 'q1 0 0 0 0 - ' .. mailbox .. ' -\n') .. spec .. '\n' .. args,
-      'NX'
-    )
-  then
-    local ready = root .. 'ready:' .. queue .. ':' .. list
-    local length = try('RPUSH', ready, id)
-    if
-      type(length) == 'number'
-      and (
-        length > 1
-        or type(
-              try(
-                'ZADD',
-                root .. 'ready-index:' .. queue,
-                string.format('%d', tonumber(string.sub(id, 1, 9), 32) or 0),
-                list
-              )
-            )
-            == 'number'
-          and type(try('ZADD', root .. 'marker:' .. queue .. ':' .. name, '0', '1')) == 'number'
-      )
-    then
-      try('HINCRBY', counters, 'ready', '1')
-      try('HINCRBY', counters, 'bytes', string.format('%d', #spec + 1 + #args))
-      if try('HINCRBY', counters, 'enqueued', '1') == 1 then
-        try('SADD', root .. 'queues', queue)
-      end
-      try(
-        'XADD',
-        root .. 'events',
-        'MAXLEN',
-        '~',
-        '8192',
-        '*',
-        'e',
-        'ready ' .. queue .. ' ' .. name .. ' \n' .. id
-      )
-      return { 'ok', '+' }
-    end
-    -- somebody else's key is in the way: the general path meets it again, cleans up and reports it
-    try('LREM', ready, -1, id)
-    call('DEL', root .. 't:' .. id)
+-- Appends an id to a ready list. Returns false if a key of another type is in the way.
+local function push_plain(queue, list, name, id)
+  local length = redis.pcall('RPUSH', KEYS[1] .. 'ready:' .. queue .. ':' .. list, id)
+  if type(length) ~= 'number' then return false end
+  if length > 1 then return true end
+
+  -- The list is new, so claims must find it in the index, and a worker must wake up.
+  local created_ms = tonumber(string.sub(id, 1, LENGTH.TIME), 32) or 0
+  local rank = string.format('%d', created_ms)
+  local indexed = redis.pcall('ZADD', KEYS[1] .. 'ready-index:' .. queue, rank, list)
+  if type(indexed) ~= 'number' then return false end
+  local marked = redis.pcall('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. name, '0', '1')
+  return type(marked) == 'number'
+end
+
+-- Adds a new task to the counters of its queue, and writes its event.
+local function report_plain(queue, name, id, bytes)
+  local counters = KEYS[1] .. 'queue:' .. queue
+  redis.pcall('HINCRBY', counters, 'ready', '1')
+  redis.pcall('HINCRBY', counters, 'bytes', string.format('%d', bytes))
+  local is_first_task = redis.pcall('HINCRBY', counters, 'enqueued', '1') == 1
+  if is_first_task then redis.pcall('SADD', KEYS[1] .. 'queues', queue) end
+  local event = 'ready ' .. queue .. ' ' .. name .. ' \n' .. id
+  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', 'e', event)
+end
+
+-- Returns true if it has created the task. Otherwise nothing has changed.
+-- The list `values` has the groups of tasks/enqueue, from the index `first` on.
+local function enqueue_plain(values, first)
+  local VALUES_OF_ONE_TASK = 12
+  if #values - first + 1 ~= VALUES_OF_ONE_TASK then return false end
+  local spec, queue, list, delay, expires_ms, total_ms, unique, _, mailbox, _, id, args =
+    unpack(values, first)
+
+  local has_timer = delay ~= '0' or expires_ms ~= '0' or total_ms ~= '0'
+  if has_timer or unique ~= '' or #args > LENGTH.INLINE_MAX then return false end
+  -- This matches only the default priority, without a requirement (@) or a tenant (~).
+  local name = string.match(list, '^2([^@~]+)$')
+  local has_chosen_id = string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true)
+  if not name or has_chosen_id then return false end
+  if redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return false end
+  if redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'settings') then return false end
+
+  local status = STATE.READY .. '1' -- the first line of a record, see tasks/lib/record
+  if mailbox ~= '' then status = status .. ' 0 0 0 0 - ' .. mailbox .. ' ' .. FLAG.NONE end
+  local is_new =
+    redis.call('SET', KEYS[1] .. 't:' .. id, status .. '\n' .. spec .. '\n' .. args, 'NX')
+  if not is_new then return false end
+
+  if not push_plain(queue, list, name, id) then
+    -- The general path meets the same foreign key, cleans up, and reports it.
+    redis.pcall('LREM', KEYS[1] .. 'ready:' .. queue .. ':' .. list, -1, id)
+    redis.call('DEL', KEYS[1] .. 't:' .. id)
+    return false
   end
+  report_plain(queue, name, id, #spec + 1 + #args)
+  return true
 end

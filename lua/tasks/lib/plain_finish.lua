@@ -1,79 +1,121 @@
 --[[
 tasks/lib/plain_finish: stores the results of plain tasks that have all succeeded in their first run.
 
-This is the short path of tasks/finish, see "Plain tasks" in lua/README.md. It reads the outcomes from ARGV[7] on.
+This is the short path of tasks/finish, see "Plain tasks" in lua/README.md.
+
+The record of such a task is "r2 <fence>", its head, and the rest of its arguments. The head reaches
+from the attempt to the "{" of the arguments, see tasks/lib/record. Tasks that were claimed together
+mostly have the same head. Neighbours with the same head form a group, which is parsed only once.
 ]]
 --- @include tasks/lib/plain_claim
 --- @include tasks/lib/ended
--- Returns the verdicts; or nil, and then nothing was changed. The caller writes counters and events.
-local function finish_plain()
-  local sub, prefix, members, ids, keys, seen = string.sub, KEYS[1] .. 't:', {}, {}, {}, {}
-  for i = 1, (#ARGV - 6) / 4 do
-    local member = ARGV[4 * i + 4]
-    local id = sub(member, 1, 22)
-    if ARGV[4 * i + 3] ~= 's' or #ARGV[4 * i + 6] > 2048 or ARGV[4 * i + 6] == '' or seen[id] then
-      return nil
-    end
-    members[i], ids[i], keys[i], seen[id] = member, id, prefix .. id, true
+-- Returns the claims ("id|fence"), ids, record keys and results of the outcomes; or nil unless all
+-- are successes of different tasks, with results that fit into their records.
+local function read_plain_outcomes(values, first)
+  local prefix = KEYS[1] .. 't:'
+  local members, ids, keys, results, seen = {}, {}, {}, {}, {}
+  local count = 0
+  for at = first, #values, 4 do
+    local kind = values[at]
+    local member = values[at + 1]
+    local result = values[at + 3]
+    local id = string.sub(member, 1, LENGTH.ID)
+    if kind ~= OUTCOME.SUCCEEDED or seen[id] then return nil end
+    if result == '' or #result > LENGTH.INLINE_MAX then return nil end
+    seen[id] = true
+    count = count + 1
+    members[count] = member
+    ids[count] = id
+    keys[count] = prefix .. id
+    results[count] = result
   end
-  if #ids == 0 then return {} end
-  local leased, texts =
-    redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(members)), redis.call('MGET', unpack(keys))
-  local tasks, task = {}, nil -- most records go on like the one before them, from their fence to their arguments
-  for i, member in ipairs(members) do
-    local text, at = texts[i], #member - 19
-    if not (leased[i] and text and sub(text, 1, 3) == 'r2 ') then return nil end
-    if not task or sub(text, at, at + #task.head - 1) ~= task.head then
-      local head, worker, mailbox, spec =
-        string.match(text, '^( 1 0 %d+ ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)', at)
-      local queue, name, options = read_plain_spec(spec or '')
-      if not queue then return nil end
-      local ttl_s = options ~= '' and string.match(options, ' t=([^ ]*)')
-      if ttl_s and (#ttl_s > 10 or not string.find(ttl_s, '^%d+$')) then return nil end
-      task = {
-        head = head,
-        queue = queue,
-        name = name,
-        mailbox = mailbox,
-        version = '3',
-        fence = '',
-        amount = 0,
-        messages = mailbox ~= '-' and {},
-        ttl_ms = ttl_s and string.format('%d', 1000 * math.max(5, tonumber(ttl_s))) or '600000',
-        new_head = ' 1 0 '
-          .. now_text
-          .. ' '
-          .. worker
-          .. ' '
-          .. mailbox
-          .. ' -\n'
-          .. spec
-          .. '\n{',
-      }
-    end
-    tasks[i], task.amount = task, task.amount + 1
+  return members, ids, keys, results
+end
+
+-- Returns a new group for a record; or nil unless its task is plain, and in its first run.
+local function read_plain_group(text, head_start)
+  -- The first attempt, no crashes, since, worker, mailbox, no flags, and the spec line.
+  local HEAD = '^( 1 0 %d+ ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)'
+  local head, worker, mailbox, spec = string.match(text, HEAD, head_start)
+  if not head then return nil end
+  local queue, name, options = read_plain_spec(spec)
+  if not queue then return nil end
+
+  local ttl_ms = '600000' -- the default and the minimum are those of tasks/lib/retention
+  local ttl_s = options ~= '' and string.match(options, ' ' .. OPTION.RESULT_TTL .. '=([^ ]*)')
+  if ttl_s then
+    if #ttl_s > 10 or not string.find(ttl_s, '^%d+$') then return nil end
+    ttl_ms = string.format('%d', 1000 * math.max(5, tonumber(ttl_s)))
   end
+  return {
+    head = head,
+    new_head = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' -\n' .. spec .. '\n{',
+    ttl_ms = ttl_ms,
+    size = 0,
+    mailbox = mailbox,
+    messages = mailbox ~= '-' and {},
+    -- With these, add_event takes the group for a task.
+    queue = queue,
+    name = name,
+    version = '3',
+    fence = '',
+  }
+end
+
+-- Returns the group of each claim, and where the head of its record ends; or nil unless all claims
+-- are still held, and plain.
+local function group_plain_claims(members, texts)
+  local sub = string.sub
+  local FIRST_RUN = STATE.RUNNING .. '2 '
+  local leased = redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(members))
+  local groups, head_ends = {}, {}
+  local group
+  for i = 1, #members do
+    local text = texts[i]
+    if not leased[i] or not text or sub(text, 1, #FIRST_RUN) ~= FIRST_RUN then return nil end
+    local fence_length = #members[i] - (LENGTH.ID + 1)
+    local fence_end = #FIRST_RUN + fence_length
+    if not group or sub(text, fence_end + 1, fence_end + #group.head) ~= group.head then
+      group = read_plain_group(text, fence_end + 1)
+      if not group then return nil end
+    end
+    group.size = group.size + 1
+    groups[i] = group
+    head_ends[i] = fence_end + #group.head
+  end
+  return groups, head_ends
+end
+
+-- Stores the outcomes that the list `values` has from the index `first` on. Returns their statuses;
+-- or nil, and then nothing has changed. The caller writes counters and events.
+local function finish_plain(values, first)
+  local members, ids, keys, results = read_plain_outcomes(values, first)
+  if not members then return nil end
+  if #members == 0 then return {} end
+  local texts = redis.call('MGET', unpack(keys))
+  local groups, head_ends = group_plain_claims(members, texts)
+  if not groups then return nil end
+
   redis.call('ZREM', KEYS[1] .. 'lease', unpack(members)) -- first, as Redis allows it at maxmemory
-  local verdicts = {}
-  for i, member in ipairs(members) do
-    task = tasks[i]
-    task.fence = sub(member, 24)
-    local text = 's3 '
-      .. task.fence
-      .. task.new_head
-      .. sub(texts[i], #member - 19 + #task.head)
-      .. '\n'
-      .. ARGV[4 * i + 6]
-    redis.call('SET', keys[i], text, 'PX', task.ttl_ms)
-    if task.messages then task.messages[#task.messages + 1] = ids[i] .. '\n' .. text end
-    add_event(ids[i], 'succeeded', task, '')
-    if task ~= tasks[i + 1] then
-      if task.messages then notify_mailboxes(task.mailbox, task.messages) end
-      change_counter(task.queue, 'running', -task.amount)
-      change_counter(task.queue, 'succeeded', task.amount)
+  local sub = string.sub
+  local statuses = {}
+  for i = 1, #members do
+    local group = groups[i]
+    local fence = sub(members[i], LENGTH.ID + 2)
+    local args = sub(texts[i], head_ends[i] + 1)
+    local text = STATE.SUCCEEDED .. '3 ' .. fence .. group.new_head .. args .. '\n' .. results[i]
+    redis.call('SET', keys[i], text, 'PX', group.ttl_ms)
+    if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
+    group.fence = fence
+    add_event(ids[i], 'succeeded', group, '')
+    local is_last_of_group = group ~= groups[i + 1]
+    if is_last_of_group then
+      if group.messages then notify_mailboxes(group.mailbox, group.messages) end
+      change_counter(group.queue, 'running', -group.size)
+      change_counter(group.queue, 'succeeded', group.size)
     end
-    verdicts[i] = 'ok'
+    statuses[i] = 'ok'
   end
   write_ended_list(ids)
-  return verdicts
+  return statuses
 end

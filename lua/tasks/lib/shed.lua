@@ -1,7 +1,10 @@
 --[[
 tasks/lib/shed: makes room in a full queue by shedding less urgent tasks, see tasks/enqueue_shedding.
 ]]
-local sheds_left = 20 -- the unit is the end of one task
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/ready_index
+-- How many more tasks this call may shed. Searching for them counts as a fraction of one.
+local sheds_left = 20
 local shed_samples = {} -- by queue
 
 local function shed(task, message)
@@ -109,23 +112,26 @@ local function shed_less_urgent(group)
   return false
 end
 
--- Sheds less urgent tasks until this one fits and returns true; or sheds this one and returns false; or returns nil
--- when the call has done enough. A queue that is above its bounds only has to stay as large as it is.
+-- Sheds less urgent tasks until this one fits, and returns nil. Otherwise it returns the task's
+-- status: SHED if the task was shed itself, or NO_ROOM if the call has done enough.
 local function shed_for_room(group, id, args, left, size)
-  if sheds_left <= 0 then return nil end
+  if sheds_left <= 0 then return ENQUEUED.NO_ROOM end
   local max_bytes = get_queue_settings(group.queue).max_bytes
-  local freed = max_bytes == 0 or size <= max_bytes
-  left.tasks, left.bytes = math.max(0, left.tasks), math.max(0, left.bytes)
-  while freed and (left.tasks < 1 or left.bytes < size) do
-    freed = shed_less_urgent(group)
-    if freed then
-      left.tasks, left.bytes = left.tasks + 1, left.bytes + freed
-    end
+  local can_ever_fit = max_bytes == 0 or size <= max_bytes
+  -- A queue that is above its bounds only has to stay as large as it is.
+  left.tasks = math.max(0, left.tasks)
+  left.bytes = math.max(0, left.bytes)
+  while can_ever_fit do
+    if left.tasks >= 1 and left.bytes >= size then return nil end
+    local freed_bytes = shed_less_urgent(group)
+    if freed_bytes == nil then return ENQUEUED.NO_ROOM end
+    if freed_bytes == false then break end
+    left.tasks = left.tasks + 1
+    left.bytes = left.bytes + freed_bytes
   end
-  if freed ~= false then return freed and true end
-  local task = parse_record('q1\n' .. group.spec .. '\n' .. args)
+  local task = parse_record(STATE.READY .. '1\n' .. group.spec .. '\n' .. args)
   task.id = id
   if group.mailbox ~= '' then task.mailbox = group.mailbox end
   shed(task, 'the queue was full of work at least as urgent')
-  return false
+  return ENQUEUED.SHED
 end

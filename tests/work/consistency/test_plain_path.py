@@ -28,11 +28,11 @@ from tests.work.shard_client import ERROR, claim_request, task_request
 pytestmark = pytest.mark.integration
 
 SWITCHES = {
-    "tasks/enqueue": ("ARGV[11] == '1'", "false"),
-    "tasks/claim": ("= claim_plain(true)", "= nil"),
-    "tasks/finish": ("= finish_plain()", "= nil"),
+    "tasks/enqueue": ("enqueue_plain(ARGV, 2)", "false"),
+    "tasks/claim": ("= claim_plain(claim_request, true)", "= nil"),
+    "tasks/finish": ("= finish_plain(ARGV, 7)", "= nil"),
 }
-GENERAL_PATH_BEGINS = ("local requests_at", "local function parse_record")
+GENERAL_PATH_BEGINS = "-- The general path."
 OPTIONS: list[dict[str, Any]] = [
     *[{}] * 12,
     {"mailbox": "m1"},
@@ -108,7 +108,8 @@ class BothPaths:
                 assert source.count(SWITCHES[name][0]) == 1
                 source = source.replace(*SWITCHES[name])
             elif name in SWITCHES:
-                start = next(text for text in GENERAL_PATH_BEGINS if text in source)
+                start = GENERAL_PATH_BEGINS
+                assert source.count(start) == 1
                 source = source.replace(start, f"redis.call('SET', 'general', 1) {start}", 1)
                 source = source.replace(*self._fault)
             self._shas[name, short] = self.redis.script_load(source)
