@@ -4,54 +4,65 @@ flows/add_tasks: adds tasks and edges to a running flow, from one of its tasks o
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id; "" for tasks without a flow that wait for others
-ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside; for ctx.spawn a request of
-                   tasks/lib/spawn, and then the replies of tasks/spawn are possible too
+ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside; for ctx.spawn
+                   a request of tasks/lib/spawn, and then the replies of tasks/spawn are possible
+                   too
 ARGV[3]  force     "!" also while the fleet is read-only, else ""; a running task is not asked
-ARGV[4]  mailbox   "" or who is told of the end of each of these tasks, see tasks/notify_on_completion
-ARGV[5]  staged    "" or the id under which flows/stage_page has staged all steps
+ARGV[4]  mailbox   "" or who is told of the end of each of these tasks, see
+                   tasks/notify_on_completion
+ARGV[5]  staged    "" or the id under which flows/stage_page has staged all tasks
 ARGV[6]  graph     JSON as in flows/stage_page, or ""
-ARGV[7...]         steps and pending parents, see flows/lib/add_flow_tasks; their specs hold no edges, and a step with an
-                   edge into it has pending parents or is the child of a single one
-                   then amount, and edges, each: parent, child, <on><policy>, n (see flows/lib/edge_rules; "?" when the
-                   child exists already), condition ("" for none; of an existing child only)
-                   then, when steps are staged, amount, and pairs: a child that exists already, and how many
-                   of the staged edges lead into it; then the same for parents that exist already. There are no
-                   steps and pending parents then, and the edges are only those with "?" that could not be staged
+ARGV[7...] lists   each begins with the number of its items:
+         nodes     see flows/lib/add_flow_tasks; their specs hold no edges
+         pending   their pending parents, see there
+         edges     each: parent, child, <on><policy>, n, condition; see flows/lib/edge_rules. If the
+                   child exists already, n is EDGE_MARK.EXISTING, and it may have a condition
+         joins     only with `staged`, each: an existing child, and how many staged edges lead to it
+         parents   only with `staged`: the same for existing parents
 
-Returns  {"ok"}    also for what an earlier call did: steps and edges that exist are skipped
+With `staged`, the first two lists are empty, and `edges` has only those that could not be staged.
+
+Returns  {"ok"}    also for what an earlier call did: tasks and edges that exist are skipped
          {"missing"}  there is no such flow
          {"ended", state}  it has ended, is being cancelled, or was not started: nothing was changed
          {"gap"}      nothing is staged under that id any more: nothing was changed
          {"stale"}    the claim is no longer held: nothing was changed
-         {"different", id}  that id was enqueued with another name or other arguments, see tasks/lib/given_id
+         {"different", id}  that id was enqueued with another name or other arguments, see
+                            tasks/lib/given_id
          {"unknown", id}  there is no such parent, or child: nothing was changed
-         {"late", id, state}  that child no longer waits, or is an alternative: nothing was changed
-         {"cycle", id, id, ...}  tasks would wait for each other for ever, each for the next: nothing was
-                   changed
+         {"late", id, state}  that child no longer waits, or is a fallback: nothing was changed
+         {"cycle", id, id, ...}  tasks would wait for each other for ever, each for the next:
+                                 nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
-A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a cycle. The
-parent of a new task may be on another shard, see shards/lib/remote_waits; if it does not exist, it counts as cancelled.
+A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a
+cycle. The parent of a new task may be on another shard, see shards/lib/remote_waits; if it does not
+exist, it counts as cancelled.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
 --- @include tasks/lib/spawn
-local ENDED = 'sfc'
-local flow, mailbox, staged = ARG.flow, ARG.mailbox, ARG.staged
+local flow = ARG.flow
+local mailbox = ARG.mailbox
+local staged = ARG.staged
 local flow_key = KEYS[1] .. 'flow:' .. flow
-local known, is_new = {}, {} -- records of tasks that exist, by id; ids of steps that do not
--- A requeued task adds them during the first pass of a retry, which will count them and fire their edges.
+local is_spawn = string.find(ARG.member, ' ', 1, true) ~= nil
+local known = {} -- id -> the record of an existing task, or false if this shard has none
+local is_new = {} -- the set of the ids that this call adds
+-- A requeued task adds them during the first pass of a retry, which will count them and fire their
+-- edges.
 local is_retrying = false
 
 local function find_refusal()
   if flow ~= '' then
-    local facts = redis.call('HMGET', flow_key, 'state', 'cancel', 'outcome')
-    if not facts[1] then return { 'missing' } end
-    is_retrying = facts[1] == 'retrying' and ARG.member ~= ''
-    if facts[2] then return { 'ended', 'cancelled' } end
-    if facts[1] ~= 'running' and not is_retrying then return { 'ended', facts[1] } end
-    if facts[3] and ARG.member == '' then return { 'ended', facts[3] } end
+    local state, cancel, outcome =
+      unpack(redis.call('HMGET', flow_key, 'state', 'cancel', 'outcome'))
+    if not state then return { 'missing' } end
+    is_retrying = state == 'retrying' and ARG.member ~= ''
+    if cancel then return { 'ended', 'cancelled' } end
+    if state ~= 'running' and not is_retrying then return { 'ended', state } end
+    if outcome and ARG.member == '' then return { 'ended', outcome } end
   end
   if ARG.member == '' then return ARG.force == '' and read_only_error() or nil end
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', string.match(ARG.member, '^%S+')) then
@@ -60,35 +71,10 @@ local function find_refusal()
   return nil
 end
 
-local function read_edges(at)
-  local edges, amount = {}, tonumber(ARGV[at])
-  for i = 1, amount do
-    local first = at + 5 * (i - 1)
-    edges[i] = {
-      parent = ARGV[first + 1],
-      child = ARGV[first + 2],
-      kind = ARGV[first + 3],
-      n = ARGV[first + 4],
-      condition = ARGV[first + 5],
-    }
-  end
-  return edges, at + 1 + 5 * amount
-end
-
--- Returns {child, amount} of staged edges into existing tasks; or an error about one of these tasks.
-local function read_joins(at)
-  local joins = {}
-  for i = 1, staged ~= '' and tonumber(ARGV[at]) or 0 do
-    local id = ARGV[at + 2 * i - 1]
-    local child = load_record(id)
-    if not child then return nil, { 'unknown', id } end
-    if child.state ~= STATE.WAITING or option(child, OPTION.FALLBACK_FOR) then
-      return nil, { 'late', id, child.state }
-    end
-    known[id] = child
-    joins[i] = { child = id, amount = tonumber(ARGV[at + 2 * i]) }
-  end
-  return joins, nil, at + 1 + 2 * #joins
+-- Returns the error if an existing task cannot be given another parent, or nil.
+local function late_error(child)
+  if child.state == STATE.WAITING and not option(child, OPTION.FALLBACK_FOR) then return nil end
+  return { 'late', child.id, child.state }
 end
 
 local function load_once(id)
@@ -96,86 +82,103 @@ local function load_once(id)
   return known[id]
 end
 
--- Returns the staged lists of edges from existing tasks, {parent, key, amount}; nil if one is not complete. Edges that
--- have to be looked at one by one are added to `edges` instead: those that may close a cycle, or come from outside.
--- The field copied has the keys of those.
-local function read_staged_lists(at, edges, may_close_cycle)
-  local lists = { copied = {} }
-  for i = 1, staged ~= '' and tonumber(ARGV[at]) or 0 do
-    local id, amount = ARGV[at + 2 * i - 1], tonumber(ARGV[at + 2 * i])
-    local key, parent = staged_edges_key(staged, id), load_once(id)
-    if redis.call('LLEN', key) ~= amount then return nil end
-    if parent and option(parent, OPTION.FLOW) == flow and not may_close_cycle then
-      lists[#lists + 1] = { parent = id, key = key, amount = amount }
-    else
-      lists.copied[#lists.copied + 1] = key
-      for _, text in ipairs(redis.call('LRANGE', key, 0, -1)) do
-        local child = string.sub(text, 1, 22)
-        edges[#edges + 1] =
-          { parent = id, child = child, kind = string.sub(text, 23, 24), n = string.sub(text, 25) }
-        is_new[child] = true
-      end
-    end
+-- Adds the edges of a staged LIST to `edges`.
+local function copy_staged_edges(list, edges)
+  for _, text in ipairs(redis.call('LRANGE', list.key, 0, -1)) do
+    local child = string.sub(text, 1, LENGTH.ID)
+    local kind, n = string.match(text, '^(.?.?)(.*)$', LENGTH.ID + 1)
+    edges[#edges + 1] = { parent = list.parent, child = child, kind = kind, n = n }
+    is_new[child] = true
   end
-  return lists
+  list.is_copied = true
 end
 
--- Returns the edges that do not exist yet, or an error about one.
-local function new_edges(edges)
-  local found = {}
+-- Reads the joins and the staged lists of edges into `addition`. Returns an error, or nil.
+local function read_staged(next_argument, addition)
+  if redis.call('HGET', KEYS[1] .. 'flow:' .. staged, 'state') ~= 'staged' then return { 'gap' } end
+  addition.joins = read_list(next_argument, { 'child', 'amount' })
+  addition.lists = read_list(next_argument, { 'parent', 'amount' })
+  for _, join in ipairs(addition.joins) do
+    local child = load_once(join.child)
+    if not child then return { 'unknown', join.child } end
+    local refusal = late_error(child)
+    if refusal then return refusal end
+  end
+  local may_close_cycle = #addition.edges + #addition.joins > 0
+  for _, list in ipairs(addition.lists) do
+    local parent = load_once(list.parent)
+    list.key = staged_edges_key(staged, list.parent)
+    if redis.call('LLEN', list.key) ~= tonumber(list.amount) then return { 'gap' } end
+    -- A list is moved as a whole, unless its edges have to be looked at one by one.
+    local is_in_flow = parent and option(parent, OPTION.FLOW) == flow
+    if may_close_cycle or not is_in_flow then copy_staged_edges(list, addition.edges) end
+  end
+  return nil
+end
+
+local function is_stored(edge)
+  local prefix = edge.child .. edge.kind
+  for _, text in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. edge.parent, 0, -1)) do
+    if string.sub(text, 1, #prefix) == prefix then return true end
+  end
+  return false
+end
+
+-- Returns whether an edge has yet to be added; and an error if it cannot be.
+local function check_edge(edge)
+  local parent = load_once(edge.parent)
+  local child = load_once(edge.child)
+  local comes_with_child = edge.n ~= EDGE_MARK.EXISTING
+  if comes_with_child and child then return false end -- an earlier call has added both
+  if not parent and not is_new[edge.parent] then
+    local is_remote = comes_with_child and staged == '' and is_on_other_shard(edge.parent)
+    if not is_remote then return true, { 'unknown', edge.parent } end
+  end
+  if not child then
+    if is_new[edge.child] then return true end
+    return true, { 'unknown', edge.child }
+  end
+  if not is_new[edge.parent] and is_stored(edge) then return false end
+  return true, late_error(child)
+end
+
+-- Returns the existing tasks at which a cycle could close, and the set of new parents of each.
+local function cycle_suspects(edges, joins, has_parent)
+  local suspects, parents_of = {}, {}
+  local function suspect(child)
+    if parents_of[child] then return end
+    parents_of[child] = {}
+    suspects[#suspects + 1] = child
+  end
   for _, edge in ipairs(edges) do
-    local parent, child = load_once(edge.parent), load_once(edge.child)
-    local made = edge.n ~= '?' and child -- with its child, by an earlier call
-    local is_remote = edge.n ~= '?'
-      and staged == ''
-      and parent == false
-      and is_on_other_shard(edge.parent)
-    if not (made or parent or is_new[edge.parent] or is_remote) then
-      return nil, { 'unknown', edge.parent }
-    end
-    if not child and not is_new[edge.child] then return nil, { 'unknown', edge.child } end
-    if not made and child and not is_new[edge.parent] then
-      for _, text in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. edge.parent, 0, -1)) do
-        made = made or string.sub(text, 1, 24) == edge.child .. edge.kind
-      end
-    end
-    if not made then
-      if child and (child.state ~= STATE.WAITING or option(child, OPTION.FALLBACK_FOR)) then
-        return nil, { 'late', edge.child, child.state }
-      end
-      found[#found + 1] = edge
+    local parent_may_wait = not is_new[edge.parent] or has_parent[edge.parent]
+    if parent_may_wait and not is_new[edge.child] then
+      suspect(edge.child)
+      parents_of[edge.child][edge.parent] = true
     end
   end
-  return found, nil
+  for _, join in ipairs(joins) do
+    suspect(join.child)
+  end
+  return suspects, parents_of
 end
 
--- Returns the path of a cycle that the edges would close, or nil. A task without parents closes none. The edges of
--- joins are in their lists already.
+-- Returns the path of a cycle that the edges would close, or nil.
 local function find_cycle(edges, joins)
-  if #edges == 0 then return nil end -- no staged step waits for an existing task
-  local children, has_parent, targets, suspects = {}, {}, {}, {}
+  if #edges == 0 then return nil end -- no staged task waits for an existing one
+  local children, has_parent = {}, {}
   for _, edge in ipairs(edges) do
     children[edge.parent] = children[edge.parent] or {}
     table.insert(children[edge.parent], edge.child)
     has_parent[edge.child] = true
   end
-  for _, edge in ipairs(edges) do
-    if not is_new[edge.child] and (not is_new[edge.parent] or has_parent[edge.parent]) then
-      if not targets[edge.child] then
-        targets[edge.child] = {}
-        suspects[#suspects + 1] = edge.child
-      end
-      targets[edge.child][edge.parent] = true
-    end
-  end
-  for _, join in ipairs(joins) do
-    if not targets[join.child] then suspects[#suspects + 1] = join.child end
-    targets[join.child] = targets[join.child] or {}
-  end
+  local suspects, parents_of = cycle_suspects(edges, joins, has_parent)
   for _, child in ipairs(suspects) do
-    if targets[child][child] then return { child, child } end
-    targets[child][child] = #joins > 0 or nil
-    local path = get_waits().find_path(child, targets[child], children)
+    local targets = parents_of[child]
+    if targets[child] then return { child, child } end
+    -- The edges of joins are in their lists already, so a cycle through one leads to the child.
+    if #joins > 0 then targets[child] = true end
+    local path = get_waits().find_path(child, targets, children)
     if path then
       if path[1] ~= path[#path] then path[#path + 1] = path[1] end
       return path
@@ -186,7 +189,8 @@ end
 
 -- An existing task waits for so many edges more.
 local function count_more(id, amount)
-  local child, key = known[id], KEYS[1] .. 'pending-parents:' .. id
+  local child = known[id]
+  local key = KEYS[1] .. 'pending-parents:' .. id
   if not has_flag(child, FLAG.HAS_PENDING_PARENTS) then
     redis.call('HSET', key, 'of', 1, 'left', 1) -- for its first edge, which was not counted
     add_flag(child, FLAG.HAS_PENDING_PARENTS)
@@ -196,12 +200,13 @@ local function count_more(id, amount)
   redis.call('HINCRBY', key, 'left', amount)
 end
 
--- Adds tasks that are cancelled when task `id` starts without them. Returns whether it may start without some.
-local function add_unneeded(id, ids)
+-- Returns whether a task may start early. If it then cancels its other parents, adds those that
+-- get_ids() returns in a row.
+local function add_unneeded(id, get_ids)
   local key = KEYS[1] .. 'pending-parents:' .. id
   local early = redis.call('HGET', key, 'early')
-  if early == '2' then
-    redis.call('HSET', key, 'rivals', (redis.call('HGET', key, 'rivals') or '') .. ids())
+  if early == EARLY_START.CANCEL_REST then
+    redis.call('HSET', key, 'rivals', (redis.call('HGET', key, 'rivals') or '') .. get_ids())
   end
   return early
 end
@@ -212,16 +217,19 @@ local function count_edge(edge)
   count_more(edge.child, 1)
   local early = add_unneeded(edge.child, function()
     return edge.parent
-  end) and '!' or ''
-  if edge.condition == '' then return '0' .. early end
-  local n = 'x' .. redis.call('HINCRBY', key, 'more', 1)
-  redis.call('HSET', key, 'c' .. n, edge.condition)
-  return n .. early
+  end)
+  local mark = early and EDGE_MARK.EARLY or ''
+  if edge.condition == '' then return '0' .. mark end
+  local n = EDGE_MARK.ADDED_CONDITION .. redis.call('HINCRBY', key, 'more', 1)
+  redis.call('HSET', key, PENDING_FIELD.CONDITION .. n, edge.condition)
+  return n .. mark
 end
 
--- Appends a LIST to another one, or prepends that one if it is shorter. Returns the length that `to` had.
+-- Appends a LIST to another one, or prepends that one if it is shorter. Returns the length that
+-- `to` had.
 local function move_list(from, to)
-  local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
+  local amount = redis.call('LLEN', from)
+  local before = redis.call('LLEN', to)
   spend_work(WORK.PER_TRANSITION * math.min(amount, before) / 100)
   if amount > before then
     for left = before, 1, -2000 do
@@ -236,138 +244,157 @@ local function move_list(from, to)
   return before
 end
 
--- Stores the edges of one parent: texts, or one of read_staged_lists. If its end was propagated, they are added to
--- `at_once`; or to its field paged, if there are many or they wait for the next end of a requeued step.
-local function add_edges(parent, texts, at_once)
-  local task, key, before = known[parent], KEYS[1] .. 'children:' .. parent, nil
-  if task == false then
-    for _, text in ipairs(texts) do
-      get_waits().add_remote(parent, text)
-    end
-    return
+-- Returns the task whose end a parent's new edges have missed: the parent or its last fallback.
+-- Returns nil if they will be fired together with its other edges.
+local function find_missed_end(parent)
+  local in_flow = option(parent, OPTION.FLOW)
+  local has_fired = has_ended(parent) or (in_flow and has_flag(parent, FLAG.END_PROPAGATED))
+  if not has_fired then return nil end
+  local last = get_flows().last_of(parent)
+  if has_flag(parent, FLAG.RETRY_PROPAGATES) or has_flag(last, FLAG.RETRY_PROPAGATES) then
+    return nil
   end
-  local over, is_step =
-    task and string.find(ENDED, task.state, 1, true), task and option(task, OPTION.FLOW)
-  if texts.key then
-    before = move_list(texts.key, key)
-  elseif not over or is_step then
-    for first = 1, #texts, 2000 do
-      before = redis.call('RPUSH', key, unpack(texts, first, math.min(first + 1999, #texts)))
-        - #texts
+  if not has_ended(last) and not has_flag(last, FLAG.END_PROPAGATED) then return nil end
+  if in_flow then -- its list may still be being fired
+    local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent.id, last.id))
+    if own or (of_last and not string.find(of_last, '^%d+ ' .. EDGE_PROGRESS.LATE)) then
+      return nil
     end
   end
-  if not task then return end
-  if not has_flag(task, FLAG.HAS_CHILDREN) and (not over or is_step) then
-    add_flag(task, FLAG.HAS_CHILDREN)
-    redis.call('SET', KEYS[1] .. 't:' .. parent, format_record(task), 'KEEPTTL')
-  end
-  if not over and not (is_step and has_flag(task, FLAG.END_PROPAGATED)) then return end
-  local last = get_flows().last_of(task)
-  local is_open = not string.find(ENDED, last.state, 1, true)
-  if
-    string.find(task.flags .. last.flags, 'y', 1, true)
-    or is_open and not has_flag(last, FLAG.END_PROPAGATED)
-  then
-    return
-  end
-  if is_step then
-    local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent, last.id))
-    if own or of_last and not string.find(of_last, '^%d+ l') then return end -- their list is still being fired
-    if is_open or texts.key or #at_once + #texts > work_left / WORK.PER_TRANSITION then
-      return table.insert(at_once.paged, { task, before })
+  return last
+end
+
+-- Stores the edges of an existing parent, which are `texts` or the LIST `staged_key`. Those that
+-- have missed its end are also added to `missed`.
+local function add_edges(parent, texts, staged_key, missed)
+  local key = KEYS[1] .. 'children:' .. parent.id
+  local in_flow = option(parent, OPTION.FLOW)
+  local older_edges
+  -- A task of a flow keeps its edges after its end, for a retry.
+  if in_flow or not has_ended(parent) then
+    older_edges = staged_key and move_list(staged_key, key) or push_edges(key, texts)
+    if not has_flag(parent, FLAG.HAS_CHILDREN) then
+      add_flag(parent, FLAG.HAS_CHILDREN)
+      redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent), 'KEEPTTL')
     end
+  end
+  local last = find_missed_end(parent)
+  if not last then return end
+  local are_many = staged_key or #missed.at_once + #texts > work_left / WORK.PER_TRANSITION
+  local was_requeued = not has_ended(last)
+  if in_flow and (are_many or was_requeued) then
+    return table.insert(missed.paged, { task = parent, edges_done = older_edges })
   end
   for _, text in ipairs(texts) do
-    at_once[#at_once + 1] = { task = last, text = text }
+    table.insert(missed.at_once, { task = last, text = text })
   end
 end
 
+-- Stores all edges. Returns those whose parents have ended: to be fired `at_once`, or `paged`.
 local function write_edges(edges, lists)
-  local by_parent, order, at_once = {}, {}, { paged = {} }
+  local by_parent = {}
+  local order = {}
+  local missed = { at_once = {}, paged = {} }
   for _, edge in ipairs(edges) do
-    if edge.n == '?' then edge.n = count_edge(edge) end
+    if edge.n == EDGE_MARK.EXISTING then edge.n = count_edge(edge) end
     if not by_parent[edge.parent] then
       by_parent[edge.parent] = {}
       order[#order + 1] = edge.parent
     end
     table.insert(by_parent[edge.parent], edge.child .. edge.kind .. edge.n)
   end
-  for _, parent in ipairs(order) do
-    add_edges(parent, by_parent[parent], at_once)
+  for _, id in ipairs(order) do
+    if known[id] then
+      add_edges(known[id], by_parent[id], nil, missed)
+    elseif is_new[id] then
+      push_edges(KEYS[1] .. 'children:' .. id, by_parent[id])
+    else
+      for _, text in ipairs(by_parent[id]) do
+        get_waits().add_remote(id, text)
+      end
+    end
   end
   for _, list in ipairs(lists) do
-    add_edges(list.parent, list, at_once)
+    if list.is_copied then
+      redis.call('UNLINK', list.key)
+    else
+      add_edges(known[list.parent], nil, list.key, missed)
+    end
   end
-  for _, key in ipairs(lists.copied) do
-    redis.call('UNLINK', key)
-  end
-  return at_once
+  return missed
 end
 
--- Writes steps that do not exist, with the flag m when they have children. Returns those that wait for nothing.
-local function write_new_steps(steps, edges)
-  local has_children, ids, roots = {}, {}, {}
+-- Gives new tasks the flags and options that follow from their edges, and from who adds them.
+local function complete_nodes(nodes, edges)
+  local has_children, has_parent = {}, {}
   for _, edge in ipairs(edges) do
     has_children[edge.parent] = true
-    roots[edge.child] = false
+    has_parent[edge.child] = true
   end
-  local adder = flow ~= '' and ARG.member ~= '' and load_record(string.sub(ARG.member, 1, 22))
-  for i, step in ipairs(steps) do
-    if adder and option(adder, OPTION.CALLBACK) then step.spec = step.spec .. ' E=x' end
-    if has_children[step.id] then add_flag(step, FLAG.HAS_CHILDREN) end
-    if adder and string.find(ARG.member, ' ', 1, true) then add_flag(step, FLAG.SPAWNED_IN_FLOW) end
-    if is_retrying then add_flag(step, FLAG.END_PROPAGATED) end
-    step.mailbox = mailbox ~= '' and mailbox or nil
-    ids[i] = step.id
-    if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now, step.id) end
+  local adder = flow ~= ''
+    and ARG.member ~= ''
+    and load_record(string.sub(ARG.member, 1, LENGTH.ID))
+  for _, node in ipairs(nodes) do
+    if adder and option(adder, OPTION.CALLBACK) then
+      node.spec = node.spec .. ' ' .. OPTION.CALLBACK .. '=' .. CALLBACK.SPAWNED
+    end
+    if has_children[node.id] then add_flag(node, FLAG.HAS_CHILDREN) end
+    if adder and is_spawn then add_flag(node, FLAG.SPAWNED_IN_FLOW) end
+    if is_retrying then add_flag(node, FLAG.END_PROPAGATED) end
+    if mailbox ~= '' then node.mailbox = mailbox end
+    node.has_parent = has_parent[node.id]
   end
-  if not write_steps(steps) then return nil end
-  if flow ~= '' and #ids > 0 then
-    redis.call('RPUSH', flow_key .. ':ids', unpack(ids))
-    redis.call('HINCRBY', flow_key, 'total', #ids)
-    redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or #ids)
-    add_callbacks(flow_key, callbacks_among(steps))
-  end
-  local roots_added = {}
-  for _, step in ipairs(steps) do
-    -- an alternative waits for a failure, a callback for the end of the flow
-    if
-      roots[step.id] == nil
-      and not string.find(step.spec, ' a=', 1, true)
-      and callbacks_among({ step }) == ''
-    then
-      roots_added[#roots_added + 1] = step.id
+end
+
+-- Writes new tasks. Returns the ids of those that wait for nothing, or nil if an id is taken.
+local function write_new_nodes(nodes)
+  local ids, roots = {}, {}
+  for i, node in ipairs(nodes) do
+    ids[i] = node.id
+    if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now, node.id) end
+    -- A fallback waits for a failure, and a callback for the end of the flow.
+    local is_fallback = string.find(node.spec, ' ' .. OPTION.FALLBACK_FOR .. '=', 1, true)
+    if not (node.has_parent or is_fallback or is_callback(node)) then
+      roots[#roots + 1] = node.id
     end
   end
-  -- they become first tasks of the flow, which a retry starts again
-  if flow ~= '' then
-    for _, id in ipairs(roots_added) do
-      redis.call('RPUSH', KEYS[1] .. 'children:' .. flow, id .. 'af')
-    end
+  if not write_nodes(nodes) then return nil end
+  if flow == '' or #ids == 0 then return roots end
+  redis.call('RPUSH', flow_key .. ':ids', unpack(ids))
+  redis.call('HINCRBY', flow_key, 'total', #ids)
+  redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or #ids)
+  add_callbacks(flow_key, callbacks_among(nodes))
+  -- They become first tasks of the flow, which a retry starts again.
+  for _, id in ipairs(roots) do
+    redis.call('RPUSH', KEYS[1] .. 'children:' .. flow, id .. EDGE_ON.ALWAYS .. EDGE_POLICY.FAIL)
   end
-  return roots_added
+  return roots
 end
 
 -- Returns the ids, in a row, of staged tasks with an edge to a task.
 local function staged_parents_of(child, amount)
-  local found, ids = {}, redis.call('LRANGE', KEYS[1] .. 'flow:' .. staged .. ':ids', 0, -1)
+  local parents = {}
+  local ids = redis.call('LRANGE', KEYS[1] .. 'flow:' .. staged .. ':ids', 0, -1)
   if amount == #ids then return table.concat(ids) end -- all of them, as in a map
   for _, id in ipairs(ids) do
     for _, edge in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. id, 0, -1)) do
-      if string.sub(edge, 1, 22) == child then found[#found + 1] = id end
+      if string.sub(edge, 1, LENGTH.ID) == child then parents[#parents + 1] = id end
     end
   end
-  return table.concat(found)
+  return table.concat(parents)
 end
 
--- Makes the staged tasks part of the flow. Returns the flow as a parent of new first tasks, and how many were added.
+-- Makes the staged tasks part of the flow. Returns the flow as a parent of new first tasks, and how
+-- many were added.
 local function merge_staged(joins)
-  local key, roots = KEYS[1] .. 'flow:' .. staged, KEYS[1] .. 'children:' .. flow
-  local amount, started = redis.call('LLEN', key .. ':ids'), redis.call('LLEN', roots)
+  local key = KEYS[1] .. 'flow:' .. staged
+  local roots = KEYS[1] .. 'children:' .. flow
+  local amount = redis.call('LLEN', key .. ':ids')
+  local started = redis.call('LLEN', roots)
   for _, join in ipairs(joins) do
     count_more(join.child, join.amount)
     add_unneeded(join.child, function()
-      return staged_parents_of(join.child, join.amount)
+      return staged_parents_of(join.child, tonumber(join.amount))
     end)
   end
   move_list(key .. ':ids', flow_key .. ':ids')
@@ -378,13 +405,13 @@ local function merge_staged(joins)
   redis.call('HINCRBY', flow_key, 'total', amount)
   redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or amount)
   add_callbacks(flow_key, redis.call('HGET', key, 'callbacks') or '')
-  redis.call('HSET', flow_key, 'g:' .. staged, amount, 'merged', now)
+  redis.call('HSET', flow_key, FLOW_FIELD.MERGED .. staged, amount, 'merged', now)
   redis.call('UNLINK', key)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', staged)
   redis.call('SREM', KEYS[1] .. 'flows:staged', staged)
   -- the flow's edges are being fired just now, which will include the new ones
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', flow) == 1 then return {}, amount end
-  return { { id = flow, ended = 's', flow = flow, edges_done = started } }, amount
+  return { { id = flow, ended = ENDING.SUCCEEDED, flow = flow, edges_done = started } }, amount
 end
 
 local function is_outside_flow(id)
@@ -400,73 +427,101 @@ local function keep_parents(edges)
       local text = edge.parent .. child.id .. edge.kind .. edge.n
       redis.call('HSET', key, 'outside', (redis.call('HGET', key, 'outside') or '') .. text .. ' ')
     end
-    if child and (flow ~= '' or not string.find(ENDED, child.state, 1, true)) then
+    if child and (flow ~= '' or not has_ended(child)) then
       get_retention().need(child, edge.parent, false)
     end
   end
 end
 
-local function add_all()
-  if staged ~= '' and redis.call('HEXISTS', flow_key, 'g:' .. staged) == 1 then return { 'ok' } end
-  local refused = find_refusal()
-  if refused then return refused end
-  if staged ~= '' and redis.call('HGET', KEYS[1] .. 'flow:' .. staged, 'state') ~= 'staged' then
-    return { 'gap' }
-  end
-  local steps, needs_at = read_steps(7)
-  local digest = flow == '' and steps[1] and string.match(steps[1].spec, ' I=(%x+)') -- then it is the only step
-  if digest then
-    --- @include tasks/lib/given_id
-    local is_same = is_same_request(steps[1].id, digest, steps[1].spec, steps[1].args)
-    if is_same ~= nil then return is_same and { 'ok' } or { 'different', steps[1].id } end
-  end
-  local new = {}
-  for _, step in ipairs(steps) do
-    if not load_once(step.id) then
-      new[#new + 1], is_new[step.id] = step, true
-      known[step.id] = nil
+-- Returns the reply if the caller has chosen the id of a task that is known, or nil.
+local function given_id_reply(node)
+  local content_digest = string.match(node.spec, ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
+  if not content_digest then return nil end
+  --- @include tasks/lib/given_id
+  local is_same = is_same_request(node.id, content_digest, node.spec, node.args)
+  if is_same == nil then return nil end
+  return is_same and { 'ok' } or { 'different', node.id }
+end
+
+-- Removes the nodes and edges that exist from an addition. Returns an error, or nil.
+local function keep_only_new(addition)
+  local nodes, edges = {}, {}
+  for _, node in ipairs(addition.nodes) do
+    if not load_once(node.id) then
+      nodes[#nodes + 1] = node
+      is_new[node.id] = true
+      known[node.id] = nil
     end
   end
-  local all_pending, edges_at = read_pending_parents(needs_at)
-  local requested, joins_at = read_edges(edges_at)
-  local joins, invalid, lists_at = read_joins(joins_at)
-  if invalid then return invalid end
-  local lists = read_staged_lists(lists_at, requested, #requested + #joins > 0)
-  if not lists then return { 'gap' } end
-  local edges, wrong = new_edges(requested)
-  if wrong then return wrong end
-  local path = find_cycle(edges, joins)
-  if path then return { 'cycle', unpack(path) } end
-  if #new == 0 and #edges == 0 and staged == '' then return { 'ok' } end
-  local roots_added = write_new_steps(new, edges)
-  if not roots_added then return { 'unknown', new[1].id } end
-  for _, pending in ipairs(all_pending) do
+  for _, edge in ipairs(addition.edges) do
+    local is_missing, refusal = check_edge(edge)
+    if refusal then return refusal end
+    if is_missing then edges[#edges + 1] = edge end
+  end
+  addition.nodes = nodes
+  addition.edges = edges
+  local path = find_cycle(edges, addition.joins)
+  return path and { 'cycle', unpack(path) }
+end
+
+-- Stores an addition that has passed all checks, and starts what is ready. Returns the reply.
+local function store_addition(addition)
+  complete_nodes(addition.nodes, addition.edges)
+  local roots = write_new_nodes(addition.nodes)
+  if not roots then return { 'unknown', addition.nodes[1].id } end
+  for _, pending in ipairs(addition.pending) do
     if is_new[pending.child] then write_pending_parents(pending) end
   end
-  local roots, added = {}, #new
+  local staged_parents = {}
+  local added = #addition.nodes
   if staged ~= '' then
-    roots, added = merge_staged(joins)
+    staged_parents, added = merge_staged(addition.joins)
   end
   if flow ~= '' and (ARG.graph ~= '' or staged ~= '') then
     if ARG.graph ~= '' then redis.call('RPUSH', flow_key .. ':graph', ARG.graph) end
-    add_event(
-      flow,
-      'flow-tasks-added',
-      { version = 1, fence = '0', queue = '-', name = redis.call('HGET', flow_key, 'name') or '-' },
-      tostring(added)
-    )
+    local name = redis.call('HGET', flow_key, 'name') or '-'
+    local about = { version = 1, fence = '0', queue = '-', name = name }
+    add_event(flow, 'flow-tasks-added', about, tostring(added))
   end
-  local at_once = write_edges(edges, lists)
-  if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
-  if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
-  for _, late in ipairs(is_retrying and {} or at_once.paged) do
-    get_flows().fire_late(late[1], late[2])
+  local missed = write_edges(addition.edges, addition.lists)
+  if not is_retrying then
+    get_flows().add_tasks(flow, roots, missed.at_once)
+    if #staged_parents > 0 then get_flows().propagate(staged_parents) end
+    for _, late in ipairs(missed.paged) do
+      get_flows().fire_late(late.task, late.edges_done)
+    end
   end
-  keep_parents(edges)
+  keep_parents(addition.edges)
   return { 'ok' }
 end
 
-local answer = string.find(ARG.member, ' ', 1, true) and spawn_child(ARG.member, add_all)
-  or add_all()
+local function add_all()
+  local was_merged = staged ~= ''
+    and redis.call('HEXISTS', flow_key, FLOW_FIELD.MERGED .. staged) == 1
+  if was_merged then return { 'ok' } end
+  local reply = find_refusal()
+  if reply then return reply end
+  local next_argument = argument_reader(ARGV, ARG_INDEX.lists)
+  local addition = { joins = {}, lists = {} }
+  addition.nodes = read_nodes(next_argument)
+  addition.pending = read_pending_parents(next_argument)
+  addition.edges = read_list(next_argument, { 'parent', 'child', 'kind', 'n', 'condition' })
+  if staged ~= '' then
+    reply = read_staged(next_argument, addition)
+  elseif flow == '' and #addition.nodes > 0 then
+    reply = given_id_reply(addition.nodes[1]) -- a task with a given id is added alone
+  end
+  reply = reply or keep_only_new(addition)
+  if reply then return reply end
+  if #addition.nodes == 0 and #addition.edges == 0 and staged == '' then return { 'ok' } end
+  return store_addition(addition)
+end
+
+local answer
+if is_spawn then
+  answer = spawn_child(ARG.member, add_all)
+else
+  answer = add_all()
+end
 flush_changes()
 return answer

@@ -13,24 +13,25 @@ Returns  {"more", offset}  the call should be repeated with that offset
          {"ended", state}  it had ended already: nothing was changed
          {"missing"}
 
-From the first call on nothing is added to the flow, and it will end as cancelled, unless its callbacks have started.
-Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
-due member f<flow> continues.
+From the first call on nothing is added to the flow, and it will end as cancelled, unless its
+callbacks have started. Tasks are looked at in the flow's order, so those that one page releases are
+cancelled by a later one. If the next call does not come within a second, DUE.FLOW_CANCEL continues.
 ]]
 --- @include tasks/lib/finalize_task
 local CALLER_MS = 1000
-local flow, offset, limit = ARG.flow, tonumber(ARG.offset), tonumber(ARG.limit)
+local flow = ARG.flow
+local offset = tonumber(ARG.offset)
+local limit = tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local facts = redis.call('HMGET', key, 'state', 'cancel', 'name')
-local state = facts[1]
+local state, cancelled_at, name = unpack(redis.call('HMGET', key, 'state', 'cancel', 'name'))
 if not state then return { 'missing' } end
-if state ~= 'running' and state ~= 'building' and not (facts[2] and offset > 0) then
+if state ~= 'running' and state ~= 'building' and not (cancelled_at and offset > 0) then
   return { 'ended', state }
 end
-if not facts[2] then
-  redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
+if not cancelled_at then
+  redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', name or '-')
 end
 set_work_left(work_left / 2) -- for their edges; the page itself takes the other half
 local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS)

@@ -11,7 +11,8 @@ Returns  {tasks, flows, due_in_ms}
          flows     1 when that was the last page of one
          due_in_ms until there is something to delete, 0 for at once; -1 when there is nothing
 
-ZSET flows:ended says when: for a flow that has ended, its ttl_s later; for one that was never started, an hour
+ZSET flows:ended says when: for a flow that has ended, its ttl_s later; for one that was never
+  started, an hour
 after its first page was staged.
 ]]
 --- @include lib/epoch
@@ -21,15 +22,16 @@ if refused then return refused end
 -- first, as Redis allows it at maxmemory: above all a full Redis must be tidied
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local tasks, flows = 0, 0
-local first = redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES')
-if first[1] and tonumber(first[2]) <= now then
+local flow, due_ms = unpack(redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES'))
+if flow and tonumber(due_ms) <= now then
   local answer
-  answer, tasks = delete_flow_page(first[1], tonumber(ARG.limit))
+  answer, tasks = delete_flow_page(flow, tonumber(ARG.limit))
   if answer == 'done' then flows = 1 end
   -- it is running, so the index is wrong
   if answer ~= 'done' and answer ~= 'more' then
-    redis.call('ZREM', KEYS[1] .. 'flows:ended', first[1])
+    redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
   end
-  first = redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES')
+  flow, due_ms = unpack(redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES'))
 end
-return { tasks, flows, first[1] and math.max(0, math.ceil(first[2] - now)) or -1 }
+if not flow then return { tasks, flows, -1 } end
+return { tasks, flows, math.max(0, math.ceil(due_ms - now)) }

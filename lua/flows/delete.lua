@@ -1,5 +1,5 @@
 --[[
-flows/delete: deletes a flow that has ended, or was never started, with all its tasks, a page a call.
+flows/delete: deletes a flow that has ended or was never started, a page of its tasks a call.
 
 KEYS[1]  root      prefix of every key of the shard
 

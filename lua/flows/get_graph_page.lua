@@ -9,14 +9,16 @@ ARGV[2]  page      number of the page, from 0
 Returns  {pages, graph, status, spec, outcome, ...}
          pages     how many there are; {0} when there is no such flow, {pages} after the last
          graph     JSON, as given to flows/stage_page
-         status, spec, outcome   of each of its steps, in order: the first two lines of the record, and the
-                   last one unless it is a result; all "" when the record is gone; none when the graph cannot be read
+         status, spec, outcome   of each of its tasks, in order: the first two lines of the record,
+                                 and the last one unless it is a result; all "" when the record is
+                                 gone; none when the graph cannot be read
 ]]
 --- @include tasks/lib/record
 local key = KEYS[1] .. 'flow:' .. ARG.flow .. ':graph'
 local reply = { redis.call('LLEN', key) }
 local graph = redis.call('LINDEX', key, ARG.page)
-local staged, page = string.match(graph or '', '^@(' .. string.rep('.', 22) .. ')(%d+)$') -- staged pages are not copied
+-- staged pages are not copied
+local staged, page = string.match(graph or '', '^@(' .. string.rep('.', LENGTH.ID) .. ')(%d+)$')
 if staged then
   graph = redis.call('LINDEX', KEYS[1] .. 'flow:' .. staged .. ':graph', page) or ''
 end
@@ -24,9 +26,10 @@ if not graph then return reply end
 reply[2] = graph
 local keys = {}
 local readable = pcall(function()
-  local edges_at = string.find(graph, ',"edges":', 1, true) -- they can be many more, and are not needed here
-  for i, step in ipairs(cjson.decode(string.sub(graph, 1, edges_at - 1) .. '}').nodes) do
-    keys[i] = KEYS[1] .. 't:' .. step[1]
+  -- they can be many more, and are not needed here
+  local edges_at = string.find(graph, ',"edges":', 1, true)
+  for i, node in ipairs(cjson.decode(string.sub(graph, 1, edges_at - 1) .. '}').nodes) do
+    keys[i] = KEYS[1] .. 't:' .. node[1]
   end
 end)
 if not readable then return reply end

@@ -21,7 +21,8 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local moved = redis.call('ZSCORE', KEYS[1] .. 'flows:open', ARG.flow)
 if not moved or tonumber(moved) ~= tonumber(ARG.moved) then return 0 end
-local key, prefix = KEYS[1] .. 'flow:' .. ARG.flow, ARG.moved .. ' ' .. ARG.sign .. ' '
+local key = KEYS[1] .. 'flow:' .. ARG.flow
+local prefix = ARG.moved .. ' ' .. ARG.sign .. ' '
 local reported = redis.call('HGET', key, 'stuck')
 if reported and string.sub(reported, 1, #prefix) == prefix then return 0 end
 redis.call('HSET', key, 'stuck', prefix .. ARG.words)

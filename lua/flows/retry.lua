@@ -9,33 +9,39 @@ ARGV[3]  limit     how many tasks to look at, 1 to 1000
 
 Returns  {"more"}    the call should be repeated
          {"done", n} the flow is running again; so many tasks have not ended
-         {"state", state}  it has not ended, or has succeeded, or runs again by another retry: nothing was changed
+         {"state", state}  it has not ended, or has succeeded, or runs again by another retry:
+                           nothing was changed
          {"missing"}
 
-flows/lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
-member r<flow> does, CALLER_MS after the last call.
+flows/lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever
+its nonce; or DUE.FLOW_RETRY does, CALLER_MS after the last call.
 ]]
 --- @include tasks/lib/finalize_task
 local CALLER_MS = 5000
-local flow, nonce, limit = ARG.flow, ARG.nonce, tonumber(ARG.limit)
+local flow = ARG.flow
+local nonce = ARG.nonce
+local limit = tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
 
 local retry = get_flows().retry(flow)
-local state, retried, at, is_partial =
+local state, last_nonce, at, is_partial =
   unpack(redis.call('HMGET', key, 'state', 'retried', 'at', 'partial'))
 if not state then return { 'missing' } end
-if
-  (state == 'failed' or state == 'cancelled' or state == 'retrying' and is_partial)
-  and retried ~= nonce
-then
+
+local function done_reply()
+  return { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }
+end
+
+local can_begin = state == 'failed' or state == 'cancelled' or (state == 'retrying' and is_partial)
+if can_begin and last_nonce ~= nonce then
   retry.begin(nonce)
 elseif not at or is_partial then
-  if retried ~= nonce then return { 'state', state } end
-  return { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }
-elseif retried ~= nonce then
+  if last_nonce ~= nonce then return { 'state', state } end
+  return done_reply()
+elseif last_nonce ~= nonce then
   redis.call('HSET', key, 'retried', nonce)
 end
 local more = retry.next_page(limit)
 if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, DUE.FLOW_RETRY .. flow) end
 flush_changes()
-return more and { 'more' } or { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }
+return more and { 'more' } or done_reply()

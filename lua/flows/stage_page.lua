@@ -1,25 +1,28 @@
 --[[
-flows/stage_page: stores a page of a new flow, up to 100 steps and about 400 edges; flows/start starts it.
+flows/stage_page: stores a page of a new flow, with up to 100 tasks and about 400 edges.
 
-It also stages steps for a running flow when they are more than a page: under an id of their own, as if that were a
-flow. flows/add_tasks then adds all of them at once.
+It also stages tasks for a running flow when they are more than a page: under an id of their own, as
+if that were a flow. flows/add_tasks then adds all of them at once.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id
 ARGV[2]  passed    how many pages came before this one
 ARGV[3]  force     "!" also while the fleet is read-only, else ""
-ARGV[4]  into      "" or the flow that these steps will be added to; their specs name that one
-ARGV[5]  graph     JSON for those who look at the flow later: {"nodes":[[id,key,name,queue,kind],...],
-                   "edges":[[from,to,on,policy,condition text or null],...]}
-ARGV[6...]         steps, pending parents and lists of edges, see flows/lib/add_flow_tasks; a step whose parent is the flow
-                   waits for nothing else; a list comes in the page of its parent or later, and the last page has a step;
-                   an edge into an existing task of the running flow ends with "?", and so does a parent in that flow
+ARGV[4]  into      "" or the flow that these tasks will be added to; their specs name that one
+ARGV[5]  graph     JSON for those who look at the flow later:
+                   {"nodes":[[id,key,name,queue,kind],...], "edges":[[from,to,on,policy,condition
+                   text or null],...]}
+ARGV[6...] lists   nodes, pending parents and edge lists, see flows/lib/add_flow_tasks
+
+A task whose parent is the flow waits for nothing else. An edge list comes in the page of its parent
+or later, and the last page has a node. EDGE_MARK.EXISTING ends an edge into a task of the running
+flow, and the id of a parent in that flow.
 
 Returns  "ok"      also when the page, or the whole flow, was there already
-         "gap"     an earlier page is missing; it may have been deleted, because the flow was not started
-                   within an hour
-         "taken"   a task has the id of one of the steps: nothing was changed
+         "gap"     an earlier page is missing; it may have been deleted, because the flow was not
+                   started within an hour
+         "taken"   a task has the id of one of the tasks: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
 Limits of queues do not count here: a flow is accepted as a whole, or not at all.
@@ -30,42 +33,53 @@ Limits of queues do not count here: a flow is accepted as a whole, or not at all
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
 local UNLAUNCHED_MS = 3600000
-local flow, pages_before = ARG.flow, tonumber(ARG.passed)
-local into, initial_state = ARG.into, ARG.into == '' and 'building' or 'staged'
+local flow = ARG.flow
+local pages_before = tonumber(ARG.passed)
+local into = ARG.into
+local initial_state = ARG.into == '' and 'building' or 'staged'
 local key = KEYS[1] .. 'flow:' .. flow
 local state = redis.call('HGET', key, 'state')
-if state == 'swept' then return 'gap' end
-if state and state ~= initial_state then return 'ok' end
-if into ~= '' and redis.call('HEXISTS', KEYS[1] .. 'flow:' .. into, 'g:' .. flow) == 1 then
-  return 'ok'
+
+-- Returns the reply if this page must not be stored, or nil.
+local function find_refusal()
+  if state == 'swept' then return 'gap' end
+  if state and state ~= initial_state then return 'ok' end
+  local into_key = KEYS[1] .. 'flow:' .. into
+  if into ~= '' and redis.call('HEXISTS', into_key, FLOW_FIELD.MERGED .. flow) == 1 then
+    return 'ok'
+  end
+  local refused = ARG.force == '' and read_only_error()
+  if refused then return refused end
+  local pages_staged = redis.call('LLEN', key .. ':graph')
+  if pages_staged > pages_before then return 'ok' end
+  if pages_staged < pages_before then return 'gap' end
+  return nil
 end
-local refused = ARG.force == '' and read_only_error()
-if refused then return refused end
-local pages_staged = redis.call('LLEN', key .. ':graph')
-if pages_staged > pages_before then return 'ok' end
-if pages_staged < pages_before then return 'gap' end
-local steps, at = read_steps(6)
-if not write_steps(steps) then return 'taken' end
-local ids = {}
-for i, step in ipairs(steps) do
-  ids[i] = step.id
+
+-- Completes the edges into existing tasks: only Redis knows whether such a task may start early.
+local function complete_edges(texts)
+  local marks = {} -- by child
+  for i = 1, #texts do
+    local text, child = string.match(texts[i], '^((.*)..0)%' .. EDGE_MARK.EXISTING .. '$')
+    if text and not marks[child] then
+      local is_early = redis.call('HEXISTS', KEYS[1] .. 'pending-parents:' .. child, 'early') == 1
+      marks[child] = is_early and EDGE_MARK.EARLY or ''
+    end
+    if text then texts[i] = text .. marks[child] end
+  end
 end
-if #ids > 0 then redis.call('RPUSH', key .. ':ids', unpack(ids)) end
-add_callbacks(key, callbacks_among(steps))
-local all_pending
-all_pending, at = read_pending_parents(at)
-for _, pending in ipairs(all_pending) do
-  write_pending_parents(pending)
+
+local function write_edge_list(parent, texts)
+  if into ~= '' then complete_edges(texts) end
+  if string.sub(parent, -1) ~= EDGE_MARK.EXISTING then
+    return push_edges(KEYS[1] .. 'children:' .. parent, texts)
+  end
+  local parent_id = string.sub(parent, 1, -2)
+  push_edges(staged_edges_key(flow, parent_id), texts)
+  redis.call('HSET', key, FLOW_FIELD.STAGED_EDGES .. parent_id, 1) -- for flows/lib/delete_flow
 end
-for _, list in ipairs(read_edge_lists(at)) do
-  if into ~= '' then complete_edges(list) end
-  local waiting_key = string.sub(list.parent, -1) == '?'
-    and staged_edges_key(flow, string.sub(list.parent, 1, -2))
-  write_edge_list(list, waiting_key or KEYS[1] .. 'children:' .. list.parent)
-  if waiting_key then redis.call('HSET', key, 'e:' .. string.sub(list.parent, 1, -2), 1) end -- for whoever deletes it
-end
-redis.call('RPUSH', key .. ':graph', ARG.graph)
-if not state then
+
+local function create_flow()
   redis.call('HSET', key, 'state', initial_state, 'created', now)
   if into == '' then
     redis.call('ZADD', KEYS[1] .. 'flows', now, flow)
@@ -76,6 +90,27 @@ if not state then
   end
   redis.call('ZADD', KEYS[1] .. 'flows:ended', now + UNLAUNCHED_MS, flow)
 end
+
+local refusal = find_refusal()
+if refusal then return refusal end
+local next_argument = argument_reader(ARGV, ARG_INDEX.lists)
+local nodes = read_nodes(next_argument)
+if not write_nodes(nodes) then return 'taken' end
+local ids = {}
+for i, node in ipairs(nodes) do
+  ids[i] = node.id
+end
+if #ids > 0 then redis.call('RPUSH', key .. ':ids', unpack(ids)) end
+add_callbacks(key, callbacks_among(nodes))
+for _, pending in ipairs(read_pending_parents(next_argument)) do
+  write_pending_parents(pending)
+end
+for _ = 1, tonumber(next_argument()) do
+  local parent = next_argument()
+  write_edge_list(parent, read_list(next_argument))
+end
+redis.call('RPUSH', key .. ':graph', ARG.graph)
+if not state then create_flow() end
 redis.call('HINCRBY', key, 'total', #ids)
 redis.call('HINCRBY', key, 'left', #ids)
 write_counters()

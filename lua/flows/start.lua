@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id
 ARGV[2]  name      for people
-ARGV[3]  total     how many steps it has
+ARGV[3]  total     how many tasks it has
 ARGV[4]  ttl_s     how long it is kept after its end
 ARGV[5]  mailbox   "" or who is told of its end: "<id>\n<JSON: id, name, state>"
 ARGV[6]  about     JSON: description, labels, milestones
@@ -13,7 +13,7 @@ ARGV[7]  force     "!" also while the fleet is read-only, else ""
 
 Returns  "ok"      also when an earlier call did it
          "missing" there is no such flow; it may have been deleted
-         "gap"     it does not have that many steps
+         "gap"     it does not have that many tasks
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
 --- @include lib/layout

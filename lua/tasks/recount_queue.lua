@@ -1,32 +1,35 @@
 --[[
-tasks/recount_queue: counts small queues in one step, and corrects wrong counters.
+tasks/recount_queue: counts small queues in one call, and corrects wrong counters.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  mode      repair | look, as in tasks/repair_inconsistency
-ARGV[3...]         queues, at most 100
+ARGV[3...] queues  at most 100
 
 Returns  {{queue, ...}, {queue, problem, ...}, handled}
-         first   queues that were not counted completely, because more than ENTRIES_MAX entries would have been
-                 read: count them with tasks/count_queue_page
+         first   queues that were not counted completely, because more than ENTRIES_MAX entries
+                 would have been read: count them with tasks/count_queue_page
          second  problems, as returned by tasks/repair_inconsistency
          handled how many of the queues it has looked at, at least one: ask again for the others
 
-Each counter is checked by itself: the running tasks of a large queue can be counted even if the ready ones cannot.
+Each counter is checked by itself: the running tasks of a large queue can be counted even if the
+ready ones cannot.
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/count_queue
 --- @include tasks/lib/repair_counters
-local ENTRIES_MAX, QUEUES_MAX = 300, 25
+local ENTRIES_MAX = 300
+local QUEUES_MAX = 25
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local left = ENTRIES_MAX
+begin_audit(ARG.epoch, ARG.mode)
+local entries_left = ENTRIES_MAX
 
 local function fits(amount)
-  if amount > left then return false end
-  left = left - amount
+  if amount > entries_left then return false end
+  entries_left = entries_left - amount
   return true
 end
 
@@ -35,7 +38,8 @@ local function sums_of(key, state)
   local sums = {}
   each_in_state(redis.call('ZRANGE', KEYS[1] .. key, 0, -1), state, function(task)
     local sum = sums[task.queue] or { amount = 0, bytes = 0 }
-    sum.amount, sum.bytes = sum.amount + 1, sum.bytes + task_bytes(task)
+    sum.amount = sum.amount + 1
+    sum.bytes = sum.bytes + task_bytes(task)
     sums[task.queue] = sum
   end)
   return sums
@@ -54,7 +58,7 @@ local function waiting_for_limits()
   for _, slot in ipairs(redis.call('SMEMBERS', KEYS[1] .. 'limits-with-waiting')) do
     local entries = members_of('limit-waiting:' .. slot)
     if not entries then return nil end
-    each_in_state(entries, 'q', function(task)
+    each_in_state(entries, STATE.READY, function(task)
       by_queue[task.queue] = by_queue[task.queue] or {}
       by_queue[task.queue][task.id] = task_bytes(task)
     end)
@@ -67,8 +71,8 @@ local function ready_of(queue, sizes)
   local lists = members_of('ready-index:' .. queue)
   if not lists then return nil end
   for _, list in ipairs(lists) do
-    local tenants = string.sub(list, -1) ~= '~' and { '' }
-      or members_of('fair:' .. queue .. ':' .. list)
+    local tenants = { '' }
+    if string.sub(list, -1) == '~' then tenants = members_of('fair:' .. queue .. ':' .. list) end
     if not tenants then return nil end
     for _, tenant in ipairs(tenants) do
       local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant
@@ -80,27 +84,39 @@ local function ready_of(queue, sizes)
   end
   local sum = { amount = 0, bytes = 0 }
   for _, size in pairs(sizes) do
-    sum.amount, sum.bytes = sum.amount + 1, sum.bytes + size
+    sum.amount = sum.amount + 1
+    sum.bytes = sum.bytes + size
   end
   return sum
 end
 
 local NONE = { amount = 0, bytes = 0 }
-local running, scheduled = sums_of('lease', 'r'), sums_of('due', 'd')
-local parked, large = waiting_for_limits(), {}
-for i = 3, #ARGV do
+local running = sums_of('lease', STATE.RUNNING)
+local scheduled = sums_of('due', STATE.SCHEDULED)
+local parked = waiting_for_limits()
+local large = {}
+
+-- Corrects the counters that could be counted. Returns whether those were all.
+local function repair_queue(queue, ready)
+  local actual = {}
+  if ready then actual.ready = ready.amount end
+  if running then actual.running = (running[queue] or NONE).amount end
+  if scheduled then
+    local later = scheduled[queue] or NONE
+    actual.scheduled = later.amount
+    if ready then actual.bytes = ready.bytes + later.bytes end
+  end
+  repair_counters(queue, actual)
+  return ready and scheduled and running
+end
+
+local handled = 0
+for i = ARG_INDEX.queues, #ARGV do
   local queue = ARGV[i]
   local ready = parked and ready_of(queue, parked[queue] or {})
-  -- it may fit at the beginning of the next call
-  if i > 3 and parked and not ready then return { large, findings, i - 3 } end
-  local later = scheduled and (scheduled[queue] or NONE)
-  repair_counters(queue, {
-    ready = ready and ready.amount,
-    scheduled = later and later.amount,
-    running = running and (running[queue] or NONE).amount,
-    bytes = ready and later and ready.bytes + later.bytes,
-  })
-  if not (ready and later and running) then large[#large + 1] = queue end
-  if i - 2 == QUEUES_MAX then return { large, findings, i - 2 } end
+  if handled > 0 and parked and not ready then break end -- it may fit into the next call
+  if not repair_queue(queue, ready) then large[#large + 1] = queue end
+  handled = handled + 1
+  if handled == QUEUES_MAX then break end
 end
-return { large, findings, #ARGV - 2 }
+return { large, findings, handled }

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  mode      repair | look: report what is wrong and change nothing
-ARGV[3...]         suspects, at most 1000, each: kind, subject
+ARGV[3...] suspects  at most 1000, each: kind, subject
          task      an id: all that is stored about a task beside its record, except its ready list
          standing  an id: whether a ready task is in its ready list; slow when that is long
          line      <queue>:<list>: whether the index has the ready list
@@ -13,10 +13,12 @@ ARGV[3...]         suspects, at most 1000, each: kind, subject
          due       a member: whether it has a task that still waits for it
          dead      an id: whether it is a dead letter
          cancel    an id: whether it is running
-         payload, saved, steps, need, children, spawned, needs  an id: whether its task exists
-         flow      an id: whether its counters are right, unless it has more than 250 tasks, and whether
-                   the right indexes list it
-         left      <id> <token> <open> <lost>: whether a flow has so many, see flows/count_unfinished_page
+         payload, saved, budget, steps, output, need, children, spawned, needs
+                   an id: whether its task exists
+         flow      an id: whether its counters are right, unless it has more than 250 tasks, and
+                   whether the right indexes list it
+         left      <id> <token> <open> <lost>: whether a flow has so many, see
+                   flows/count_unfinished_page
          ripple    an id: whether the rest of its edges will be fired
          orphan    <id> <edges into it> <id>,...: whether any of its parents continues
          waiting   an id: whether it waits
@@ -26,11 +28,11 @@ ARGV[3...]         suspects, at most 1000, each: kind, subject
          slot      of a limit: whether the tasks that hold it are running
          park      a slot: whether tasks that wait for it are ready, and will be resumed
 
-Returns  {subject, problem, ...}  in words, which say in mode repair what was done about it; an event "repaired" says
-         the same. What is right is not in the list
+Returns  {subject, problem, ...}  in words, which say in mode repair what was done about it; an
+         event "repaired" says the same. What is right is not in the list
 
-An audit reads page by page while work continues, so its suspicions may be wrong. This script checks each in one
-step, by the record of its task.
+An audit reads page by page while work continues, so its suspicions may be wrong. This script checks
+each atomically, by the record of its task.
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/ready_lists
@@ -47,6 +49,7 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- first, as Redis allows it at maxmemory: what is wrong when Redis is full can be put right as well
 redis.call('PERSIST', KEYS[1] .. 'lease')
+begin_audit(ARG.epoch, ARG.mode)
 local repairs = {
   task = repair_task,
   standing = repair_missing_entry,
@@ -75,8 +78,9 @@ local repairs = {
   needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),
 }
-for at = 3, #ARGV, 2 do
-  repairs[ARGV[at]](ARGV[at + 1])
+for at = ARG_INDEX.suspects, #ARGV, 2 do
+  local kind, subject = ARGV[at], ARGV[at + 1]
+  repairs[kind](subject)
 end
 flush_changes()
 return findings

@@ -1,5 +1,5 @@
 --[[
-tasks/set_queue_counters: sets the counters of a queue that was counted in pages, if it has not changed meanwhile.
+tasks/set_queue_counters: stores what was counted in pages, unless the queue has changed meanwhile.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -12,7 +12,8 @@ ARGV[6]  scheduled tasks
 ARGV[7]  running   tasks
 ARGV[8]  bytes     of ready and scheduled tasks
 
-Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has changed, and nothing was done
+Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has changed, and nothing
+         was done
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/count_queue
@@ -20,6 +21,7 @@ Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has cha
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease')
+begin_audit(ARG.epoch, ARG.mode)
 local token = queue_token(ARG.queue)
 if token ~= ARG.token then return { 0, {} } end
 repair_counters(ARG.queue, {

@@ -8,10 +8,12 @@ with the group.
 SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written
   for them.
 ]]
+--- @include lib/clock
 --- @include bus/lib/topic
 --- @include bus/lib/pattern_index
 local function get_explicit_settings(group)
   local named = {}
+  -- The bounds of visibility_ms, deliveries, ordered, ephemeral and abandon_ms.
   local LEAST = { 100, 1, 0, 0, 0 }
   local MOST = { 86400000, 1000, 1, 1, 315360000000 }
   for at, value in
@@ -65,11 +67,5 @@ local function save_group(group, settings, wants_events)
     redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
   end
   if not before or (known or '') ~= patterns then change_patterns(group, known, patterns) end
-  local time = redis.call('TIME')
-  redis.call(
-    'HSET',
-    KEYS[1] .. 'bus:g:' .. group,
-    'seen',
-    string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000))
-  )
+  redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'seen', now_text)
 end

@@ -1,26 +1,28 @@
 --[[
 flows/lib/condition: evaluates a condition on the result of a task.
 
-A condition is a JSON tree in prefix form. The result is any JSON; a text that is not JSON counts as null.
+A condition is a JSON tree in prefix form. The result is any JSON; a text that is not JSON counts as
+null.
 
   ["and", x, ...] ["or", x, ...] ["not", x]
   ["==", a, b] ["!=", a, b]              by value, lists and objects as well
   ["<", a, b] ["<=", a, b] [">", a, b] [">=", a, b]
   ["in", a, b]                           element of a list, part of a text, field of an object
-  ["get", step, ...]                     from the result, by field or by index (-1 is the last)
-  ["has", step, ...]                     whether the path exists, even if it holds null
+  ["get", part, ...]                     from the result, by field or by index (-1 is the last)
+  ["has", part, ...]                     whether the path exists, even if it holds null
   ["len", x]                             of a list, an object or a text (in characters)
   ["lit", v]                             v itself; scalars need no "lit"
 
-A missing value is null, and null equals only null. Values of different types are never equal. Only two numbers
-(doubles) or two texts (by code point) can be ordered; comparing anything else is false. An empty list equals an
-empty object, because cjson cannot tell them apart. null, false, 0, "" and empty lists and objects count as false, all
-else as true. A tree that is invalid, longer or deeper than the limits, or that needs more than STEPS_MAX steps is
-false as a whole. Workers evaluate large results with coordq/work/flows/condition_eval.py, which has no limit of steps; the
-two are tested against each other.
+A missing value is null, and null equals only null. Values of different types are never equal. Only
+two numbers (doubles) or two texts (by code point) can be ordered; comparing anything else is false.
+An empty list equals an empty object, because cjson cannot tell them apart. null, false, 0, "" and
+empty lists and objects count as false, all else as true. A tree that is invalid, longer or deeper
+than the limits, or that needs more than OPERATIONS_MAX operations is false as a whole. Workers
+evaluate large results with coordq/work/flows/condition_eval.py, which has no such limit; the two
+are tested against each other.
 
-Its steps count against lib/work, but a condition that was begun is evaluated to its end. It is made on first use,
-so that calls without a condition do not pay for it.
+Its operations count against lib/work, but a condition that was begun is evaluated to its end. It is
+made on first use, so that calls without a condition do not pay for it.
 ]]
 --- @include lib/work
 local evaluate_condition = nil
@@ -28,15 +30,18 @@ local evaluate_condition = nil
 local function make_conditions()
   local CONDITION_MAX = 8192
   local CONDITION_DEPTH_MAX = 32
-  local STEPS_MAX = 100000
-  local STEPS_PER_WORK, BYTES_PER_WORK = 100, 1000
-  local steps_left = 0
-  local last_result, last_decoded, verdicts = nil, nil, {}
+  local OPERATIONS_MAX = 100000
+  local OPERATIONS_PER_WORK = 10
+  local BYTES_PER_WORK = 100
+  local operations_left = 0
+  local last_result = nil
+  local last_decoded = nil
+  local known_values = {}
 
-  -- long: a text that is searched; 64 of its bytes count as one step. amount: of other steps, by default 1.
-  local function count_step(long, amount)
-    steps_left = steps_left - (amount or 1) - (long and #long / 64 or 0)
-    if steps_left < 0 then error('the condition is too expensive', 0) end
+  -- Counts `amount` operations, by default 1, and one for each 64 bytes of `text`, if it is given.
+  local function count_operations(text, amount)
+    operations_left = operations_left - (amount or 1) - (text and #text / 64 or 0)
+    if operations_left < 0 then error('the condition is too expensive', 0) end
   end
 
   -- Returns "empty" for a list or an object without elements.
@@ -49,24 +54,28 @@ local function make_conditions()
     return type(key) == 'number' and 'list' or 'object'
   end
 
-  local function same_value(a, b)
-    count_step()
+  local same_value
+
+  local function same_list(a, b)
+    if #a ~= #b then return false end
+    for at = 1, #a do
+      if a[at] == b[at] then
+        operations_left = operations_left - 1
+      elseif not same_value(a[at], b[at]) then
+        return false
+      end
+    end
+    count_operations(nil, 0)
+    return true
+  end
+
+  function same_value(a, b)
+    count_operations()
     local kind = kind_of(a)
     if kind ~= kind_of(b) then return false end
     if kind == 'null' or kind == 'empty' then return true end
-    if kind ~= 'list' and kind ~= 'object' then return a == b end
-    if kind == 'list' then
-      if #a ~= #b then return false end
-      for at = 1, #a do
-        if a[at] == b[at] then
-          steps_left = steps_left - 1
-        elseif not same_value(a[at], b[at]) then
-          return false
-        end
-      end
-      count_step(nil, 0)
-      return true
-    end
+    if kind == 'list' then return same_list(a, b) end
+    if kind ~= 'object' then return a == b end
     for key, value in pairs(a) do
       if b[key] == nil or not same_value(value, b[key]) then return false end
     end
@@ -78,8 +87,9 @@ local function make_conditions()
 
   -- Lua's < on texts follows the server's locale; bytes of UTF-8 have the order of code points.
   local function text_before(a, b)
-    count_step(a)
-    local BLOCK, first = 256, 1
+    count_operations(a)
+    local BLOCK = 256
+    local first = 1
     while
       first < #a
       and string.sub(a, first, first + BLOCK - 1) == string.sub(b, first, first + BLOCK - 1)
@@ -87,7 +97,8 @@ local function make_conditions()
       first = first + BLOCK
     end
     for at = first, math.min(#a, #b) do
-      local x, y = string.byte(a, at), string.byte(b, at)
+      local x = string.byte(a, at)
+      local y = string.byte(b, at)
       if x ~= y then return x < y end
     end
     return #a < #b
@@ -116,14 +127,14 @@ local function make_conditions()
     if kind == 'empty' then return 0 end
     if kind == 'list' then return #value end
     if kind == 'string' then
-      count_step(value)
+      count_operations(value)
       local _, characters = string.gsub(value, '[^\128-\191]', '')
       return characters
     end
     if kind ~= 'object' then return nil end
     local fields = 0
     for _ in pairs(value) do
-      count_step()
+      count_operations()
       fields = fields + 1
     end
     return fields
@@ -133,17 +144,15 @@ local function make_conditions()
     local kind = kind_of(whole)
     if kind == 'string' then
       -- at worst all of the part is compared at each position
-      count_step(
-        whole,
-        1 + (type(value) == 'string' and math.max(0, #whole - #value) * #value / 16384 or 0)
-      )
+      local length = type(value) == 'string' and #value or 0
+      count_operations(whole, 1 + math.max(0, #whole - length) * length / 16384)
       return type(value) == 'string' and string.find(whole, value, 1, true) ~= nil
     end
     if kind == 'object' then return type(value) == 'string' and whole[value] ~= nil end
     if kind ~= 'list' then return false end
     local is_scalar = value ~= nil and type(value) ~= 'table'
     for at = 1, #whole do
-      if is_scalar then steps_left = steps_left - 1 end
+      if is_scalar then operations_left = operations_left - 1 end
       if whole[at] == value or not is_scalar and same_value(whole[at], value) then return true end
     end
     return false
@@ -153,11 +162,12 @@ local function make_conditions()
   local function follow_path(tree, result)
     local value = result
     for at = 2, #tree do
-      local step, kind = tree[at], kind_of(value)
-      if type(step) == 'number' and kind == 'list' then
-        value = value[step < 0 and #value + 1 + step or step + 1]
-      elseif type(step) == 'string' and kind == 'object' then
-        value = value[step]
+      local part = tree[at]
+      local kind = kind_of(value)
+      if type(part) == 'number' and kind == 'list' then
+        value = value[part < 0 and #value + 1 + part or part + 1]
+      elseif type(part) == 'string' and kind == 'object' then
+        value = value[part]
       else
         return nil
       end
@@ -176,13 +186,13 @@ local function make_conditions()
     return amount
   end
 
-  local ONE = {
+  local UNARY = {
     ['not'] = function(x)
       return not counts_as_true(x)
     end,
     len = length_of,
   }
-  local TWO = {
+  local BINARY = {
     ['=='] = same_value,
     ['!='] = function(a, b)
       return not same_value(a, b)
@@ -199,7 +209,7 @@ local function make_conditions()
   }
 
   function evaluate(tree, result, depth)
-    count_step()
+    count_operations()
     if type(tree) ~= 'table' then return tree end
     if depth >= CONDITION_DEPTH_MAX then error('the condition is too deep', 0) end
     local op = tree[1]
@@ -208,20 +218,22 @@ local function make_conditions()
     if op == 'get' then return follow_path(tree, result) end
     if op == 'has' then return follow_path(tree, result) ~= nil end
     if op == 'lit' and #tree == 2 then return tree[2] end
-    if ONE[op] and #tree == 2 then return ONE[op](evaluate(tree[2], result, depth + 1)) end
-    if TWO[op] and #tree == 3 then
-      return TWO[op](evaluate(tree[2], result, depth + 1), evaluate(tree[3], result, depth + 1))
+    if UNARY[op] and #tree == 2 then return UNARY[op](evaluate(tree[2], result, depth + 1)) end
+    if BINARY[op] and #tree == 3 then
+      return BINARY[op](evaluate(tree[2], result, depth + 1), evaluate(tree[3], result, depth + 1))
     end
     error('the condition has no such operation', 0)
   end
 
-  -- The result is decoded once, however many edges ask about it. The first of a call is free, or each edge of a large
-  -- result would take a call of its own.
+  -- The result is decoded once, however many edges ask about it. The first of a call is free, or
+  -- each edge of a large result would take a call of its own.
   local function decoded(result_json)
     if result_json ~= last_result then
       local success, value = pcall(cjson.decode, result_json)
-      if last_result then spend_work(WORK.PER_TRANSITION * #result_json / BYTES_PER_WORK) end
-      last_result, last_decoded, verdicts = result_json, nil, {}
+      if last_result then spend_work(#result_json / BYTES_PER_WORK) end
+      last_result = result_json
+      last_decoded = nil
+      known_values = {}
       if success then last_decoded = value end
     end
     return last_decoded
@@ -230,22 +242,22 @@ local function make_conditions()
   return function(tree_json, result_json)
     if #tree_json > CONDITION_MAX then return false end
     local result = decoded(result_json or 'null')
-    if verdicts[tree_json] == nil then
-      steps_left = STEPS_MAX
+    if known_values[tree_json] == nil then
+      operations_left = OPERATIONS_MAX
       local success, value = pcall(function()
         return evaluate(cjson.decode(tree_json), result, 0)
       end)
-      verdicts[tree_json] = success and steps_left >= 0 and counts_as_true(value)
+      known_values[tree_json] = success and operations_left >= 0 and counts_as_true(value)
       spend_work(
-        WORK.PER_TRANSITION
-          * ((STEPS_MAX - steps_left) / STEPS_PER_WORK + #tree_json / BYTES_PER_WORK)
+        (OPERATIONS_MAX - operations_left) / OPERATIONS_PER_WORK + #tree_json / BYTES_PER_WORK
       )
     end
-    return verdicts[tree_json]
+    return known_values[tree_json]
   end
 end
 
--- Never raises an error. result_json: nil for a task without a result.
+-- Returns whether a condition holds. It never raises an error. result_json: nil for a task without
+-- a result.
 local function condition_holds(tree_json, result_json)
   evaluate_condition = evaluate_condition or make_conditions()
   return evaluate_condition(tree_json, result_json)

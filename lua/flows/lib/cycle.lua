@@ -1,30 +1,35 @@
 --[[
 flows/lib/cycle: finds out whether tasks would wait for each other for ever.
 
-Edges lead from a task to those that wait for its end: edges in its option e, those in LIST children:<id>, and the one
-to its alternative (option k). Only waiting tasks can be part of a cycle, so the search follows waiting and suspended
-tasks only, and all of one distance at a time.
+Edges lead from a task to those that wait for its end: edges in its OPTION.EDGES, those in LIST
+children:<id>, and the one to its fallback. Only waiting tasks can be part of a cycle, so the search
+follows waiting and suspended tasks only, and all of one distance at a time.
 
-A search for a handler's wait that exceeds lib/work starts again through the due member v<from><origin>, when
-the task is suspended. HASH cycle-search:<from><origin> has for each task that it has reached the one that this waits for,
-and LIST cycle-search:<from><origin>:next those whose children it has not looked at yet.
+A search for a handler's wait that exceeds lib/work starts again through DUE.CYCLE_SEARCH, when
+the task is suspended. HASH cycle-search:<from><origin> has for each task that it has reached the
+one that this waits for, and LIST cycle-search:<from><origin>:next those whose children it has not
+looked at yet.
 
 tasks/lib/suspend includes this and makes it on first use; others find find_path there.
 ]]
-local CYCLE_TASKS_MAX, CYCLE_EDGES_PER_WORK = 50000, 6
+--- @include lib/work
+--- @include tasks/lib/record
+local CYCLE_TASKS_MAX = 50000
+local WORK_PER_EDGE = WORK.PER_TRANSITION / 6
 
--- Calls each(child, is_remote) for the ids that wait for the end of a task: at most `room` of its list, after the first
--- `skipped`. Returns how many it has read of the list.
+-- Calls each(child, is_remote) for the ids that wait for the end of a task: at most `room` of its
+-- list, after the first `skipped`. Returns how many it has read of the list.
 local function each_child(id, text, each, skipped, room)
   local task = skipped == 0 and text and parse_record(text)
   for child in string.gmatch(task and option(task, OPTION.EDGES) or '', '([^,]+)') do
-    each(string.sub(child, 1, 22))
+    each(string.sub(child, 1, LENGTH.ID))
   end
-  local alternative = task and option(task, OPTION.FALLBACK)
-  if alternative then each(alternative) end
+  local fallback = task and option(task, OPTION.FALLBACK)
+  if fallback then each(fallback) end
   local edges = redis.call('LRANGE', KEYS[1] .. 'children:' .. id, skipped, skipped + room - 1)
   for _, edge in ipairs(edges) do
-    each(string.sub(edge, 1, 22), string.sub(edge, 25, 25) == '@')
+    local mark = string.sub(edge, LENGTH.ID + 3, LENGTH.ID + 3) -- after <child><on><policy>
+    each(string.sub(edge, 1, LENGTH.ID), mark == EDGE_MARK.REMOTE)
   end
   return #edges
 end
@@ -43,36 +48,50 @@ local function load_texts(ids)
   return texts
 end
 
--- Whether each of the first `links` tasks of a path still waits for the next. A wait may have ended since an earlier page
--- of the search, and an edge may be left from before a requeue.
+-- Whether each of the first `links` tasks of a path still waits for the next. A wait may have ended
+-- since an earlier page of the search, and an edge may be left from before a requeue.
 local function is_current(path, links)
   local texts = load_texts(path)
-  spend_work(WORK.PER_TRANSITION * #path / CYCLE_EDGES_PER_WORK)
+  spend_work(#path * WORK_PER_EDGE)
   for at = 1, links do
-    local state, parent =
-      string.sub(texts[at] or '', 1, 1), texts[at + 1] and parse_record(texts[at + 1])
-    local wait = state == 'p' and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. path[at], 'wait')
-    if state ~= 'w' and not (wait and string.find(wait, path[at + 1], 1, true)) then
-      return false
-    end
-    local was_told = state == 'w'
-      and parent
-      and has_flag(parent, FLAG.END_PROPAGATED)
-      and not has_flag(parent, FLAG.RETRY_PROPAGATES)
-    if was_told and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', path[at + 1]) == 0 then
+    local state = string.sub(texts[at] or '', 1, 1)
+    local parent_id = path[at + 1]
+    if state == STATE.SUSPENDED then
+      local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. path[at], 'wait')
+      if not wait or not string.find(wait, parent_id, 1, true) then return false end
+    elseif state == STATE.WAITING then
+      local parent = texts[at + 1] and parse_record(texts[at + 1])
+      local was_told = parent
+        and has_flag(parent, FLAG.END_PROPAGATED)
+        and not has_flag(parent, FLAG.RETRY_PROPAGATES)
+      if was_told and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', parent_id) == 0 then
+        return false
+      end
+    else
       return false
     end
   end
   return true
 end
 
--- Returns the ids on a path from one of `targets` (a set) to `from`, each waiting for the next, with both ends; nil
--- when none of them waits for `from`. Gives up, with nil, after CYCLE_TASKS_MAX tasks: the supervisor's detector of
--- stuck flows will report such a cycle. extra: id -> ids of children by edges that are not written yet, if any.
--- on_remote(child, path): called for a child of another shard, with the path from its parent to `from`; and with nil
--- and {from} if the budget is used up. Without it, the search does not stop for the budget.
+-- Whether the text of a record, if there is one, is that of a task that waits.
+local function is_blocked(text)
+  return text and string.find(text, '^[' .. STATE.WAITING .. STATE.SUSPENDED .. ']')
+end
+
+-- Returns the ids on a path from one of `targets` (a set) to `from`, each waiting for the next, or
+-- nil if there is none. It gives up after CYCLE_TASKS_MAX tasks, and leaves such a cycle to the
+-- supervisor's detector of stuck flows.
+--
+-- `extra` is optional, and maps ids to the children of edges that are not written yet.
+-- on_remote(child, path) is called for each child on another shard, with the path from its parent
+-- to `from`. If the call runs out of work, it gets nil and {from}. Without on_remote, the search
+-- does not stop for lack of work.
 local function find_path(from, targets, extra, on_remote)
-  local came_from, distance, tasks_seen, found = { [from] = '' }, { from }, 0, nil
+  local came_from = { [from] = '' }
+  local frontier = { from }
+  local tasks_seen = 0
+  local found_path = nil
   local function extend(path, at)
     while at ~= '' do
       path[#path + 1] = at
@@ -80,41 +99,42 @@ local function find_path(from, targets, extra, on_remote)
     end
     return path
   end
-  local room = on_remote
-      and math.ceil(math.max(work_left / WORK.PER_TRANSITION, 4) * CYCLE_EDGES_PER_WORK / 2)
-    or 1e9
-  while #distance > 0 and tasks_seen < CYCLE_TASKS_MAX do
-    local next_distance = {}
-    tasks_seen = tasks_seen + #distance
-    for at, text in ipairs(load_texts(distance)) do
+  local room = 1e9 -- how many more edges it may follow
+  if on_remote then
+    room = math.ceil(math.max(work_left, 4 * WORK.PER_TRANSITION) / WORK_PER_EDGE / 2)
+  end
+  while #frontier > 0 and tasks_seen < CYCLE_TASKS_MAX do
+    local next_frontier = {}
+    tasks_seen = tasks_seen + #frontier
+    for at, text in ipairs(load_texts(frontier)) do
       local function visit(child, is_remote)
         room = room - 1
-        spend_work(WORK.PER_TRANSITION / CYCLE_EDGES_PER_WORK)
-        if is_remote then return on_remote and on_remote(child, extend({}, distance[at])) end
-        local path = targets[child] and not found and extend({ child }, distance[at])
-        if path and (not on_remote or is_current(path, #path - 1)) then found = path end
+        spend_work(WORK_PER_EDGE)
+        if is_remote then return on_remote and on_remote(child, extend({}, frontier[at])) end
+        local path = targets[child] and not found_path and extend({ child }, frontier[at])
+        if path and (not on_remote or is_current(path, #path - 1)) then found_path = path end
         if came_from[child] then return end
-        came_from[child] = distance[at]
-        next_distance[#next_distance + 1] = child
+        came_from[child] = frontier[at]
+        next_frontier[#next_frontier + 1] = child
       end
-      if distance[at] == from or text and string.find(text, '^[wp]') then
-        each_child(distance[at], text, visit, 0, room)
+      if frontier[at] == from or is_blocked(text) then
+        each_child(frontier[at], text, visit, 0, room)
       end
-      if found then break end
+      if found_path then break end
       if room <= 0 then return on_remote(nil, { from }) end
-      for _, child in ipairs(extra and extra[distance[at]] or {}) do
+      for _, child in ipairs(extra and extra[frontier[at]] or {}) do
         visit(child)
       end
     end
-    if found then break end
-    distance = next_distance
+    if found_path then break end
+    frontier = next_frontier
   end
-  return found
+  return found_path
 end
 
 -- behind, search: see probe_sender of shards/lib/remote_waits.
 local function begin_long_search(from, behind, search)
-  local name = from .. (behind == '' and from or string.sub(behind, -22))
+  local name = from .. (behind == '' and from or string.sub(behind, -LENGTH.ID))
   local key = KEYS[1] .. 'cycle-search:' .. name
   redis.call('UNLINK', key, key .. ':next')
   redis.call('HSET', key, from, '', 'behind', behind, 'search', search, 'skipped', 0)
@@ -122,52 +142,73 @@ local function begin_long_search(from, behind, search)
   redis.call('ZADD', KEYS[1] .. 'due', now, DUE.CYCLE_SEARCH .. name)
 end
 
--- The due member v<name> was reached. is_waiting: whether the origin still does. Returns the path of a cycle, which
--- ends at the origin, or nil. The middle of a long path is left out.
-local function continue_long_search(name, is_waiting, probe_sender)
-  local PATH_MAX, key, origin, path =
-    200, KEYS[1] .. 'cycle-search:' .. name, string.sub(name, -22), nil
-  local behind, search, skipped = unpack(redis.call('HMGET', key, 'behind', 'search', 'skipped'))
-  local function path_from(at)
+-- Follows the next edges of task `id` in a long search. Returns the path of a cycle, or nil.
+local function search_children(search, id)
+  local PATH_MAX = 200
+  local key = search.key
+  local cycle
+  local function path_back() -- the middle of a long path is left out
     local ids = {}
+    local at = id
     while at and at ~= '' and #ids < PATH_MAX do
-      ids[#ids + 1], at = at, redis.call('HGET', key, at)
+      ids[#ids + 1] = at
+      at = redis.call('HGET', key, at)
     end
-    spend_work(WORK.PER_TRANSITION * #ids / CYCLE_EDGES_PER_WORK)
-    ids[#ids] = string.sub(name, 1, 22)
+    spend_work(#ids * WORK_PER_EDGE)
+    ids[#ids] = search.from
     return ids
   end
-  skipped = is_waiting and tonumber(skipped or '')
-  local id = skipped and redis.call('LINDEX', key .. ':next', 0)
+  local function visit(child, is_remote)
+    spend_work(WORK_PER_EDGE)
+    if is_remote then return search.send_probe(child, path_back()) end
+    if child == search.origin and not cycle then
+      local ids = path_back()
+      if is_current({ child, unpack(ids) }, math.min(#ids, PATH_MAX - 1)) then cycle = ids end
+    end
+    if redis.call('HSETNX', key, child, id) == 1 then redis.call('RPUSH', key .. ':next', child) end
+  end
+  local text = redis.call('MGET', KEYS[1] .. 't:' .. id)[1]
+  local room = math.ceil(work_left / WORK_PER_EDGE / 2)
+  local may_have_more = is_blocked(text)
+    and each_child(id, text, visit, search.skipped, room) == room
+  if may_have_more then
+    search.skipped = search.skipped + room
+  else
+    search.skipped = 0
+    redis.call('LPOP', key .. ':next')
+  end
+  spend_work(2 * WORK_PER_EDGE)
+  return cycle
+end
+
+-- Goes on with the search "<from><origin>", whose due member was reached. `is_waiting` says whether
+-- the origin still waits. Returns the path of a cycle, which ends at the origin, or nil.
+local function continue_long_search(name, is_waiting, probe_sender)
+  local key = KEYS[1] .. 'cycle-search:' .. name
+  local behind, search_id, skipped = unpack(redis.call('HMGET', key, 'behind', 'search', 'skipped'))
+  local search = {
+    key = key,
+    from = string.sub(name, 1, LENGTH.ID),
+    origin = string.sub(name, -LENGTH.ID),
+    skipped = tonumber(skipped), -- the edges of the next task that were followed already
+    send_probe = function(child, path)
+      probe_sender(behind, search_id)(child, path)
+    end,
+  }
+  local id = is_waiting and search.skipped and redis.call('LINDEX', key .. ':next', 0)
+  local path
   while id and not path and work_left > 0 do
-    local text, room =
-      redis.call('MGET', KEYS[1] .. 't:' .. id)[1],
-      math.ceil(work_left / WORK.PER_TRANSITION * CYCLE_EDGES_PER_WORK / 2)
-    local read = text
-      and string.find(text, '^[wp]')
-      and each_child(id, text, function(child, is_remote)
-        spend_work(WORK.PER_TRANSITION / CYCLE_EDGES_PER_WORK)
-        if is_remote then return probe_sender(behind, search)(child, path_from(id)) end
-        local ids = child == origin and not path and path_from(id)
-        if ids and is_current({ origin, unpack(ids) }, math.min(#ids, PATH_MAX - 1)) then
-          path = ids
-        end
-        if redis.call('HSETNX', key, child, id) == 1 then
-          redis.call('RPUSH', key .. ':next', child)
-        end
-      end, skipped, room)
-    skipped = read == room and skipped + read or 0
-    spend_work(WORK.PER_TRANSITION * 2 / CYCLE_EDGES_PER_WORK)
-    if skipped == 0 then redis.call('LPOP', key .. ':next') end
+    path = search_children(search, id)
     id = redis.call('LINDEX', key .. ':next', 0)
   end
   if id and not path and redis.call('HLEN', key) < CYCLE_TASKS_MAX then
-    redis.call('HSET', key, 'skipped', skipped)
+    redis.call('HSET', key, 'skipped', search.skipped)
     redis.call('ZADD', KEYS[1] .. 'due', now, DUE.CYCLE_SEARCH .. name)
     return nil
   end
   redis.call('UNLINK', key, key .. ':next')
-  for other in string.gmatch(path and behind or '', '%w+') do
+  if not path then return nil end
+  for other in string.gmatch(behind or '', '%w+') do
     path[#path + 1] = other
   end
   return path

@@ -4,8 +4,8 @@ flows/lib/delete_flow: deletes a flow with all its tasks, a page a call.
 A task that something outside the flow needs goes later, see tasks/lib/retention.
 ]]
 --- @include tasks/lib/finalize_task
--- limit: how many tasks to delete. Returns "more", "done" (also when there is no such flow), or the state
--- that does not allow it; and how many tasks were deleted.
+-- Deletes up to `limit` tasks. Returns "more", "done" (also when there is no such flow), or the
+-- state that does not allow it; and how many tasks were deleted.
 local function delete_flow_page(flow, limit)
   local key = KEYS[1] .. 'flow:' .. flow
   local state = redis.call('HGET', key, 'state')
@@ -28,11 +28,11 @@ local function delete_flow_page(flow, limit)
     return 'more', deleted
   end
   for _, field in ipairs(redis.call('HKEYS', key)) do
-    if string.find(field, '^g:') then
-      redis.call('UNLINK', KEYS[1] .. 'flow:' .. string.sub(field, 3) .. ':graph')
-    end
-    if string.find(field, '^e:') then
-      redis.call('UNLINK', KEYS[1] .. 'staged-edges:' .. flow .. string.sub(field, 2))
+    local prefix, id = string.match(field, '^(%l:)(.*)$')
+    if prefix == FLOW_FIELD.MERGED then
+      redis.call('UNLINK', KEYS[1] .. 'flow:' .. id .. ':graph')
+    elseif prefix == FLOW_FIELD.STAGED_EDGES then
+      redis.call('UNLINK', KEYS[1] .. 'staged-edges:' .. flow .. ':' .. id)
     end
   end
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. flow)

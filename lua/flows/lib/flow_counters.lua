@@ -1,9 +1,10 @@
 --[[
-flows/lib/flow_counters: reads a flow's HASH, and adds the fields that are computed: succeeded and moved.
+flows/lib/flow_counters: reads a flow's HASH, and adds the computed fields `succeeded` and `moved`.
 ]]
 -- Returns {field, value, ...}; empty when there is no such flow.
 local function flow_fields_of(flow)
-  local flat, facts = redis.pcall('HGETALL', KEYS[1] .. 'flow:' .. flow), {}
+  local flat = redis.pcall('HGETALL', KEYS[1] .. 'flow:' .. flow)
+  local facts = {}
   if flat.err then return { 'created', 'a key of another type' } end -- which the client cannot read
   if #flat == 0 then return flat end
   for at = 1, #flat, 2 do

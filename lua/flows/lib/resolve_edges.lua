@@ -1,37 +1,55 @@
 --[[
-flows/lib/resolve_edges: fires edges, and starts, skips or cancels the tasks that wait; see flows/lib/propagate_completion.
+flows/lib/resolve_edges: fires edges, and starts, skips or cancels the tasks that wait.
 
-A parent is a table: id, ended (flows/lib/edge_rules), flow ("" for none), failed, outcome (the result as JSON, nil for
-none); is_handled and is_passed_on say afterwards whether its failure was handled, or passed on. Released tasks are
-written together by write_released(). flows/lib/propagate_completion includes this, and makes it on first use.
+flows/lib/propagate_completion calls parse_edge for each edge of an ended task, then fire_edges for
+many at once, and then write_released. flows/lib/edge_rules explains edges and their effects.
+
+A `parent` is a table with these fields:
+
+  id, flow          the flow is "" for a task without one
+  ended             an ENDING
+  failed            whether its end is a failure that somebody has to handle
+  outcome           its result as JSON, or nil
+  condition_values  "\n<condition>\t<+ or ->" for the conditions that were last evaluated
+  is_handled        set here if a child handles its failure
+  is_passed_on      set here if a child takes on its failure
 ]]
--- count_for_flow(flow, field, by): changes a counter of a flow.
+--- @include tasks/lib/finalize_task
+-- count_for_flow(flow, field, by) changes a counter of a flow.
 local function make_edge_resolver(count_for_flow)
   --- @include flows/lib/edge_rules
   --- @include flows/lib/condition
   local entry_stamp = encode_ms(now)
-  local records, pushed, due, delayed_queues = {}, {}, {}, {}
+  -- What write_released has to write.
+  local records = {}
+  local pushed = {}
+  local due = {}
+  local delayed_queues = {}
   local resolver = { ending_of = ending_of }
 
-  -- A large result is not read again for later edges: parent.verdicts has "\n<condition>\t<+ or ->" of the last ones,
-  -- beginning with those that the worker has evaluated.
+  -- Returns whether a condition holds for a parent's result. Values are remembered, beginning with
+  -- those from the worker, so that a large result is not read again for later edges.
   local function holds_for(tree, parent)
-    local VERDICTS_BYTES, verdicts, entry = 48 * 1024, parent.verdicts or '', '\n' .. tree .. '\t'
-    local _, at = string.find(verdicts, entry, 1, true)
-    if at then return string.sub(verdicts, at + 1, at + 1) == '+' end
+    local VALUES_BYTES = 48 * 1024
+    local values = parent.condition_values or ''
+    local entry = '\n' .. tree .. '\t'
+    local _, at = string.find(values, entry, 1, true)
+    if at then return string.sub(values, at + 1, at + 1) == '+' end
     if string.sub(parent.outcome or '', 1, 1) == '@' then -- see tasks/lib/outcome
       parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
     end
     local holds = condition_holds(tree, parent.outcome)
-    parent.verdicts = string.sub(verdicts .. entry .. (holds and '+' or '-'), -VERDICTS_BYTES)
+    parent.condition_values = string.sub(values .. entry .. (holds and '+' or '-'), -VALUES_BYTES)
     return holds
   end
 
-  -- The verdict on a large result stays with the child: when the flow is retried, no worker evaluates it again.
+  -- A condition's value for a large result stays with the child: when the flow is retried, no
+  -- worker evaluates it again.
   local function edge_holds(child, n, parent)
-    local KEPT_FROM, key, field =
-      16 * 1024, KEYS[1] .. 'pending-parents:' .. child, 'v' .. n .. ':' .. parent.id
-    local tree, kept = unpack(redis.call('HMGET', key, 'c' .. n, field))
+    local KEPT_FROM = 16 * 1024
+    local key = KEYS[1] .. 'pending-parents:' .. child
+    local field = PENDING_FIELD.VALUE .. n .. ':' .. parent.id
+    local tree, kept = unpack(redis.call('HMGET', key, PENDING_FIELD.CONDITION .. n, field))
     if not tree then return true end
     if kept then return kept == '+' end
     local outcome = parent.outcome or ''
@@ -41,13 +59,16 @@ local function make_edge_resolver(count_for_flow)
     return holds
   end
 
-  -- Also evaluates the edge's condition, so that the caller sees its cost before it takes the next edge.
+  -- Returns an edge with its effect. It evaluates the edge's condition, so that the caller sees its
+  -- cost before it takes the next edge.
   function resolver.parse_edge(text, parent)
-    local child, on, policy =
-      string.sub(text, 1, 22), string.sub(text, 23, 23), string.sub(text, 24, 24)
-    local n, early = string.match(text, '^([^!]*)(!?)', 25)
+    local child = string.sub(text, 1, LENGTH.ID)
+    local on, policy, n, early =
+      string.match(text, '^(.?)(.?)([^' .. EDGE_MARK.EARLY .. ']*)(.?)', LENGTH.ID + 1)
     local effect = effect_of(parent.ended, on, policy)
-    if effect == 'met' and n ~= '' and n ~= '0' and (on ~= 's' or parent.ended == 's') then
+    local has_condition = n ~= '' and n ~= '0'
+    local continues_anyway = on == EDGE_ON.SUCCESS and parent.ended ~= ENDING.SUCCEEDED
+    if effect == 'met' and has_condition and not continues_anyway then
       -- skipping the child costs about as much again as releasing it
       if not edge_holds(child, n, parent) then
         effect = 'neutral'
@@ -59,7 +80,7 @@ local function make_edge_resolver(count_for_flow)
       on = on,
       policy = policy,
       n = n,
-      early = early == '!',
+      early = early == EDGE_MARK.EARLY,
       parent = parent,
       effect = effect,
     }
@@ -82,20 +103,22 @@ local function make_edge_resolver(count_for_flow)
   -- Releases a task that waits for no other any more: it runs, or waits for what its spec names.
   function resolver.release(task)
     remove_from_backlog(task)
-    local condition = option(task, OPTION.WAITS_FOR)
+    local waits_for = option(task, OPTION.WAITS_FOR)
     local delay_ms = tonumber(option(task, OPTION.DELAY_AFTER_PARENTS) or 0)
-    if condition and condition ~= 't' then
+    if waits_for and waits_for ~= WAITS_FOR.TIME then
       if not get_waits().get(task) then return fail_unreadable(task) end
       local outcome = get_waits().begin_step(task)
       if outcome then end_task(task, STATE.SUCCEEDED, outcome, '') end
       return
     end
-    local delayed = delay_ms > 0 or condition
-    task.state, task.version, task.since = delayed and 'd' or 'q', task.version + 1, now
+    local delayed = delay_ms > 0 or waits_for
+    task.state = delayed and STATE.SCHEDULED or STATE.READY
+    task.version = task.version + 1
+    task.since = now
     records[#records + 1] = KEYS[1] .. 't:' .. task.id
     records[#records + 1] = format_record(task)
     local expires_ms = option(task, OPTION.QUEUE_TIMEOUT)
-    if expires_ms then due_at(now + delay_ms + expires_ms, 'x' .. task.id) end
+    if expires_ms then due_at(now + delay_ms + expires_ms, DUE.QUEUE_TIMEOUT .. task.id) end
     if delayed then
       due_at(now + delay_ms, task.id)
       delayed_queues[task.id] = task.queue
@@ -126,7 +149,10 @@ local function make_edge_resolver(count_for_flow)
       local queue, list = string.match(where, '^([^ ]+) (.*)$')
       push_ready(queue, list, entries)
     end
-    records, pushed, due, delayed_queues = {}, {}, {}, {}
+    records = {}
+    pushed = {}
+    due = {}
+    delayed_queues = {}
   end
 
   local function cancel_for_parent(task, parent)
@@ -147,7 +173,8 @@ local function make_edge_resolver(count_for_flow)
     end_task(task, STATE.CANCELLED, reason_json('skipped', message), 'skipped')
   end
 
-  -- parent: the last one that counted.
+  -- Acts on a decision of decision_of. `parent` is the id that a cancelled child names as the
+  -- cause.
   local function apply_decision(decision, task, parent, ignored)
     if task.state ~= STATE.WAITING then
       return
@@ -162,31 +189,33 @@ local function make_edge_resolver(count_for_flow)
     end
   end
 
-  -- Notes whether this child handles the failure of a parent, or passes it on: because it fails as well, or has
-  -- not been decided yet. A child that somebody cancelled does neither.
-  local function note_failure(parent, child, effect, policy, on)
+  -- Notes whether this child handles the failure of a parent, or passes it on: because it fails as
+  -- well, or has not been decided yet. A child that somebody cancelled does neither.
+  local function note_failure(edge, child)
+    local parent = edge.parent
+    local effect = edge.effect
     if effect == 'neutral' or effect == 'skip' then return end
     if
-      child.state == STATE.CANCELLED
-      and not has_any_flag(child, FLAG.SKIPPED .. FLAG.PARENT_FAILED)
+      child.state == STATE.CANCELLED and not has_any_flag(child, FLAG.SKIPPED .. FLAG.PARENT_FAILED)
     then
       return
     end
     if effect ~= 'met' then
       parent.is_passed_on = true
-    elseif on == 's' or policy ~= 'i' then
+    elseif edge.on == EDGE_ON.SUCCESS or edge.policy ~= EDGE_POLICY.IGNORE then
       parent.is_handled = true
     end
   end
 
-  -- edge: {child, effect, parent, on, policy}. Sums up the counted edges by child.
+  -- Sums up the effects of edges by child, so that each child's HASH is changed once.
   local function sum_by_child(counted)
     local sums, order = {}, {}
     for _, edge in ipairs(counted) do
       local sum = sums[edge.child]
       if not sum then
         sum = { child = edge.child, left = 0, failed_edges = {} }
-        sums[edge.child], order[#order + 1] = sum, sum
+        sums[edge.child] = sum
+        order[#order + 1] = sum
       end
       sum.left = sum.left + 1
       if edge.effect ~= 'met' then
@@ -200,61 +229,54 @@ local function make_edge_resolver(count_for_flow)
     return order
   end
 
-  -- The task starts without some of its parents: their results are not needed any more.
-  local function cancel_unneeded_soon(child)
-    due_at(now, 'c' .. child.id)
-    add_markers(child.queue, '*', 1)
+  -- Stores a sum in its child's HASH. Returns how many edges are left, or -1 if that is damaged.
+  local function store_sum(sum, key)
+    local left = redis.pcall('HINCRBY', key, 'left', -sum.left)
+    if type(left) ~= 'number' then
+      redis.call('UNLINK', key)
+      local task = load_record(sum.child)
+      if task and task.state == STATE.WAITING then
+        remove_from_backlog(task)
+        fail_unreadable(task)
+      end
+      return -1
+    end
+    if sum.has_exceptions then
+      for _, effect in ipairs({ 'neutral', 'lost', 'skip', 'ignored' }) do
+        if sum[effect] then redis.pcall('HINCRBY', key, effect, sum[effect]) end
+      end
+    end
+    return left
   end
 
-  local function count_edges(counted)
-    for _, sum in ipairs(sum_by_child(counted)) do
-      local key = KEYS[1] .. 'pending-parents:' .. sum.child
-      local left = redis.pcall('HINCRBY', key, 'left', -sum.left)
-      if type(left) ~= 'number' then
-        redis.call('UNLINK', key)
-        local task = load_record(sum.child)
-        if task and task.state == STATE.WAITING then
-          remove_from_backlog(task)
-          fail_unreadable(task)
-        end
-        left = -1
-      elseif sum.has_exceptions then
-        for _, effect in ipairs({ 'neutral', 'lost', 'skip', 'ignored' }) do
-          if sum[effect] then redis.pcall('HINCRBY', key, effect, sum[effect]) end
-        end
+  -- Tells a child what its parents' ends mean. `pending` is nil if they cannot have decided it.
+  local function update_child(sum, pending)
+    local child = load_record(sum.child)
+    if not child then return end
+    if pending and child.state == STATE.WAITING then
+      local decision = decision_of(pending)
+      if decision == 'go' and pending.left > 0 and pending.early == EARLY_START.CANCEL_REST then
+        due_at(now, DUE.CANCEL_PARENTS .. child.id)
+        add_markers(child.queue, '*', 1)
       end
-      -- a plain join is read once, when its last parent has ended
-      local pending = (left == 0 or sum.has_exceptions or sum.early)
-        and load_pending_parents(sum.child)
-      local child = (pending or #sum.failed_edges > 0) and load_record(sum.child)
-      local decision = pending and child and decision_of(pending)
-      if
-        decision == 'go'
-        and pending.early == '2'
-        and pending.left > 0
-        and child.state == STATE.WAITING
-      then
-        cancel_unneeded_soon(child)
-      end
-      if pending and child then apply_decision(decision, child, sum.parent, pending.ignored) end
-      for _, edge in ipairs(child and sum.failed_edges or {}) do
-        note_failure(edge.parent, child, edge.effect, edge.policy, edge.on)
-      end
-      if not pending and left < 0 and redis.call('HEXISTS', key, 'of') == 0 then
-        redis.call('DEL', key)
-      end
+      apply_decision(decision, child, sum.parent, pending.ignored)
+    end
+    for _, edge in ipairs(sum.failed_edges) do
+      note_failure(edge, child)
     end
   end
 
+  -- Fires edges that are the only one of their child. Adds those that no longer are to `counted`.
   local function fire_singles(singles, counted)
     local keys = {}
     for i, edge in ipairs(singles) do
       keys[i] = KEYS[1] .. 't:' .. edge.child
     end
     for i, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
-      local edge, task = singles[i], text and parse_record(text)
+      local edge = singles[i]
+      local task = text and parse_record(text)
       if task then task.id = edge.child end
-      if task and edge.policy == 'w' then
+      if task and edge.policy == EDGE_POLICY.RESUME then
         get_waits().task_ended(task)
         edge.parent.is_handled = true
       elseif task and has_flag(task, FLAG.HAS_PENDING_PARENTS) then
@@ -263,9 +285,7 @@ local function make_edge_resolver(count_for_flow)
         local pending = { of = 1, want = 0, left = 0, neutral = 0, lost = 0, skip = 0, ignored = 0 }
         if edge.effect ~= 'met' then pending[edge.effect] = 1 end
         apply_decision(decision_of(pending), task, edge.parent.id, pending.ignored)
-        if edge.parent.failed then
-          note_failure(edge.parent, task, edge.effect, edge.policy, edge.on)
-        end
+        if edge.parent.failed then note_failure(edge, task) end
       end
     end
   end
@@ -273,16 +293,28 @@ local function make_edge_resolver(count_for_flow)
   function resolver.fire_edges(edges)
     local singles, counted = {}, {}
     for _, edge in ipairs(edges) do
-      local list = edge.n == '' and singles or counted
-      if string.sub(edge.n, 1, 1) == '@' then -- see shards/lib/remote_waits
+      if string.sub(edge.n, 1, 1) == EDGE_MARK.REMOTE then -- see shards/lib/remote_waits
         send_to_shard(edge.child, 'ended', string.sub(edge.n, 2), edge.child, edge.parent.ended)
-        if edge.policy == 'w' then edge.parent.is_handled = true end
+        if edge.policy == EDGE_POLICY.RESUME then edge.parent.is_handled = true end
+      elseif edge.n == '' then
+        singles[#singles + 1] = edge
       else
-        list[#list + 1] = edge
+        counted[#counted + 1] = edge
       end
     end
     fire_singles(singles, counted)
-    count_edges(counted)
+    for _, sum in ipairs(sum_by_child(counted)) do
+      local key = KEYS[1] .. 'pending-parents:' .. sum.child
+      local left = store_sum(sum, key)
+      -- A plain join is read only once, when its last parent has ended.
+      local pending
+      if left == 0 or sum.has_exceptions or sum.early then
+        pending = load_pending_parents(sum.child)
+      end
+      if pending or #sum.failed_edges > 0 then update_child(sum, pending) end
+      -- If the child's HASH was gone, counting has created it again.
+      if left < 0 and redis.call('HEXISTS', key, 'of') == 0 then redis.call('DEL', key) end
+    end
   end
 
   return resolver

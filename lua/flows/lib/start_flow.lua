@@ -1,7 +1,8 @@
 --[[
 flows/lib/start_flow: starts a flow whose pages are complete.
 
-Arguments and results are those of flows/start. on_start: nil, or called before the first step can end.
+Arguments and results are those of flows/start. on_start: nil, or called before the first task can
+end.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
@@ -13,21 +14,15 @@ local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, fo
   local refused = force == '' and read_only_error()
   if refused then return refused end
   if redis.call('LLEN', key .. ':ids') ~= tonumber(total) then return 'gap' end
+  -- stylua: ignore
   redis.call(
-    'HSET',
-    key,
-    'state',
-    'running',
-    'started',
-    now,
-    'name',
-    name,
-    'ttl_s',
-    ttl_s,
-    'mailbox',
-    mailbox,
-    'about',
-    about
+    'HSET', key,
+    'state', 'running',
+    'started', now,
+    'name', name,
+    'ttl_s', ttl_s,
+    'mailbox', mailbox,
+    'about', about
   )
   redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)

@@ -1,31 +1,20 @@
 --[[
 tasks/lib/count_queue: counts the tasks of a queue where they are listed.
 
-Ready tasks are in ready lists or wait for a limit, scheduled ones are in due, running ones in lease. An entry is
-only a hint, and the record decides. A task may have several entries in its list, and counts once.
+Ready tasks are in ready lists or wait for a limit, scheduled ones are in due, running ones in
+lease. An entry is only a hint, and the record decides. A task may have several entries in its list,
+and counts once.
 ]]
 --- @include tasks/lib/make_ready
--- Returns a text that changes with every transition of one of the queue's tasks. No combination of these counters
--- comes back: a task that leaves `ready` and returns to it has been started.
+-- Returns a text that changes with every transition of one of the queue's tasks. No combination of
+-- these counters comes back: a task that leaves `ready` and returns to it has been started.
 local function queue_token(queue)
+  -- stylua: ignore
   local values = redis.call(
-    'HMGET',
-    KEYS[1] .. 'queue:' .. queue,
-    'ready',
-    'scheduled',
-    'running',
-    'bytes',
-    'enqueued',
-    'started',
-    'succeeded',
-    'failed',
-    'cancelled',
-    'retried',
-    'reclaimed',
-    'parked',
-    'invited'
+    'HMGET', KEYS[1] .. 'queue:' .. queue, 'ready', 'scheduled', 'running', 'bytes', 'enqueued',
+    'started', 'succeeded', 'failed', 'cancelled', 'retried', 'reclaimed', 'parked', 'invited'
   )
-  for i = 1, 13 do
+  for i = 1, #values do
     values[i] = values[i] or '0'
   end
   return table.concat(values, ' ')
@@ -36,7 +25,8 @@ local function load_records(ids)
   for i, id in ipairs(ids) do
     keys[i] = KEYS[1] .. 't:' .. id
   end
-  local texts, tasks = #keys > 0 and redis.call('MGET', unpack(keys)) or {}, {}
+  local texts = #keys > 0 and redis.call('MGET', unpack(keys)) or {}
+  local tasks = {}
   for i, text in ipairs(texts) do
     local task = text and parse_record(text)
     if task then task.id = ids[i] end
@@ -45,12 +35,13 @@ local function load_records(ids)
   return tasks
 end
 
--- Calls each(id, bytes, may_repeat) for the entries of ready tasks. may_repeat: another entry of the list may name the
--- same task; a task that never moved has only the entry that it was created with.
+-- Calls each(id, bytes, may_repeat) for the entries of ready tasks. may_repeat: another entry of
+-- the list may name the same task; a task that never moved has only the entry that it was created
+-- with.
 local function each_ready(entries, each)
   local ids = {}
   for i, entry in ipairs(entries) do
-    ids[i] = string.sub(entry, 1, 22)
+    ids[i] = string.sub(entry, 1, LENGTH.ID)
   end
   for i, task in ipairs(load_records(ids)) do
     if task == 'foreign' then
@@ -62,11 +53,14 @@ local function each_ready(entries, each)
   end
 end
 
--- Calls each(task) for the tasks of `members`, which are from due, lease or limit-waiting:<slot>, in a state.
+-- Calls each(task) for the tasks of `members`, which are from due, lease or limit-waiting:<slot>,
+-- in a state.
 local function each_in_state(members, state, each)
   local ids = {}
   for _, member in ipairs(members) do
-    if state ~= 'd' or #member == 22 then ids[#ids + 1] = string.sub(member, 1, 22) end
+    if state ~= STATE.SCHEDULED or #member == LENGTH.ID then
+      ids[#ids + 1] = string.sub(member, 1, LENGTH.ID)
+    end
   end
   for _, task in ipairs(load_records(ids)) do
     if task and task ~= 'foreign' and task.state == state then each(task) end

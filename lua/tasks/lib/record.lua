@@ -130,3 +130,8 @@ local function option(task, letter)
   if letter == 'p' then return string.match(value, '^[0-3]$') end
   return value
 end
+
+local function has_ended(task)
+  local state = task.state
+  return state == STATE.SUCCEEDED or state == STATE.FAILED or state == STATE.CANCELLED
+end

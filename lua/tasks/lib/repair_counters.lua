@@ -2,8 +2,8 @@
 tasks/lib/repair_counters: sets a queue's counters to what was counted.
 ]]
 --- @include tasks/lib/repair
--- actual: what was counted, by counter; those that could not be counted are missing.
--- Waiting and suspended tasks have no index by queue, so their counters are corrected when the shard has none.
+-- actual: what was counted, by counter; those that could not be counted are missing. Waiting and
+-- suspended tasks have no index by queue, so their counters are corrected when the shard has none.
 local function repair_counters(queue, actual)
   local fields = { 'ready', 'scheduled', 'running', 'bytes', 'waiting', 'suspended' }
   local stored = redis.call('HMGET', KEYS[1] .. 'queue:' .. queue, unpack(fields))
@@ -11,7 +11,8 @@ local function repair_counters(queue, actual)
     redis.call('EXISTS', KEYS[1] .. 'waiting', KEYS[1] .. 'flows:open', KEYS[1] .. 'flows:staged')
     == 0
   then
-    actual.waiting, actual.suspended = 0, 0
+    actual.waiting = 0
+    actual.suspended = 0
   end
   for i, field in ipairs(fields) do
     stored[i] = stored[i] or '0'

@@ -2,9 +2,12 @@
 tasks/lib/repair_flow: repairs the counters of a flow, and the indexes that list it.
 ]]
 --- @include flows/lib/unfinished_flow_tasks
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/repair
 local FLOW_COUNTED_MAX = 250
 
--- lost: how many of its records are gone or cannot be read. Those that the flow still waited for have failed.
+-- lost: how many of its records are gone or cannot be read. Those that the flow still waited for
+-- have failed.
 local function repair_unfinished_count(flow, open, lost)
   local left, name = unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'left', 'name'))
   if open == tonumber(left or '') then return end
@@ -37,8 +40,9 @@ end
 
 local function repair_flow(flow)
   local key = KEYS[1] .. 'flow:' .. flow
-  local facts = redis.pcall('HMGET', key, 'state', 'name', 'ttl_s', 'created')
-  local state, about = facts[1], { queue = '-', name = facts[2] or '-' }
+  local state, name, ttl_s, created =
+    unpack(redis.pcall('HMGET', key, 'state', 'name', 'ttl_s', 'created'))
+  local about = { queue = '-', name = name or '-' }
   if not state or state == 'swept' then return end
   if state == 'staged' then
     return repair_flow_index(
@@ -49,20 +53,14 @@ local function repair_flow(flow)
       'tasks staged for a flow had no expiry'
     )
   end
-  repair_flow_index(
-    flow,
-    about,
-    'flows',
-    tonumber(facts[4] or now) or now,
-    'a flow that was not listed'
-  )
+  repair_flow_index(flow, about, 'flows', tonumber(created) or now, 'a flow that was not listed')
   if state == 'building' or state == 'running' or state == 'retrying' then
     repair_flow_index(flow, about, 'flows:open', now, 'an unfinished flow was not listed as open')
   else
-    local delete_at_ms = now + 1000 * (tonumber(facts[3] or 0) or 0)
+    local delete_at_ms = now + 1000 * (tonumber(ttl_s) or 0)
     repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a finished flow had no expiry')
   end
-  if redis.call('HEXISTS', key, 'at') == 1 and not zset_has('due', 'r' .. flow) then
+  if redis.call('HEXISTS', key, 'at') == 1 and not zset_has('due', DUE.FLOW_RETRY .. flow) then
     report_problem(flow, about, 'its retry would not have gone on', 'resumed', function()
       redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_RETRY .. flow)
     end)

@@ -1,17 +1,16 @@
 --[[
 tasks/lib/repair_task: makes everything that is stored about a task agree with its record.
 ]]
+--- @include tasks/lib/release_claim
+--- @include tasks/lib/repair
+--- @include tasks/lib/repair_limits
+--- @include tasks/lib/repair_waits
 local function repair_unreadable(id)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 or zset_has('dead', id) then return end
-  report_problem(
-    id,
-    nil,
-    'its record was not written by coordq',
-    'set aside as a dead letter',
-    function()
-      redis.call('ZADD', KEYS[1] .. 'dead', now, id)
-    end
-  )
+  local what = 'its record was not written by coordq'
+  report_problem(id, nil, what, 'set aside as a dead letter', function()
+    redis.call('ZADD', KEYS[1] .. 'dead', now, id)
+  end)
 end
 
 local function repair_running(task)
@@ -44,41 +43,32 @@ local function repair_failed(task)
   end)
 end
 
--- A task must not run without its arguments if they were stored separately and are gone. Returns true when so.
+-- A task must not run without its arguments if they were stored separately and are gone. Returns
+-- true when so.
 local function repair_arguments(task)
   if string.sub(task.text, task.args_start, args_end(task)) ~= '@' then return false end
   if redis.call('EXISTS', KEYS[1] .. 'p:' .. task.id) == 1 then return false end
-  report_problem(
-    task.id,
-    task,
-    'its arguments were gone',
-    'it is a dead letter, "arguments-lost"',
-    function()
-      remove_from_backlog(task)
-      fail_task(task, 'arguments-lost', 'its arguments were gone from Redis')
-    end
-  )
+  local what = 'its arguments were gone'
+  report_problem(task.id, task, what, 'it is a dead letter, "arguments-lost"', function()
+    remove_from_backlog(task)
+    fail_task(task, 'arguments-lost', 'its arguments were gone from Redis')
+  end)
   return true
 end
 
 local function repair_total_timeout(task)
   local total_ms = option(task, OPTION.TOTAL_TIMEOUT)
   if not total_ms or has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then return end
-  if zset_has('due', 'y' .. task.id) then return end
-  report_problem(
-    task.id,
-    task,
-    'the end of its total timeout was not set',
-    'timeout restarted',
-    function()
-      redis.call(
-        'ZADD',
-        KEYS[1] .. 'due',
-        string.format('%.0f', now + total_ms),
-        DUE.TOTAL_TIMEOUT .. task.id
-      )
-    end
-  )
+  if zset_has('due', DUE.TOTAL_TIMEOUT .. task.id) then return end
+  local what = 'the end of its total timeout was not set'
+  report_problem(task.id, task, what, 'timeout restarted', function()
+    redis.call(
+      'ZADD',
+      KEYS[1] .. 'due',
+      string.format('%.0f', now + total_ms),
+      DUE.TOTAL_TIMEOUT .. task.id
+    )
+  end)
 end
 
 local function repair_route(task)
@@ -104,19 +94,20 @@ local function repair_task(id)
   if not task then return repair_unreadable(id) end
   repair_fence(task)
   local state = task.state
-  if state == 'f' then return repair_failed(task) end
-  if not string.find('wdqrp', state, 1, true) then return end
+  if state == STATE.FAILED then return repair_failed(task) end
+  if has_ended(task) then return end
   repair_total_timeout(task)
-  if state == 'w' then return repair_waiting(task) end
-  if state == 'p' then return repair_suspended(task) end
+  if state == STATE.WAITING then return repair_waiting(task) end
+  if state == STATE.SUSPENDED then return repair_suspended(task) end
   repair_slot_holder(task)
-  if state == 'r' then return repair_running(task) end
+  if state == STATE.RUNNING then return repair_running(task) end
   if repair_arguments(task) then return end
   repair_route(task)
-  if state == 'd' then repair_scheduled(task) end
+  if state == STATE.SCHEDULED then repair_scheduled(task) end
 end
 
--- For a ready task that was seen neither in its list nor waiting for a limit. Slow when the list is long.
+-- For a ready task that was seen neither in its list nor waiting for a limit. Slow when the list is
+-- long.
 local function repair_missing_entry(id)
   local task = load_record(id)
   if not task or task.state ~= STATE.READY then return end

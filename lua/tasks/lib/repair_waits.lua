@@ -1,6 +1,8 @@
 --[[
 tasks/lib/repair_waits: repairs tasks that wait for something that cannot come any more.
 ]]
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/repair
 local function fail_task(task, reason, message)
   end_task(task, STATE.FAILED, reason_json(reason, message), reason)
 end
@@ -15,8 +17,8 @@ local function has_edge(id, edge)
   return redis.call('LPOS', KEYS[1] .. 'children:' .. id, edge) ~= false
 end
 
--- Whether the end of a task, or the start of a flow, is still to be propagated. A failed task with an alternative
--- leaves that to the alternative.
+-- Whether the end of a task, or the start of a flow, is still to be propagated. A failed task with
+-- a fallback leaves that to the fallback.
 local function will_propagate(id)
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return true end
   local task = load_record(id)
@@ -24,37 +26,29 @@ local function will_propagate(id)
     local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
     return state == 'building' or state == 'staged'
   end
-  if not string.find('sfc', task.state, 1, true) or has_flag(task, FLAG.RETRY_PROPAGATES) then
-    return true
-  end
+  if not has_ended(task) or has_flag(task, FLAG.RETRY_PROPAGATES) then return true end
   local other = task.state == STATE.FAILED and option(task, OPTION.FALLBACK)
   other = other and load_record(other)
-  return other and not string.find('sfc', other.state, 1, true) or false
+  return other and not has_ended(other) or false
 end
 
--- Each of the tasks that it waits for must have the edge to it, and their number must be the counted one.
-local function repair_wait_for_tasks(task, wait)
-  local pages = redis.call('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched', 'unwatch')
-  if pages[2] or pages[1] and zset_has('due', 'w' .. task.id) then return end
-  if pages[1] then
-    return resume_task(task, 'only some of the tasks that it waited for would have woken it')
-  end
+-- Gives each unfinished task of a wait its edge to the waiting task. Returns how many are
+-- unfinished, and how many have ended but may not have told it yet. Returns nil if there are too
+-- many.
+local function repair_wait_edges(task, wait)
+  local edge = task.id .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME
   local open, propagating = 0, 0
   for at = #wait.ids, 1, -1 do -- the last ones are most likely open
     if open > 100 then return end -- a later audit gets further, when these have ended
-    local id, other = wait.ids[at], load_record(wait.ids[at])
-    if other and not string.find('sfc', other.state, 1, true) then
+    local id = wait.ids[at]
+    local other = load_record(wait.ids[at])
+    if other and not has_ended(other) then
       open = open + 1
-      if not has_edge(id, task.id .. 'aw') or not has_flag(other, FLAG.HAS_CHILDREN) then
-        report_problem(
-          task.id,
-          task,
-          'the end of task ' .. id .. ' would not have woken it',
-          'registered',
-          function()
-            get_waits().add_child(other, task.id .. 'aw')
-          end
-        )
+      if not has_edge(id, edge) or not has_flag(other, FLAG.HAS_CHILDREN) then
+        local what = 'the end of task ' .. id .. ' would not have woken it'
+        report_problem(task.id, task, what, 'registered', function()
+          get_waits().add_child(other, edge)
+        end)
       end
     elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
       open = open + 1
@@ -65,21 +59,31 @@ local function repair_wait_for_tasks(task, wait)
       propagating = propagating + 1
     end
   end
+  return open, propagating
+end
+
+-- Checks the edges to a task that waits for others, and its count of the unfinished ones.
+local function repair_wait_for_tasks(task, wait)
+  -- These fields exist while the edges of a large wait are added or removed in pages.
+  local is_adding, is_removing =
+    unpack(redis.call('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched', 'unwatch'))
+  if is_removing then return end
+  if is_adding then
+    if zset_has('due', DUE.WAIT_EDGES .. task.id) then return end
+    return resume_task(task, 'only some of the tasks that it waited for would have woken it')
+  end
+  local open, propagating = repair_wait_edges(task, wait)
+  if not open then return end
   if open + propagating == 0 then
     return resume_task(task, 'the tasks that it waited for had ended')
   end
   local stored = tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'open') or '')
     or 0
   if stored >= open and stored <= open + propagating then return end
-  report_problem(
-    task.id,
-    task,
-    'it waited for ' .. stored .. ' tasks instead of ' .. open,
-    'recounted',
-    function()
-      redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, 'open', open)
-    end
-  )
+  local what = 'it waited for ' .. stored .. ' tasks instead of ' .. open
+  report_problem(task.id, task, what, 'recounted', function()
+    redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, 'open', open)
+  end)
 end
 
 local function repair_suspended(task)
@@ -91,30 +95,25 @@ local function repair_suspended(task)
     end)
   end
   local limit_ms = wait.is_step and option(task, OPTION.RUN_TIMEOUT)
-  local over = limit_ms and string.format('%.0f', task.since + limit_ms)
+  local ends_at = limit_ms and string.format('%.0f', task.since + limit_ms)
     or not wait.is_step and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'until')
-  if over and not zset_has('due', 'z' .. task.id) then
+  if ends_at and not zset_has('due', DUE.WAIT_TIMEOUT .. task.id) then
     report_problem(task.id, task, 'the end of its wait was not set', 'set', function()
-      redis.call('ZADD', KEYS[1] .. 'due', over, DUE.WAIT_TIMEOUT .. task.id)
+      redis.call('ZADD', KEYS[1] .. 'due', ends_at, DUE.WAIT_TIMEOUT .. task.id)
     end)
-  elseif wait.kind == 'time' and not over then
+  elseif wait.kind == 'time' and not ends_at then
     resume_task(task, 'it slept without a wake-up time')
   end
   if wait.kind == 'signal' and not zset_has('signal-waiters:' .. wait.name, task.id) then
-    report_problem(
-      task.id,
-      task,
-      'the signal that it waited for would not have woken it',
-      'registered',
-      function()
-        redis.call(
-          'ZADD',
-          KEYS[1] .. 'signal-waiters:' .. wait.name,
-          string.format('%.0f', now_us),
-          task.id
-        )
-      end
-    )
+    local what = 'the signal that it waited for would not have woken it'
+    report_problem(task.id, task, what, 'registered', function()
+      redis.call(
+        'ZADD',
+        KEYS[1] .. 'signal-waiters:' .. wait.name,
+        string.format('%.0f', now_us),
+        task.id
+      )
+    end)
   elseif wait.kind == 'tasks' then
     repair_wait_for_tasks(task, wait)
   end
@@ -143,9 +142,11 @@ local function repair_waiting(task)
   end
 end
 
--- Whether steps are staged for a flow, or may have been when the audit read the edges: those into them were not in place.
-local function has_staged_steps(flow)
-  local AUDIT_MS, STAGED_MAX = 3600000, 100
+-- Whether tasks are staged for a flow, or may have been when the audit read the edges: those into
+-- them were not in place.
+local function has_staged_tasks(flow)
+  local AUDIT_MS = 3600000
+  local STAGED_MAX = 100
   if
     now - (tonumber(redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'merged') or 0) or 0) < AUDIT_MS
   then
@@ -156,6 +157,12 @@ local function has_staged_steps(flow)
     if redis.pcall('HGET', KEYS[1] .. 'flow:' .. staged, 'into') == flow then return true end
   end
   return #all_staged == STAGED_MAX
+end
+
+-- A retry propagates the ends of succeeded tasks again, page by page.
+local function is_being_retried(flow)
+  local state, firing = unpack(redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'firing'))
+  return state == 'retrying' or firing
 end
 
 -- subject: "<id> <edges into it> <parent>,...", as a search through all edges has found them.
@@ -169,17 +176,10 @@ local function repair_orphan(subject)
   then
     return
   end
-  if (option(task, OPTION.CALLBACK) or 'x') ~= 'x' then return end -- a callback waits for its flow
-  local facts =
-    redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, OPTION.FLOW) or ''), 'state', 'firing')
-  -- a retry propagates the ends of succeeded tasks again, page by page
-  if
-    facts[1] == 'retrying'
-    or facts[2]
-    or option(task, OPTION.FLOW) and has_staged_steps(option(task, OPTION.FLOW))
-  then
-    return
-  end
+  local callback = option(task, OPTION.CALLBACK)
+  if callback and callback ~= CALLBACK.SPAWNED then return end -- a callback waits for its flow
+  local flow = option(task, OPTION.FLOW)
+  if flow and (is_being_retried(flow) or has_staged_tasks(flow)) then return end
   if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end
   for parent in string.gmatch(parents, '[^,]+') do
     if will_propagate(parent) then return end
@@ -203,18 +203,16 @@ end
 
 -- Edges that are still to be fired need a due member.
 local function repair_edge_progress(id)
-  if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 0 or zset_has('due', 'e' .. id) then
+  if
+    redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 0
+    or zset_has('due', DUE.NEXT_EDGES .. id)
+  then
     return
   end
-  report_problem(
-    id,
-    load_record(id),
-    'only some of its dependents were notified of its end',
-    'resumed',
-    function()
-      redis.call('ZADD', KEYS[1] .. 'due', now, DUE.NEXT_EDGES .. id)
-    end
-  )
+  local what = 'only some of its dependents were notified of its end'
+  report_problem(id, load_record(id), what, 'resumed', function()
+    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.NEXT_EDGES .. id)
+  end)
 end
 
 -- Returns a function that deletes what belongs to a task that does not exist.
@@ -230,7 +228,9 @@ local function repair_leftover(kind, what)
 end
 
 local function repair_needs(id)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', 's' .. id) then return end
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', DUE.RETENTION .. id) then
+    return
+  end
   if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 or is_on_other_shard(id) then return end
   report_problem(id, nil, 'tasks were kept for a missing task', 'released', function()
     get_retention().review(id)
@@ -244,13 +244,8 @@ local function repair_signal_waiter(subject)
   local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
   if wait and wait.kind == 'signal' and wait.name == name then return end
   if not zset_has('signal-waiters:' .. name, id) then return end
-  report_problem(
-    id,
-    task,
-    'it listened for a signal that it did not wait for',
-    'removed',
-    function()
-      redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. name, id)
-    end
-  )
+  local what = 'it listened for a signal that it did not wait for'
+  report_problem(id, task, what, 'removed', function()
+    redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. name, id)
+  end)
 end
