@@ -64,10 +64,12 @@ def paged(
     script: str, shard: int, args: Iterable[Argument] | NamedArguments, read: Callable[[Any], T]
 ) -> Call[T]:
     """Returns the call of a script that works in pages. `args` are those before the cursor."""
-    if isinstance(args, Mapping):
-        ordered = scripts.load(script).order({**args, "cursor": ""})
-    else:
+    if not isinstance(args, Mapping):
         ordered = (*args, "")
+    elif scripts.load(script).rest is None:
+        ordered = scripts.load(script).order({**args, "cursor": ""})
+    else:  # after a list, the cursor has no fixed place in the header
+        ordered = (*scripts.load(script).order(args), "")
     return Call(script, shard, ordered, read, paged=True)
 
 

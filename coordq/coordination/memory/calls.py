@@ -16,7 +16,7 @@ from coordq.base.untrusted_data import check_shape, read_each, read_int, read_ms
 from coordq.coordination.memory import validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
 from coordq.coordination.memory.tiers.retention import is_near_limit
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound, Refused
 
 SHARD: Final = 0
@@ -105,16 +105,22 @@ def add(
         fields = (read_state(state) if state else {}) | (_read_body(body) if body else {})
         return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
 
-    identity = (entry.id, encode_body(entry), entry.namespace, entry.scope, entry.type)
-    options = (
-        -1 if "importance" in kept else entry.importance,
-        "," if "tags" in kept else ",".join(entry.tags),
-        -1 if "ttl" in kept else validation.ttl_ms(ttl, entry.type),
-    )
-    limits = (tier_max, bytes_max, validation.TAGS_MAX)
-    return Call(
-        "memory/add", SHARD, (new_id(), *identity, *options, supersedes, *limits), read_reply
-    )
+    args: NamedArguments = {
+        "nonce": new_id(),
+        "id": entry.id,
+        "body": encode_body(entry),
+        "namespace": entry.namespace,
+        "scope": entry.scope,
+        "type": entry.type,
+        "importance": -1 if "importance" in kept else entry.importance,
+        "tags": "," if "tags" in kept else ",".join(entry.tags),
+        "ttl_ms": -1 if "ttl" in kept else validation.ttl_ms(ttl, entry.type),
+        "supersedes": supersedes,
+        "tier_max": tier_max,
+        "bytes_max": bytes_max,
+        "tags_max": validation.TAGS_MAX,
+    }
+    return named_call("memory/add", SHARD, args, read_reply)
 
 
 def supersede(
@@ -144,9 +150,17 @@ def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | s
     def read_reply(reply: list[Any]) -> AddedEntry | str:
         return reply[-1].decode() if reply[0] in {b"expired", b"known"} else added.read(reply)
 
-    state = (entry.created_us, entry.count, entry.uses, entry.used_ms, entry.expires_ms or 0)
-    args = (known, *state, entry.superseded_by or "", *added.args)
-    return Call("memory/import", SHARD, args, read_reply)
+    args: NamedArguments = {
+        "known": known,
+        "created_us": entry.created_us,
+        "count": entry.count,
+        "uses": entry.uses,
+        "used_ms": entry.used_ms,
+        "expires_ms": entry.expires_ms or 0,
+        "superseded_by": entry.superseded_by or "",
+        "addition": added.args,
+    }
+    return named_call("memory/import", SHARD, args, read_reply)
 
 
 def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
@@ -230,14 +244,16 @@ def use(
         return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
 
     listed = [value for one in entries for value in (one.id, str(one.version), one.tier)]
-    args: tuple[str | int, ...] = (
-        new_id() if count else "",
-        limit,
-        int(superseded),
-        " ".join(tiers),
-        *listed,
+    args: NamedArguments = {
+        "nonce": new_id() if count else "",
+        "limit": limit,
+        "superseded": int(superseded),
+        "tiers": " ".join(tiers),
+        "results": listed,
+    }
+    return named_call(
+        "memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows)
     )
-    return Call("memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows))
 
 
 def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:

@@ -9,7 +9,7 @@ from zlib import crc32
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 
 T = TypeVar("T")
 START: Final = "0-0"
@@ -100,8 +100,16 @@ def exchange(at: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPa
         cursor = PlanCursor(at.name, at.shard, *stored, last.decode(), position.decode())
         return DeltaPage(verdict.decode(), cursor, deltas)
 
-    args = (at.id, at.snapshot_id, at.position, at.last, delta, edits)
-    return _call("plans/exchange", at, read, *args)
+    args: NamedArguments = {
+        "name": at.name,
+        "id": at.id,
+        "base": at.snapshot_id,
+        "after": at.position,
+        "known": at.last,
+        "delta": delta,
+        "edits": edits,
+    }
+    return named_call("plans/exchange", at.shard, args, read)
 
 
 def begin_trim(at: PlanCursor, snapshot_id: str) -> Call[bool]:
@@ -111,13 +119,29 @@ def begin_trim(at: PlanCursor, snapshot_id: str) -> Call[bool]:
 
 def stage_chunk(at: PlanCursor, snapshot_id: str, number: int, chunk: bytes) -> Call[bool]:
     """Stores a part of a snapshot; the result is whether that is still needed."""
-    return _call("plans/stage_chunk", at, bool, at.id, at.snapshot_id, snapshot_id, number, chunk)
+    args: NamedArguments = {
+        "name": at.name,
+        "id": at.id,
+        "base": at.snapshot_id,
+        "snapshot": snapshot_id,
+        "number": number,
+        "chunk": chunk,
+    }
+    return named_call("plans/stage_chunk", at.shard, args, bool)
 
 
 def finish_trim(at: PlanCursor, snapshot_id: str, chunks: int, size: int) -> Call[bool]:
     """Starts the next generation; the result is whether it has this snapshot."""
-    args = (at.id, at.snapshot_id, snapshot_id, at.position, chunks, size)
-    return _call("plans/finish_trim", at, bool, *args)
+    args: NamedArguments = {
+        "name": at.name,
+        "id": at.id,
+        "base": at.snapshot_id,
+        "snapshot": snapshot_id,
+        "position": at.position,
+        "chunks": chunks,
+        "size": size,
+    }
+    return named_call("plans/finish_trim", at.shard, args, bool)
 
 
 def add_conflicts(at: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> Call[None]:

@@ -17,7 +17,7 @@ from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import NamedArguments, named_call
 
 ITEMS_BYTES_MAX: Final = 256_000
 KEPT_PER_PLAN: Final = 24
@@ -73,11 +73,18 @@ async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
     status = await engine.run(tier_status())
     room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
     new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
-    args = (new, KEPT_PER_PLAN, KEPT_MAX, room)
     surplus = list[bytes]()
-    while surplus := await engine.run(
-        Call("plans/record_snapshot", SHARD, (*args, *surplus), list)
-    ):
+    while True:
+        args: NamedArguments = {
+            "row": new,
+            "per_plan": KEPT_PER_PLAN,
+            "kept_max": KEPT_MAX,
+            "room": room,
+            "forgotten": surplus,
+        }
+        surplus = await engine.run(named_call("plans/record_snapshot", SHARD, args, list))
+        if not surplus:
+            return
         for row in surplus:
             await engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))
-        args = ("", *args[1:])
+        new = ""

@@ -13,7 +13,7 @@ from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.judge_list import JudgeList
 from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord
 from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 
 KEEP_S: Final = 90 * 86400
 """How long the records and the evidence of a group are kept after their last change."""
@@ -33,8 +33,15 @@ def record_decision(tally: VoteTally, *, abandoned: bool = False) -> Call[bool]:
     )
     dissent = canonical_json(plain(to_dissent_views(tally.dissent())))
     outcome = tally.outcome or "abandoned"
-    args = (tally.decision.judge_list.group, tally.decision.id, dissent, counts, KEEP_S, outcome)
-    return Call("verdicts/record", 0, args, bool)
+    args: NamedArguments = {
+        "group": tally.decision.judge_list.group,
+        "decision": tally.decision.id,
+        "dissent": dissent,
+        "counts": counts,
+        "keep_s": KEEP_S,
+        "outcome": outcome,
+    }
+    return named_call("verdicts/record", 0, args, bool)
 
 
 def read_records(judge_list: JudgeList, reply: Sequence[bytes]) -> dict[str, JudgeRecord]:

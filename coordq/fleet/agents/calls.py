@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_ms
-from coordq.engine.call import Argument, Call, paged, sum_of_pages
+from coordq.engine.call import Argument, Call, NamedArguments, named_call, paged, sum_of_pages
+from coordq.engine.codes import AGENT_KIND
 from coordq.fleet.agents.model import AgentProfile
 from coordq.work.tasks.calls.agent_totals import AgentTotals, read_totals
 
@@ -105,8 +106,14 @@ def register_agent(
     call has one effect.
     """
     expected: Argument = "" if expected_version is None else expected_version
-    args = (name, profile.text(), profile.ttl_ms, _load_text(load), expected)
-    return Call("agents/register", 0, args, _read_result)
+    args: NamedArguments = {
+        "name": name,
+        "profile": profile.text(),
+        "ttl_ms": profile.ttl_ms,
+        "load": _load_text(load),
+        "expected": expected,
+    }
+    return named_call("agents/register", 0, args, _read_result)
 
 
 def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
@@ -211,7 +218,7 @@ def _read_record(text: bytes | None) -> AgentRecord | None:
             int(revision),
             read_ms(created),
             read_ms(changed),
-            kind == b"w",
+            kind == AGENT_KIND.HOSTED.encode(),
             base,
             override_json,
         )

@@ -15,6 +15,7 @@ from typing import Final
 from coordq.base.confidence_interval import wilson_interval
 from coordq.base.json_fields import JSONFields
 from coordq.base.tokenizer import words
+from coordq.engine.codes import STATE
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.events.model import Event
@@ -27,7 +28,7 @@ RUNS_MIN: Final = 3
 RETRY_AFTER_MS: Final = 600_000
 """Nobody is preferred to an agent whose last run is older: it may have become better."""
 
-OUTCOMES: Final = {"succeeded": "s", "failed": "f", "retrying": "f"}
+OUTCOMES: Final = {"succeeded": STATE.SUCCEEDED, "failed": STATE.FAILED, "retrying": STATE.FAILED}
 RUNS_OPEN_MAX: Final = 50_000
 
 
@@ -62,7 +63,8 @@ class Experience:
         names = ", ".join(record.task for record in self.records[:3])
         more = ", ..." if self.records[3:] else ""
         return (
-            f"at similar tasks ({names}{more}) it succeeded in {outcomes.count('s')} of its last "
+            f"at similar tasks ({names}{more}) it succeeded in "
+            f"{outcomes.count(STATE.SUCCEEDED)} of its last "
             f"{len(outcomes)}"
         )
 
@@ -92,7 +94,9 @@ def _weigh(weights: Mapping[TrackRecord, float]) -> Experience:
     most_similar_first = sorted(weights, key=lambda record: (-weights[record], record.task))
     return Experience(
         records=tuple(most_similar_first),
-        succeeded=sum(weight * record.outcomes.count("s") for record, weight in weights.items()),
+        succeeded=sum(
+            weight * record.outcomes.count(STATE.SUCCEEDED) for record, weight in weights.items()
+        ),
         runs=sum(weight * len(record.outcomes) for record, weight in weights.items()),
     )
 

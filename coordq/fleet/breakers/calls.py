@@ -10,7 +10,7 @@ from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
-from coordq.engine.call import Call, paged
+from coordq.engine.call import Call, NamedArguments, named_call, paged
 from coordq.fleet.breakers.model import Thresholds, check_subject, invalid_breaker, read_thresholds
 
 OVERRIDES: Final = ("open", "closed", "reset")
@@ -129,18 +129,18 @@ def record_calls(
         amount = getattr(counts, field)
         if not is_whole(amount, 0, AMOUNT_MAX):
             raise invalid_breaker(field, f"{field}={amount!r}: give a whole number.")
-    args = (
-        check_subject(subject),
-        new_id(),
-        counts.calls,
-        counts.failures,
-        counts.rejected,
-        counts.token,
-        counts.outcome,
-        int(ask),
-        PROBE_TIMEOUT_MS,
-    )
-    return Call("breakers/record_calls", 0, args, _answer)
+    args: NamedArguments = {
+        "subject": check_subject(subject),
+        "nonce": new_id(),
+        "calls": counts.calls,
+        "failures": counts.failures,
+        "refused": counts.rejected,
+        "token": counts.token,
+        "outcome": counts.outcome,
+        "ask": int(ask),
+        "trial_ms": PROBE_TIMEOUT_MS,
+    }
+    return named_call("breakers/record_calls", 0, args, _answer)
 
 
 def _answer(reply: Any) -> BreakerReply:

@@ -11,13 +11,14 @@ from zlib import crc32
 
 from coordq.base.ids import is_id, shard_of
 from coordq.base.names import check_name
+from coordq.engine.codes import CHANNEL, LANE
 from coordq.work.handlers.topics import check_topic
 
 PATTERNS_MAX: Final = 64
 """Patterns of one group."""
 BROADCAST: Final = "*"
 """The channel that every agent receives."""
-LANES: Final = {"critical": "c", "normal": "n", "low": "l"}
+LANES: Final = {"critical": LANE.CRITICAL, "normal": LANE.NORMAL, "low": LANE.LOW}
 """The letter of each priority in keys."""
 PRIORITIES: Final = {lane: name for name, lane in LANES.items()}
 
@@ -37,12 +38,12 @@ def check_channel(channel: object) -> str:
     """
     if channel == BROADCAST:
         return BROADCAST
-    if isinstance(channel, str) and channel[:1] == "@":
+    if isinstance(channel, str) and channel[:1] == CHANNEL.MAILBOX:
         return mailbox(channel[1:])
-    if isinstance(channel, str) and channel[:1] == "~":
+    if isinstance(channel, str) and channel[:1] == CHANNEL.SESSION:
         check_name("session", channel[1:])
         return channel
-    if isinstance(channel, str) and channel[:1] == "!":
+    if isinstance(channel, str) and channel[:1] == CHANNEL.ONE_GROUP:
         check_group(channel[1:])
         return channel
     return check_topic(channel)
@@ -53,7 +54,7 @@ def check_group(group: object) -> str:
 
     `@<agent>` is the group that consumes an agent's mailbox.
     """
-    if isinstance(group, str) and group[:1] == "@":
+    if isinstance(group, str) and group[:1] == CHANNEL.MAILBOX:
         return mailbox(group[1:])
     return check_name("group", group)
 
@@ -62,6 +63,6 @@ def shard_of_channel(channel: str, shards: int) -> int:
     """Returns the shard of a channel."""
     if shards <= 1:
         return 0
-    if channel[:1] == "~" and is_id(channel[1:]):
+    if channel[:1] == CHANNEL.SESSION and is_id(channel[1:]):
         return shard_of(channel[1:])  # a session's id names its shard
     return crc32(channel.encode()) % shards

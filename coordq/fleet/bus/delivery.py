@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from uuid import uuid4
 
+from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.subscriptions.prefetch_buffer import PrefetchBuffer
@@ -82,11 +83,11 @@ class AsyncDelivery:
         """
         delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
         self._buffer.returned(self._prefetched)
-        await self._settle("n", delay_ms=delay_ms, reason=" ".join(reason.split()))
+        await self._settle(SETTLEMENT.NACK, delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     async def reject(self, reason: str) -> None:
         """Makes the message a dead letter of this group."""
-        await self._settle("d", reason=" ".join(reason.split()))
+        await self._settle(SETTLEMENT.DEAD_LETTER, reason=" ".join(reason.split()))
 
     async def _settle(self, action: str, **more: Any) -> None:
         """Tells Redis what became of the entry, unless it was settled before."""

@@ -13,6 +13,7 @@ from coordq.base.ids import child_id, is_id, new_id
 from coordq.base.names import check_choice
 from coordq.base.number_validation import whole
 from coordq.engine.call import BatchCalls, Call
+from coordq.engine.codes import CHANNEL
 from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption, invalid_message
 from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
 from coordq.fleet.bus.channel import check_channel, shard_of_channel
@@ -117,7 +118,7 @@ def _check_channel(channel: object) -> str:
     Raises InvalidInput (invalid-topic, invalid-name).
     """
     name = check_channel(channel)
-    if name[0] == "~":
+    if name[0] == CHANNEL.SESSION:
         raise InvalidInput(
             "Messages of a session are its turns: use client.sessions.", code="invalid-topic"
         )

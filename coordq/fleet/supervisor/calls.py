@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordq.base.ids import new_id
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 
 LEADER_LEASE_MS: Final = 3000
 
@@ -88,14 +88,14 @@ def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> C
         leads, *fields = reply
         return ElectionReply(leads == 1, _read_leader(fields))
 
-    args = (
-        candidate.name,
-        candidate.lease_ms,
-        above_epoch,
-        _to_text(candidate.settings),
-        _to_text(candidate.info),
-    )
-    return Call("supervisor/acquire_leadership", 0, args, read)
+    args: NamedArguments = {
+        "name": candidate.name,
+        "lease_ms": candidate.lease_ms,
+        "floor": above_epoch,
+        "settings": _to_text(candidate.settings),
+        "info": _to_text(candidate.info),
+    }
+    return named_call("supervisor/acquire_leadership", 0, args, read)
 
 
 def release_leadership(name: str) -> Call[bool]:

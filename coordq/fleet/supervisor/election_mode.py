@@ -11,7 +11,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import Refused
 from coordq.fleet.supervisor.calls import LeaderCandidate
 from coordq.work.tasks.calls.read_only import TTL_MS
@@ -87,14 +87,29 @@ def confirm_leader(
     """
     on_minority = ({"on_minority": "auto"} | leader.settings)["on_minority"]
     settings = "" if shard else json.dumps(leader.settings)
-    args = (epoch, server, store_id, url, leader.lease_ms, leader.name, on_minority, settings)
-    return Call("supervisor/confirm_leader", shard, args, bool)
+    args: NamedArguments = {
+        "epoch": epoch,
+        "server": server,
+        "id": store_id,
+        "url": url,
+        "lease_ms": leader.lease_ms,
+        "name": leader.name,
+        "on_minority": on_minority,
+        "settings": settings,
+    }
+    return named_call("supervisor/confirm_leader", shard, args, bool)
 
 
 def report_majority(shard: int, store_id: str, *, reached: bool, by: str) -> Call[bool]:
     """Reports whether a majority of the voters answers; true when the shard is read-only for it."""
-    args = (store_id, int(reached), MAJORITY_VALID_MS if reached else TTL_MS, GRACE_MS, by)
-    return Call("supervisor/report_majority", shard, args, lambda reply: reply == 1)
+    args: NamedArguments = {
+        "id": store_id,
+        "reached": int(reached),
+        "valid_ms": MAJORITY_VALID_MS if reached else TTL_MS,
+        "grace_ms": GRACE_MS,
+        "who": by,
+    }
+    return named_call("supervisor/report_majority", shard, args, lambda reply: reply == 1)
 
 
 def unbind(shard: int) -> Call[bool]:

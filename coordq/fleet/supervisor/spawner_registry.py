@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import has_shape
-from coordq.engine.call import Call
+from coordq.engine.call import Call, named_call
 from coordq.work.worker.remote_commands import COMMAND_TTL_MS
 
 TTL_MS: Final = 10_000
@@ -37,7 +37,18 @@ def register_spawner(
     def read(reply: Any) -> Facts | None:
         return parse_object(reply) if reply else None
 
-    return Call("spawner/register", 0, (name, instance, replaced_instance, ttl_ms, text), read)
+    return named_call(
+        "spawner/register",
+        0,
+        {
+            "name": name,
+            "instance": instance,
+            "former": replaced_instance,
+            "ttl_ms": ttl_ms,
+            "info": text,
+        },
+        read,
+    )
 
 
 def unregister_spawner(name: str, *, instance: str) -> Call[bool]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Sequence
-from dataclasses import asdict, astuple, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final, NamedTuple
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.errors import UnrecognizedData
 
 NO_OVERRIDES: Final = "{}"
@@ -73,8 +73,20 @@ class StoredSettings:
 
 def copy_settings(store_id: str, version: int, settings: StoredSettings) -> Call[bool]:
     """Begins a copy; false when Redis has newer settings. Raises WrongConsensusStore."""
-    head = (store_id, settings.unbound_us, version, settings.expected_size)
-    return Call("supervisor/copy_settings", 0, (*head, *astuple(settings.topology)), bool)
+    topology = settings.topology
+    args: NamedArguments = {
+        "id": store_id,
+        "adopted": settings.unbound_us,
+        "copy": version,
+        "size": settings.expected_size,
+        "version": topology.version,
+        "at_ms": topology.set_ms,
+        "text": topology.text,
+        "who": topology.set_by,
+        "why": topology.reason,
+        "summary": topology.summary,
+    }
+    return named_call("supervisor/copy_settings", 0, args, bool)
 
 
 def copy_overrides(

@@ -9,7 +9,7 @@ from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
-from coordq.engine.call import Call, paged
+from coordq.engine.call import Call, NamedArguments, named_call, paged
 from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.model import Topology, load_topology
 
@@ -49,13 +49,17 @@ def set_topology(
             raise version_conflict(version, expected_version)
         return int(version)
 
-    args = (
-        "" if epoch is None else epoch,
-        new_id(),
-        "" if expected_version is None else expected_version,
-        *stored_texts(topology, by, reason),
-    )
-    return Call("topology/set", 0, args, read)
+    text, who, why, summary = stored_texts(topology, by, reason)
+    args: NamedArguments = {
+        "epoch": "" if epoch is None else epoch,
+        "nonce": new_id(),
+        "expect": "" if expected_version is None else expected_version,
+        "text": text,
+        "who": who,
+        "why": why,
+        "summary": summary,
+    }
+    return named_call("topology/set", 0, args, read)
 
 
 def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, str, str, str]:

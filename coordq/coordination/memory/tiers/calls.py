@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory.calls import SHARD, encode_body, read_state
 from coordq.coordination.memory.model import MemoryEntry, StoredEntry
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 
 BATCH: Final = 50
 """The most entries that one call changes."""
@@ -81,9 +81,15 @@ def move(epoch: str, identity: str, action: Action, entries: Iterable[MemoryEntr
 def promote(epoch: str, stored: StoredEntry) -> Call[int]:
     """Makes a cold entry warm if it is unchanged."""
     entry = stored.entry
-    vector = (stored.embedder if stored.vector else "", stored.vector)
-    args = (epoch, entry.id, entry.version, encode_body(entry), *vector)
-    return Call("memory/promote", SHARD, args, int)
+    args: NamedArguments = {
+        "epoch": epoch,
+        "id": entry.id,
+        "version": entry.version,
+        "body": encode_body(entry),
+        "embedder": stored.embedder if stored.vector else "",
+        "vector": stored.vector,
+    }
+    return named_call("memory/promote", SHARD, args, int)
 
 
 def restore(

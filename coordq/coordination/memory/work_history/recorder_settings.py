@@ -15,7 +15,7 @@ from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import count_or_zero, read_each, read_ms
 from coordq.coordination.memory import calls
 from coordq.coordination.memory.model import MemoryEntry
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import InvalidOption, Refused
 from coordq.fleet.agents.track_record import TrackRecord
 
@@ -113,9 +113,17 @@ def record(
 
     lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
     added = (value for entry in entries for value in calls.add(entry).args)
-    return Call(
-        "work_history/record", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
-    )
+    after, upto = span
+    args: NamedArguments = {
+        "epoch": epoch,
+        "shard": shard,
+        "after": after,
+        "upto": upto,
+        "runs": lines,
+        "summaries": "\n".join(summaries),
+        "entries": added,
+    }
+    return named_call("work_history/record", 0, args, read)
 
 
 def forget_summary(task_id: str, version: int | None) -> Call[bool]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 from uuid import uuid4
 
+from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PrefetchBuffer
@@ -81,11 +82,11 @@ class Delivery:
         """
         delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
         self._buffer.returned(self._prefetched)
-        self._settle("n", delay_ms=delay_ms, reason=" ".join(reason.split()))
+        self._settle(SETTLEMENT.NACK, delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     def reject(self, reason: str) -> None:
         """Makes the message a dead letter of this group."""
-        self._settle("d", reason=" ".join(reason.split()))
+        self._settle(SETTLEMENT.DEAD_LETTER, reason=" ".join(reason.split()))
 
     def _settle(self, action: str, **more: Any) -> None:
         """Tells Redis what became of the entry, unless it was settled before."""

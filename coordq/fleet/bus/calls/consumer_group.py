@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number, whole
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import InvalidOption, invalid_time
 from coordq.fleet.bus.channel import PATTERNS_MAX, check_group
 from coordq.work.handlers.topics import check_pattern, includes_events
@@ -155,8 +155,14 @@ def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Ca
             if (value := getattr(group, field)) != getattr(usual, field)
         }
     )
-    args = (group.name, group.text(), int(group.wants_events), int(only_new))
-    return Call("bus/subscribe", shard, (*args, *named), lambda reply: reply == 1)
+    args: NamedArguments = {
+        "group": group.name,
+        "settings": group.text(),
+        "events": int(group.wants_events),
+        "only_new": int(only_new),
+        "named": named,
+    }
+    return named_call("bus/subscribe", shard, args, lambda reply: reply == 1)
 
 
 def unsubscribe(shard: int, name: str) -> Call[bool]:

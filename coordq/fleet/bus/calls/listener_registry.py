@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, NamedTuple
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 
 RENEW_S: Final = 10.0
@@ -54,7 +54,15 @@ def register_listeners(
 
     Returns the `max_deliveries` for listeners that name none; 0: their default.
     """
-    return Call("bus/register_listeners", shard, (action, worker, *version), int)
+    args: NamedArguments = {
+        "action": action,
+        "worker": worker,
+        "group": version.group,
+        "version": version.id,
+        "text": version.text,
+        "named": (),
+    }
+    return named_call("bus/register_listeners", shard, args, int)
 
 
 def register_subscription(
@@ -66,8 +74,15 @@ def register_subscription(
 ) -> Call[int]:
     """Like `register_listeners`, for a subscription. named: its `explicit_settings`."""
     version = short_hash(" ".join(group.patterns).encode())
-    args: tuple[str | int, ...] = (action, consumer, group.name, version, group.text(), *named)
-    return Call("bus/register_listeners", shard, args, int)
+    args: NamedArguments = {
+        "action": action,
+        "worker": consumer,
+        "group": group.name,
+        "version": version,
+        "text": group.text(),
+        "named": named,
+    }
+    return named_call("bus/register_listeners", shard, args, int)
 
 
 def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -> Call[set[str]]:

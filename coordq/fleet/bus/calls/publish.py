@@ -11,7 +11,8 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Argument, Call, paged
+from coordq.engine.call import Argument, Call, NamedArguments, named_call, paged
+from coordq.engine.codes import REPLY_FIELD
 from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus.model import Message, OutgoingMessage
@@ -133,9 +134,20 @@ def reply(
             f"Message {message.id} is not a request: nobody waits for a reply to it."
         )
     requester, _, question = requester.partition(":")
-    args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body), group, question)
     session_id = message.channel[1:] if message.turn else ""
-    return Call("bus/reply", int(shard), (*args, session_id), int)
+    args: NamedArguments = {
+        "nonce": nonce,
+        "asker": requester,
+        "request": message.id,
+        "number": number,
+        "how": kind,
+        "sender": sender,
+        "body": bodies.dump(body),
+        "group": group,
+        "question": question,
+        "session": session_id,
+    }
+    return named_call("bus/reply", int(shard), args, int)
 
 
 def read_reply(fields: list[bytes]) -> Reply | None:
@@ -143,12 +155,14 @@ def read_reply(fields: list[bytes]) -> Reply | None:
     values = dict(zip(fields[::2], fields[1::2], strict=True))
     try:
         return Reply(
-            values[b"a"].decode(),
-            int(values[b"n"]),
-            values[b"w"].decode(),
-            values[b"f"].decode(),
-            bodies.load(values[b"b"]),
-            *(values.get(field, b"").decode() for field in (b"g", b"d", b"q")),
+            values[REPLY_FIELD.REQUEST.encode()].decode(),
+            int(values[REPLY_FIELD.NUMBER.encode()]),
+            values[REPLY_FIELD.KIND.encode()].decode(),
+            values[REPLY_FIELD.SENDER.encode()].decode(),
+            bodies.load(values[REPLY_FIELD.BODY.encode()]),
+            values.get(REPLY_FIELD.GROUP.encode(), b"").decode(),
+            values.get(REPLY_FIELD.DELIVERY.encode(), b"").decode(),
+            values.get(REPLY_FIELD.QUESTION.encode(), b"").decode(),
         )
     except READ_ERRORS:
         return None

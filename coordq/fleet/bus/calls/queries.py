@@ -10,6 +10,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.engine.call import Call, paged
+from coordq.engine.codes import MEMBERSHIP
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
 from coordq.fleet.bus.channel import check_channel
@@ -103,6 +104,7 @@ def list_channels(
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
     name, used, *numbers, groups, full_ms = reply
+    active = MEMBERSHIP.ACTIVE.encode()
     groups_by_state = {
         groups[at].decode(errors="replace"): groups[at + 1] for at in range(0, len(groups), 2)
     }
@@ -111,8 +113,8 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
         name=name.decode(errors="replace"),
         shard=shard,
         used_ms=round(float(used)),
-        groups=tuple(sorted(group for group, how in groups_by_state.items() if how == b"+")),
-        leaving=tuple(sorted(group for group, how in groups_by_state.items() if how != b"+")),
+        groups=tuple(sorted(group for group, how in groups_by_state.items() if how == active)),
+        leaving=tuple(sorted(group for group, how in groups_by_state.items() if how != active)),
         full_ms=count_or_zero(full_ms),
         **counts,
     )

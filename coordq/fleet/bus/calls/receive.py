@@ -8,16 +8,17 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Argument, Call, paged
+from coordq.engine.call import Argument, Call, NamedArguments, paged
+from coordq.engine.codes import CHANNEL, LANE, RECEIVE_MODE, SETTLEMENT, SUSPICION
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
 BATCH_MAX: Final = 500
-EVENTS: Final = "e"
+EVENTS: Final = LANE.EVENTS
 """The place of events of coordq, which are in the event stream of the shard."""
-SUSPECT: Final = "s"
+SUSPECT: Final = SUSPICION.SUSPECT
 """A message that crashed processes have held. It runs alone, to show whether it is the cause."""
-CRASHED: Final = "c"
+CRASHED: Final = SUSPICION.CRASHED_ALONE
 """A suspect whose process has crashed while it ran alone."""
 TRACEBACK_SEPARATOR: Final = "\x1f"
 """In the reason of a settlement, a traceback may follow this character."""
@@ -69,7 +70,7 @@ class ReceivedEntry(NamedTuple):
 @lru_cache(maxsize=1024)
 def _parse_place(place: str) -> tuple[str, str, bool]:
     """The channel and priority of a place, and whether it is a session."""
-    return place[1:], PRIORITIES.get(place[0], "normal"), place[1:2] == "~"
+    return place[1:], PRIORITIES.get(place[0], "normal"), place[1:2] == CHANNEL.SESSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,18 +133,24 @@ def ack_and_receive(
     lines = [" ".join(groups)]
     if listener_limits is not None:
         lines += (str(int(interrupt_wait)), *(_limits_line(listener_limits[one]) for one in groups))
-    args: list[Argument] = [
-        consumer,
-        nonce,
-        min(limit, BATCH_MAX),
-        f"{is_first_call:d}p" if prefetch else f"{is_first_call:d}{hold_ms}",
-        "\n".join(lines),
-    ]
-    for each in settlements:
-        ids, numbers = zip(*each.entries, strict=True)
-        how = str(sum(numbers)) if each.action == "a" else f"{each.delay_ms} {each.reason}"
-        args += (each.action, each.group, each.place, how)
-        args += (" ".join(map(str, numbers)), len(ids), *ids)
+    settled: list[Argument] = []
+    for settlement in settlements:
+        ids, numbers = zip(*settlement.entries, strict=True)
+        if settlement.action == SETTLEMENT.ACK:
+            detail = str(sum(numbers))
+        else:
+            detail = f"{settlement.delay_ms} {settlement.reason}"
+        settled += (settlement.action, settlement.group, settlement.place, detail)
+        settled += (" ".join(map(str, numbers)), len(ids), *ids)
+    mode = RECEIVE_MODE.PREFETCH if prefetch else hold_ms
+    args: NamedArguments = {
+        "consumer": consumer,
+        "nonce": nonce,
+        "want": min(limit, BATCH_MAX),
+        "join": f"{is_first_call:d}{mode}",
+        "groups": "\n".join(lines),
+        "settlements": settled,
+    }
     return paged("bus/ack_and_receive", shard, args, _read_result)
 
 
@@ -158,7 +165,7 @@ def settle_all(action: str, given: Sequence[ReceivedEntry], **more: Any) -> list
     """Settlements with the same action for many messages."""
     places: dict[tuple[str, str], list[tuple[str, int]]] = {}
     for each in given:
-        number = each.size if action == "a" else each.attempt
+        number = each.size if action == SETTLEMENT.ACK else each.attempt
         places.setdefault((each.group, each.place), []).append((each.entry_id, number))
     return [
         Settlement(action, group, place, tuple(entries[at : at + BATCH_MAX]), **more)
@@ -215,7 +222,7 @@ def extend_visibility(
 ) -> Call[int]:
     """Extend the visibility time of messages. Returns how many this consumer still holds."""
     args: list[Argument] = [consumer, hold_ms]
-    for each in settle_all("a", held):
+    for each in settle_all(SETTLEMENT.ACK, held):
         args += (each.group, each.place, len(each.entries), *(entry for entry, _ in each.entries))
     return Call("bus/extend_visibility", shard, tuple(args), int)
 

@@ -19,6 +19,7 @@ from typing import Final
 from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
+from coordq.engine.codes import CHANNEL, SETTLEMENT
 from coordq.errors import (
     ChannelFull,
     Conflict,
@@ -128,7 +129,7 @@ async def claim_group(engine: AsyncEngine, group: ConsumerGroup, consumer: str) 
             group = (await operations.group(engine, group.name)).group
         except NotFound as error:
             # A mailbox is created by its first consumer.
-            if not is_error(error, "group-not-found") or group.name[:1] != "@":
+            if not is_error(error, "group-not-found") or group.name[:1] != CHANNEL.MAILBOX:
                 raise
     _check_not_ordered(group)
     for shard in range(engine.shards):
@@ -168,7 +169,7 @@ def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
 
 def _receives(group: ConsumerGroup, channel: str) -> bool:
     """Returns whether the messages of a channel go to a group."""
-    if group.name[:1] == "@" and channel in {group.name, BROADCAST}:
+    if group.name[:1] == CHANNEL.MAILBOX and channel in {group.name, BROADCAST}:
         return True
     return any(matches(pattern, channel) for pattern in group.patterns)
 
@@ -271,7 +272,7 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         """Empties the buffer, also of waiting messages. Returns how to give them back."""
         waiting = [prefetched.entry for prefetched in self._waiting if prefetched.entry.finish()]
         settled = super().drain()
-        for shard, returns in settlements("r", waiting).items():
+        for shard, returns in settlements(SETTLEMENT.RETURN, waiting).items():
             settled.setdefault(shard, []).extend(returns)
         return settled
 

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
 from coordq.engine.call import Call, paged, sum_of_pages
+from coordq.engine.codes import DEAD_FIELD
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
@@ -73,20 +74,20 @@ def list_dead_letters(
 def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
     values = dict(zip(fields[::2], fields[1::2], strict=True))
 
-    def text(name: bytes) -> str:
-        return values.get(name, b"").decode(errors="replace")
+    def text(name: str) -> str:
+        return values.get(name.encode(), b"").decode(errors="replace")
 
-    deliveries = text(b"n")
+    deliveries = text(DEAD_FIELD.DELIVERIES)
     return DeadMessage(
         f"{shard}/{entry}",
-        text(b"g"),
-        text(b"c"),
-        PRIORITIES.get(text(b"l"), "normal"),
-        text(b"r"),
+        text(DEAD_FIELD.GROUP),
+        text(DEAD_FIELD.CHANNEL),
+        PRIORITIES.get(text(DEAD_FIELD.LANE), "normal"),
+        text(DEAD_FIELD.REASON),
         count_or_zero(deliveries),
-        values.get(b"h", b""),
-        values.get(b"b", b""),
-        text(b"t"),
+        values.get(DEAD_FIELD.HEADER.encode(), b""),
+        values.get(DEAD_FIELD.BODY.encode(), b""),
+        text(DEAD_FIELD.TRACEBACK),
     )
 
 

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from coordq.base import clock
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import CHANNEL
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, explicit_settings
 from coordq.fleet.bus.calls.listener_registry import (
     GroupVersion,
@@ -119,7 +120,7 @@ class ListenerGroups:
 
 def _listener_for(listeners: Sequence[L], group: str, channel: str, kind: str) -> L | None:
     """Returns the listener for a message: by its kind in a mailbox, else by its topic."""
-    if group[0] == "@":
+    if group[0] == CHANNEL.MAILBOX:
         return find_listener(listeners, kind)
     for listener in listeners:
         for pattern in listener.patterns:

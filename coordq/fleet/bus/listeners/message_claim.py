@@ -11,6 +11,7 @@ from uuid import uuid4
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
+from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.calls.question_cycle import HeldResource, order_resource, turn_resource
 from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry
 from coordq.fleet.bus.model import PACKED, Message
@@ -23,7 +24,14 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_SEVERITY: Final = {"a": 0, "x": 1, "d": 2, "p": 3, "r": 4, "n": 5}
+_SEVERITY: Final = {
+    SETTLEMENT.ACK: 0,
+    SETTLEMENT.DROP: 1,
+    SETTLEMENT.DEAD_LETTER: 2,
+    SETTLEMENT.DEFER: 3,
+    SETTLEMENT.RETURN: 4,
+    SETTLEMENT.NACK: 5,
+}
 """Ranks the actions of settlements. One that delivers the entry again beats one that ends it."""
 
 
@@ -41,7 +49,7 @@ class ReceivedEntryState:
     """How many of its messages have not ended."""
     taken_s: float = 0.0
     """When it was received, in monotonic seconds."""
-    action: str = "a"
+    action: str = SETTLEMENT.ACK
     delay_ms: int = 0
     reason: str = ""
 

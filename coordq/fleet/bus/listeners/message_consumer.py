@@ -30,6 +30,7 @@ from coordq.base.terminal import printable
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+from coordq.engine.codes import CHANNEL, SETTLEMENT
 from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable
 from coordq.fleet.bus.calls.receive import (
     CRASHED,
@@ -152,7 +153,7 @@ class MessageConsumer:
         for consumer in self._consumers:
             consumer.drain()
         for consumer, claim in self._dispatcher.clear():
-            self._end_message(consumer, claim.entry, "r")
+            self._end_message(consumer, claim.entry, SETTLEMENT.RETURN)
 
     async def wait_until_empty(self) -> None:
         """Waits, after `drain`, until all handlers have ended and everything is settled."""
@@ -245,14 +246,14 @@ class MessageConsumer:
             if self._open:
                 self._dispatch(consumer, received, now)
             else:
-                consumer.settle("r", received)
+                consumer.settle(SETTLEMENT.RETURN, received)
         self._dispatcher.start_ready()
 
     def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
         """Queues an entry's messages for their listener, or leaves them to another consumer."""
         messages = _messages_in(consumer.shard, received)
         if not messages:
-            consumer.settle("d", received, reason=UNREADABLE)
+            consumer.settle(SETTLEMENT.DEAD_LETTER, received, reason=UNREADABLE)
         entry = ReceivedEntryState(received, len(messages), now)
         for nth, message in enumerate(messages):
             try:
@@ -270,7 +271,7 @@ class MessageConsumer:
         listener = self.groups.own_listener(group, message.channel, message.kind)
         if group != received.group and self._is_duplicate_broadcast(received.group, message):
             reason = f"the agent is away, and its stand-in {group} gets the broadcast itself"
-            self._end_message(consumer, entry, "x", reason=reason)
+            self._end_message(consumer, entry, SETTLEMENT.DROP, reason=reason)
             return
         # Most messages have neither, and save the call.
         if message.sender or received.suspicion:
@@ -281,7 +282,7 @@ class MessageConsumer:
         is_session_notice = message.turn and message.kind in SYSTEM
         if is_session_notice and not (listener and listener.kind):
             # joins and leaves are only for those who listen to them
-            self._end_message(consumer, entry, "a")
+            self._end_message(consumer, entry, SETTLEMENT.ACK)
         elif listener is None:
             self._refusals.start(self._pass_on(consumer, entry, message))
         else:
@@ -312,7 +313,7 @@ class MessageConsumer:
         if received.group in consumer.limits:
             consumer.limits[received.group][route] = 0  # what is on its way must not overtake it
         target = _target(route, received.tried)
-        self._end_message(consumer, entry, "p", delay_ms=DEFERRED_MS, reason=target)
+        self._end_message(consumer, entry, SETTLEMENT.DEFER, delay_ms=DEFERRED_MS, reason=target)
 
     def _refusal(self, received: ReceivedEntry, message: Message) -> str:
         """Returns why no listener may get a message, as `<code>: <text>`; "" if one may."""
@@ -336,7 +337,9 @@ class MessageConsumer:
             self._settle(consumer, entry, outcome)
             return
         subject = (
-            f"kind {message.kind!r}" if received.group[0] == "@" else f"topic {message.channel!r}"
+            f"kind {message.kind!r}"
+            if received.group[0] == CHANNEL.MAILBOX
+            else f"topic {message.channel!r}"
         )
         reason = f"unhandled: no listener for {subject}"
         if received.tried:
@@ -373,7 +376,7 @@ class MessageConsumer:
         _log.error(
             "message %s of %s becomes a dead letter: %s", printable(message.id), group, reason
         )
-        self._end_message(consumer, entry, "d", reason=reason)
+        self._end_message(consumer, entry, SETTLEMENT.DEAD_LETTER, reason=reason)
         if not message.reply_to:
             return
         await consumer.flush()  # so that the sender finds the dead letter when it has the error
@@ -398,7 +401,7 @@ class MessageConsumer:
             claim, on_end=partial(mark_suspect_running, 0)
         ):
             if self._open:
-                consumer.settle("s", claim.entry.received)
+                consumer.settle(SETTLEMENT.RUN_ALONE, claim.entry.received)
                 await consumer.flush()
             if not self._open:
                 return self._settle(consumer, claim.entry, None)
@@ -432,7 +435,9 @@ class MessageConsumer:
             if outcome and claim.needs_reply:
                 problem = await self._answer(claim, outcome)
                 if problem:
-                    self._end_message(consumer, claim.entry, "n", delay_ms=RETRY_MS, reason=problem)
+                    self._end_message(
+                        consumer, claim.entry, SETTLEMENT.NACK, delay_ms=RETRY_MS, reason=problem
+                    )
                     return False
             if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
                 self._nonces.add(claim)
@@ -440,7 +445,11 @@ class MessageConsumer:
         except (GeneratorExit, asyncio.CancelledError) as error:
             # The listener has closed or cancelled its asyncio task; the message must not stay held.
             self._end_message(
-                consumer, claim.entry, "n", delay_ms=RETRY_MS, reason=type(error).__name__
+                consumer,
+                claim.entry,
+                SETTLEMENT.NACK,
+                delay_ms=RETRY_MS,
+                reason=type(error).__name__,
             )
             raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
@@ -452,7 +461,7 @@ class MessageConsumer:
         self, consumer: ShardConsumer, entry: ReceivedEntryState, error: Exception
     ) -> None:
         reason = f"internal: {error}"[:REASON_MAX]
-        self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=reason)
+        self._end_message(consumer, entry, SETTLEMENT.NACK, delay_ms=RETRY_MS, reason=reason)
 
     async def _answer(self, claim: MessageClaim, outcome: TaskOutcome) -> str:
         """Replies with the handler's result, or with the error if it is not tried again.
@@ -481,18 +490,26 @@ class MessageConsumer:
         """Settles an entry by the outcome of its message. Returns True if it succeeded."""
         kind = "lost" if outcome is None else outcome.kind
         if kind == "succeeded":
-            self._end_message(consumer, entry, "a")
+            self._end_message(consumer, entry, SETTLEMENT.ACK)
             return True
         if outcome is None or kind == "release":
-            self._end_message(consumer, entry, "r", delay_ms=outcome.delay_ms if outcome else 0)
+            self._end_message(
+                consumer, entry, SETTLEMENT.RETURN, delay_ms=outcome.delay_ms if outcome else 0
+            )
         elif kind == "reroute":
             target = outcome.body.decode()
-            self._end_message(consumer, entry, "p", delay_ms=outcome.delay_ms, reason=target)
+            self._end_message(
+                consumer, entry, SETTLEMENT.DEFER, delay_ms=outcome.delay_ms, reason=target
+            )
         elif kind in {"failed", "cancelled"}:
-            self._end_message(consumer, entry, "d", reason=_reason_and_traceback(outcome))
+            self._end_message(
+                consumer, entry, SETTLEMENT.DEAD_LETTER, reason=_reason_and_traceback(outcome)
+            )
         else:
             reason = _reason_and_traceback(outcome) if kind == "retry" else kind
-            self._end_message(consumer, entry, "n", delay_ms=outcome.delay_ms, reason=reason)
+            self._end_message(
+                consumer, entry, SETTLEMENT.NACK, delay_ms=outcome.delay_ms, reason=reason
+            )
         return False
 
     def _end_message(

@@ -23,6 +23,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.engine.call import Call
+from coordq.engine.codes import SETTLEMENT
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
 from coordq.fleet.bus.calls.receive import (
@@ -162,7 +163,7 @@ class ShardConsumer:
             self._withheld.append((action, received, delay_ms, reason))
             return
         self._unsent.append((action, received, delay_ms, reason))
-        if action != "a":
+        if action != SETTLEMENT.ACK:
             self._fetch_wanted = True  # to learn when it is due again
         self._wakeup.set()
 
@@ -270,7 +271,7 @@ class ShardConsumer:
         )
         self._joined = True
         # A suspect that has only begun to run is still held.
-        settled = (received for action, received, _, _ in batch if action != "s")
+        settled = (received for action, received, _, _ in batch if action != SETTLEMENT.RUN_ALONE)
         self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
         if want:

@@ -21,6 +21,7 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call
+from coordq.engine.codes import CHANNEL, LANE, PARTICIPANT
 from coordq.errors import (
     Conflict,
     InvalidOption,
@@ -299,7 +300,9 @@ class AsyncSession(AsyncAPIBase):
             check_name("role", role)
         await self.get()  # raises session-not-found before a mailbox is created
         await add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
-        call = calls.update_participants(self.id, "j", self.agent, role=role, history=history)
+        call = calls.update_participants(
+            self.id, PARTICIPANT.JOINED, self.agent, role=role, history=history
+        )
         return await _open_or_join(self._engine, call)
 
     async def invite(self, name: str, /, *, role: str = "") -> int:
@@ -314,7 +317,9 @@ class AsyncSession(AsyncAPIBase):
         check_name("agent", name)
         if role:
             check_name("role", role)
-        turn = await self._engine.run(calls.update_participants(self.id, "i", name, role=role))
+        turn = await self._engine.run(
+            calls.update_participants(self.id, PARTICIPANT.INVITED, name, role=role)
+        )
         view = await self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
         invitation = publishing.new_message(
@@ -334,7 +339,7 @@ class AsyncSession(AsyncAPIBase):
             InvalidOption: This object has no agent.
         """
         return await self._engine.run(
-            calls.update_participants(self.id, "l", speaker_name(self._speaker))
+            calls.update_participants(self.id, PARTICIPANT.LEFT, speaker_name(self._speaker))
         )
 
     async def close(self, reason: str = "closed") -> None:
@@ -388,7 +393,9 @@ class AsyncSession(AsyncAPIBase):
     async def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
         """Waits for the turns after a number. Returns them, and whether more may come."""
         shard = shard_of(self.id)
-        key = bus_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        key = bus_keys.stream(
+            keys.root(self._namespace, shard), LANE.NORMAL + CHANNEL.SESSION + self.id
+        )
         while True:
             view, turns = await self._engine.run(
                 calls.get_session(self.id, after=after, limit=calls.PAGE)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
-from coordq.engine.call import Argument, Call, paged
+from coordq.engine.call import Call, NamedArguments, named_call, paged
 from coordq.errors import from_code
 from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
@@ -72,25 +72,24 @@ def open_session(
     participants: names and roles of the participants. The reply raises AgentNotFound, Refused
     (session-full).
     """
-    args: list[Argument] = [
-        session_id,
-        by,
-        about,
-        rules.order,
-        rules.max_turns,
-        rules.max_bytes,
-        rules.max_participants,
-        round(rules.idle_s * 1000),
-        round(rules.kept_s * 1000),
-        round(rules.deadline_s * 1000),
-    ]
-    for name, role in participants:
-        args += (name, role)
 
     def read(reply: Any) -> None:
         _check_reply(session_id, *(word.decode() for word in reply))
 
-    return Call("sessions/open", shard_of(session_id), tuple(args), read)
+    args: NamedArguments = {
+        "session": session_id,
+        "by": by,
+        "about": about,
+        "order": rules.order,
+        "turns": rules.max_turns,
+        "most": rules.max_bytes,
+        "people": rules.max_participants,
+        "idle_ms": round(rules.idle_s * 1000),
+        "ttl_ms": round(rules.kept_s * 1000),
+        "until_ms": round(rules.deadline_s * 1000),
+        "participants": [word for name_and_role in participants for word in name_and_role],
+    }
+    return named_call("sessions/open", shard_of(session_id), args, read)
 
 
 def update_participants(
@@ -109,8 +108,14 @@ def update_participants(
         _check_reply(session_id, outcome, detail)
         return int(detail)
 
-    args = (session_id, action, name, role, int(history))
-    return Call("sessions/update_participants", shard_of(session_id), args, read)
+    args: NamedArguments = {
+        "session": session_id,
+        "verb": action,
+        "name": name,
+        "role": role,
+        "from": int(history),
+    }
+    return named_call("sessions/update_participants", shard_of(session_id), args, read)
 
 
 def append_turn(
@@ -132,16 +137,27 @@ def append_turn(
     not-your-turn, session-full), Conflict.
     """
     recipients = f" {' '.join(to)} " if to else ""
-    args = (session_id, nonce, speaker, recipients, expected_turn, message.id, *answers)
 
     def read(reply: Any) -> SentTurn:
         outcome, detail, message = (word.decode() for word in reply)
         _check_reply(session_id, outcome, speaker if outcome == "stranger" else detail)
         return SentTurn(int(detail), message)
 
-    return Call(
-        "sessions/append_turn", shard_of(session_id), (*args, message.header, message.body), read
-    )
+    asker, request, delivery = answers
+    args: NamedArguments = {
+        "session": session_id,
+        "nonce": nonce,
+        "speaker": speaker,
+        "to": recipients,
+        "expects": expected_turn,
+        "message": message.id,
+        "asker": asker,
+        "request": request,
+        "delivery": delivery,
+        "header": message.header,
+        "body": message.body,
+    }
+    return named_call("sessions/append_turn", shard_of(session_id), args, read)
 
 
 def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:

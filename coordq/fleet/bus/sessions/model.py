@@ -8,9 +8,14 @@ from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
+from coordq.engine.codes import ENTRY_FIELD, PARTICIPANT
 from coordq.fleet.bus.model import Message, read_message
 
-_STATES: Final = {"j": "joined", "i": "invited", "l": "left"}
+_STATES: Final = {
+    PARTICIPANT.JOINED: "joined",
+    PARTICIPANT.INVITED: "invited",
+    PARTICIPANT.LEFT: "left",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,12 +194,18 @@ def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | No
     fields = dict(zip(flat[::2], flat[1::2], strict=True))
     number = int(entry.partition(b"-")[0])
     try:
-        message = read_message(f"~{session_id}", "normal", fields[b"h"], fields[b"b"], turn=number)
+        message = read_message(
+            f"~{session_id}",
+            "normal",
+            fields[ENTRY_FIELD.HEADER.encode()],
+            fields[ENTRY_FIELD.BODY.encode()],
+            turn=number,
+        )
     except READ_ERRORS:
         return None
-    recipients = fields.get(b"t", b"*").decode(errors="replace")
+    recipients = fields.get(ENTRY_FIELD.RECIPIENTS.encode(), b"*").decode(errors="replace")
     to = None
     if recipients != "*":  # "*" stands for all participants, and "-" for none
         to = tuple(name for name in recipients.split() if name != "-")
-    speaker = fields.get(b"f", b"").decode(errors="replace")
+    speaker = fields.get(ENTRY_FIELD.SPEAKER.encode(), b"").decode(errors="replace")
     return Turn(number, speaker, to, message)

@@ -21,6 +21,7 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine.codes import SETTLEMENT
 from coordq.errors import CoordqError
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
@@ -219,7 +220,7 @@ class AsyncSubscription(AsyncAPIBase):
         entries = self._acks
         self._acks = []
         self._acking = None
-        await self._buffer.settle(settlements("a", entries))
+        await self._buffer.settle(settlements(SETTLEMENT.ACK, entries))
 
     # -- close ---------------------------------------------------------------------------------
 

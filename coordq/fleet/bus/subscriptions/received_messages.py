@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import uuid4
 
+from coordq.engine.codes import ENTRY_FIELD
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, new_group
 from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry, Settlement, settle_all
@@ -119,7 +120,9 @@ def read_messages(shard: int, received: ReceivedEntry) -> Iterator[Message]:
     if received.place[:1] != EVENTS or received.header:
         yield received.message()
         return
-    for event in read_entry(shard, (received.entry_id.encode(), [b"e", received.body])):
+    for event in read_entry(
+        shard, (received.entry_id.encode(), [ENTRY_FIELD.EVENTS.encode(), received.body])
+    ):
         yield Message(
             id=f"{shard}/{received.entry_id}/{event.subject}",
             channel=received.place[1:],

@@ -20,6 +20,7 @@ from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine.codes import SETTLEMENT
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError
@@ -87,7 +88,7 @@ class Subscription(APIBase):
         deadline = None if timeout_s is None else monotonic() + timeout_s
         complete = [delivery.entry for delivery in ack if delivery.entry.ack_one()]
         try:
-            messages = self._receive(limit, deadline, settlements("a", complete))
+            messages = self._receive(limit, deadline, settlements(SETTLEMENT.ACK, complete))
         except BaseException as error:
             for entry in complete:
                 entry.undo()  # Redis may not have been told, and repeating an ack does no harm
@@ -163,7 +164,7 @@ class Subscription(APIBase):
 
     def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry."""
-        self._buffer.settle(settlements("a", [entry]))
+        self._buffer.settle(settlements(SETTLEMENT.ACK, [entry]))
 
     # -- close ---------------------------------------------------------------------------------
 

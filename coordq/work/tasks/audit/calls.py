@@ -20,7 +20,7 @@ from typing import Any, Final
 from coordq.base.ids import is_id
 from coordq.base.json_fields import JSONFields
 from coordq.engine import keys
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 
 Suspect = tuple[str, str]
 """Kind, as tasks/repair_inconsistency takes it, and subject."""
@@ -382,9 +382,18 @@ def set_queue_counters(
     def read(reply: Any) -> list[AuditFinding] | None:
         return _findings(shard, reply[1]) if reply[0] == 1 else None
 
-    amounts = (sums["ready"], sums["scheduled"], sums["running"], sums["bytes"])
-    args = (*_mode(epoch, dry_run=dry_run), queue, token, *amounts)
-    return Call("tasks/set_queue_counters", shard, args, read)
+    caller_epoch, mode = _mode(epoch, dry_run=dry_run)
+    args: NamedArguments = {
+        "epoch": caller_epoch,
+        "mode": mode,
+        "queue": queue,
+        "token": token,
+        "ready": sums["ready"],
+        "scheduled": sums["scheduled"],
+        "running": sums["running"],
+        "bytes": sums["bytes"],
+    }
+    return named_call("tasks/set_queue_counters", shard, args, read)
 
 
 @dataclass(slots=True)

@@ -19,6 +19,7 @@ from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import BLOCK_S, Call
+from coordq.engine.codes import CHANNEL, LANE, PARTICIPANT
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     Conflict,
@@ -298,7 +299,9 @@ class Session(APIBase):
             check_name("role", role)
         self.get()  # raises session-not-found before a mailbox is created
         add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
-        call = calls.update_participants(self.id, "j", self.agent, role=role, history=history)
+        call = calls.update_participants(
+            self.id, PARTICIPANT.JOINED, self.agent, role=role, history=history
+        )
         return _open_or_join(self._engine, call)
 
     def invite(self, name: str, /, *, role: str = "") -> int:
@@ -313,7 +316,9 @@ class Session(APIBase):
         check_name("agent", name)
         if role:
             check_name("role", role)
-        turn = self._engine.run(calls.update_participants(self.id, "i", name, role=role))
+        turn = self._engine.run(
+            calls.update_participants(self.id, PARTICIPANT.INVITED, name, role=role)
+        )
         view = self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
         invitation = publishing.new_message(
@@ -333,7 +338,7 @@ class Session(APIBase):
             InvalidOption: This object has no agent.
         """
         return self._engine.run(
-            calls.update_participants(self.id, "l", speaker_name(self._speaker))
+            calls.update_participants(self.id, PARTICIPANT.LEFT, speaker_name(self._speaker))
         )
 
     def close(self, reason: str = "closed") -> None:
@@ -387,7 +392,9 @@ class Session(APIBase):
     def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
         """Waits for the turns after a number. Returns them, and whether more may come."""
         shard = shard_of(self.id)
-        key = bus_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        key = bus_keys.stream(
+            keys.root(self._namespace, shard), LANE.NORMAL + CHANNEL.SESSION + self.id
+        )
         while True:
             view, turns = self._engine.run(
                 calls.get_session(self.id, after=after, limit=calls.PAGE)

@@ -21,6 +21,7 @@ from coordq.base.clock import monotonic
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import BLOCK_S, chunks
+from coordq.engine.codes import SETTLEMENT
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import (
@@ -103,7 +104,7 @@ class PrefetchBuffer:
         """Acknowledges one message of each entry, in one round trip per shard."""
         complete = [entry for entry in entries if entry.ack_one()]
         try:
-            self.settle(settlements("a", complete))
+            self.settle(settlements(SETTLEMENT.ACK, complete))
         except BaseException:
             for entry in complete:
                 entry.undo()
@@ -235,7 +236,7 @@ class PrefetchBuffer:
                 for prefetched in self.messages
                 if not prefetched.entry.started and prefetched.entry.received.place != GAP
             }
-            self.settle(settlements("r", list(unused.values())))
+            self.settle(settlements(SETTLEMENT.RETURN, list(unused.values())))
             self.messages = deque(
                 prefetched for prefetched in self.messages if id(prefetched.entry) not in unused
             )
@@ -260,7 +261,7 @@ class PrefetchBuffer:
                 unreadable.append(received)
             entry.open_messages = len(events)
             self.messages += events
-        return settle_all("d", unreadable, reason=UNREADABLE)
+        return settle_all(SETTLEMENT.DEAD_LETTER, unreadable, reason=UNREADABLE)
 
     def accept(self, prefetched: PrefetchedMessage) -> None:
         """Keeps one message for delivery."""
@@ -280,4 +281,6 @@ class PrefetchBuffer:
         """Empties the buffer. Returns how to give the messages back."""
         entries = {id(prefetched.entry): prefetched.entry for prefetched in self.messages}
         self.messages.clear()
-        return settlements("r", [entry for entry in entries.values() if entry.finish()])
+        return settlements(
+            SETTLEMENT.RETURN, [entry for entry in entries.values() if entry.finish()]
+        )
