@@ -23,15 +23,18 @@ local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local key = KEYS[1] .. 'read-only'
 local is_operator = ARG.epoch == ''
+
+local function make_writable()
+  -- Otherwise supervisor/report_majority would undo the operator's decision.
+  local has_store = is_operator and redis.call('HEXISTS', BINDING_KEY, 'id') == 1
+  if has_store then redis.call('HSET', BINDING_KEY, 'forced', 1) end
+  return end_read_only('') and 1 or 0
+end
+
 local current = redis.call('GET', key) or ''
 if not is_operator and string.find(current, '^operator ') then return 0 end
 
-if ARG.ttl_ms == 'off' then
-  if is_operator and redis.call('HEXISTS', BINDING_KEY, 'id') == 1 then
-    redis.call('HSET', BINDING_KEY, 'forced', 1)
-  end
-  return end_read_only('') and 1 or 0
-end
+if ARG.ttl_ms == 'off' then return make_writable() end
 local since = string.match(current, '^[^ ]+ (%d+) ') or string.format('%.0f', now)
 local text = (is_operator and 'operator ' or 'leader ')
   .. since

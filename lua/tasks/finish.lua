@@ -203,7 +203,7 @@ local function finish()
         local at = ARG_INDEX.outcomes + FIELDS * (i - 1)
         local kind, _, delay_or_conditions, body = unpack(ARGV, at, at + FIELDS - 1)
         local delay_ms = tonumber(delay_or_conditions)
-        if not delay_ms then task.verdicts = delay_or_conditions end
+        if not delay_ms then task.condition_values = delay_or_conditions end
         task.id = string.sub(member, 1, LENGTH.ID)
         committed[member] = true
         statuses[i] = commit(task, kind, delay_ms or 0, body)

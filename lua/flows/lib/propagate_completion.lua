@@ -1,10 +1,9 @@
 --[[
 flows/lib/propagate_completion: tells a task's end to the tasks that wait for it, and to its flow.
 
-Every script that ends tasks calls flush_changes() last, or propagate_completions() before it claims
-tasks. These take the tasks that tasks/lib/finalize_task has ended, fire their edges, and update the
-counters of their flows. That may end further tasks, so the two files include each other. The work
-is done in rounds, and never recursively.
+tasks/lib/finalize_task collects the tasks that a call has ended, and its flush_changes() calls
+get_flows().propagate(). That fires their edges, and updates the counters of their flows. It may end
+further tasks, so the two files include each other. It works in rounds, and never recursively.
 
 Pages. When the call has no work left, DUE.NEXT_EDGES continues. HASH edge-progress stores how far
 each parent has come: "<edges done> <EDGE_PROGRESS><condition values>". A flow does not end before
@@ -259,7 +258,7 @@ local function make_flows()
         and not option(task, OPTION.CALLBACK),
       outcome = outcome,
       ran_ms = task.ran_ms,
-      condition_values = task.verdicts,
+      condition_values = task.condition_values,
     }
   end
 
@@ -416,9 +415,7 @@ local function make_flows()
   function flows.propagate(parents)
     local batch = parents or {}
     while true do
-      local ended = ended_tasks
-      ended_tasks = {}
-      for _, task in ipairs(ended) do
+      for _, task in ipairs(take_ended_tasks()) do
         local parent = not task.ended_again and parent_from(task)
         if not parent then
           resume_new_waiters(task.id)
@@ -589,22 +586,4 @@ local flows_module = nil
 local function get_flows()
   flows_module = flows_module or make_flows()
   return flows_module
-end
-
--- Propagates the end of all tasks that this call has ended.
-local function propagate_completions()
-  if #ended_tasks > 0 then get_flows().propagate() end
-  while retention_module and retention_module.pending do
-    retention_module.run(cancel_task)
-    if #ended_tasks > 0 then get_flows().propagate() end
-  end
-end
-
--- To be called last by every script that may end tasks.
-local function flush_changes()
-  propagate_completions()
-  write_counters()
-  write_ended_list(ended_ids)
-  ended_ids = {}
-  write_events()
 end

@@ -21,6 +21,12 @@ them, see tasks/lib/retention.
 local ended_ids = {} -- for LIST ended, see tasks/lib/ended
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
+local function take_ended_tasks()
+  local tasks = ended_tasks
+  ended_tasks = {}
+  return tasks
+end
+
 -- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see tasks/lib/outcome.
 -- task: already in its new state.
 local function store_outcome(task, outcome)
@@ -241,3 +247,21 @@ local function remove_from_backlog(task)
 end
 --- @include tasks/lib/cancel
 --- @include flows/lib/propagate_completion
+
+-- Propagates the end of all tasks that this call has ended.
+local function propagate_completions()
+  if #ended_tasks > 0 then get_flows().propagate() end
+  while retention_module and retention_module.pending do
+    retention_module.run(cancel_task)
+    if #ended_tasks > 0 then get_flows().propagate() end
+  end
+end
+
+-- To be called last by every script that may end tasks.
+local function flush_changes()
+  propagate_completions()
+  write_counters()
+  write_ended_list(ended_ids)
+  ended_ids = {}
+  write_events()
+end

@@ -281,9 +281,9 @@ local function get_reroute()
   return reroute
 end
 
-local function get_preference(worker)
+local function get_preference(...)
   --- @include agents/lib/claim_preference
-  return preference
+  return load_preference(...)
 end
 
 -- Takes the tasks that were rerouted to the claimant's code. Returns whether there may be more.
@@ -353,7 +353,7 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local due_or_never = next_due or math.huge
   -- The end of read-only mode wakes nobody, so the caller has to ask again every second.
   if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
-  local preference = has_preference and get_preference(string.match(claimant, '^[^/:]*'))
+  local preference = has_preference and get_preference(string.match(claimant, '^[^/:]*'), serves)
 
   local choice = {
     want = want,
