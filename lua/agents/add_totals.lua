@@ -33,7 +33,8 @@ local function count_runs(counts)
   return succeeded + failed
 end
 
--- first, as Redis allows it at maxmemory: work that was accepted is counted when Redis is full
+-- A full Redis allows this first write, and then all others: work that was accepted is counted when
+-- Redis is full.
 redis.call('PEXPIRE', source_key, ARG.keep_ms)
 for at = ARG_INDEX.agents, #ARGV, 3 do
   local name, counts_text, saved_text = unpack(ARGV, at, at + 2)

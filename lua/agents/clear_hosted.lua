@@ -10,7 +10,8 @@ Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they st
          offline
 ]]
 --- @include agents/lib/agents
--- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
+-- A full Redis allows this first write, and then all others: who is gone must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local offline = {} -- removed pairs are gone, so the cursor only has to be other than ""
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARG.worker, 100)) do

@@ -13,7 +13,8 @@ Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how
 --- @include lib/epoch
 --- @include agents/lib/agents
 --- @include lib/pages
--- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
+-- A full Redis allows this first write, and then all others: who is gone must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

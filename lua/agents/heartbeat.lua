@@ -11,7 +11,8 @@ Returns  how long it counts as online from now on, ms; 0: no such agent is known
 ]]
 --- @include agents/lib/agents
 local name = ARG.name
--- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
+-- A full Redis allows this first write, and then all others: who is there must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local agent = load_agent(name)
 if not agent then return 0 end

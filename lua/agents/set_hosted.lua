@@ -20,7 +20,8 @@ local from = tonumber(table.remove(ARGV))
 local worker = ARG.worker
 local names = {}
 local is_hosted = {}
--- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
+-- A full Redis allows this first write, and then all others: who is there must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for i = ARG_INDEX.agents, #ARGV, 2 do
   names[#names + 1] = ARGV[i]

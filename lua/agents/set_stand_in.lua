@@ -16,7 +16,8 @@ Returns  ok         also when it was so before
 local name = ARG.name
 local by = ARG.by
 local who = ARG.who
--- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+-- A full Redis allows this first write, and then all others: an operator must be able to act when
+-- Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return 'unknown' end
 if by == '' then

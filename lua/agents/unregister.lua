@@ -16,7 +16,8 @@ Returns  {status, number}
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode
 local name = ARG.name
--- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
+-- A full Redis allows this first write, and then all others: who is gone must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then
   local is_in_store = ARG.forget == '1'

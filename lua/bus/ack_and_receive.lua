@@ -26,15 +26,19 @@ last     cursor    "" to begin, then what the last call returned; the other argu
 
 Returns  {cursor} if the call ran out of work before it could deliver messages; otherwise
          {"", batches, next_due_ms, more, missing}
-         batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many
-                      entries: id, then "<header>\n<body>" if the width is 2, else header,
-                      "<expires_ms or nothing> <channel, if it was requeued>", body. A stream that
-                      begins with LANE.EVENTS holds events, with the text of lib/event as body;
-                      ebus.gap: some events were missed. For a worker " <state><tried>" may follow
-                      the width
+         batches      one flat list, see below
          next_due_ms  from now until a held message is delivered again, -1 when there is none
          more         1 when there may be more for this consumer right now
          missing      groups that do not exist
+
+A batch begins with "<group> <stream> <attempt> <amount> <width>". For a worker, " <state><tried>"
+of bus/lib/listener_delivery may follow. Then come `width` values for each of `amount` entries:
+
+  2  id, "<header>\n<body>"
+  4  id, header, "<expires_ms or nothing> <channel, if it was requeued>", body
+
+A stream that begins with LANE.EVENTS holds events, with the text of lib/event as the body. Its
+topic bus.gap says that some events were missed.
 
 An acknowledgement counts once for each group and entry, even when it comes late and another
 consumer has got the entry by now. The other settlements count only from the consumer that holds the
@@ -45,7 +49,7 @@ A consumer that prefetches holds messages 100 ms longer. Only a first delivery t
 counts at once for it. Others have a negative `attempt`, and count when bus/start_deliveries says
 that a handler has them.
 ]]
--- first, as Redis allows it at maxmemory: acknowledgements free memory
+-- A full Redis allows this first write, and then all others: acknowledgements free memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/receiver
 --- @include bus/lib/read_unread

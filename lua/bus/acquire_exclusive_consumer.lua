@@ -17,6 +17,7 @@ Returns  {holder, channel, ...}
 Other consumers are not kept from receiving: this is for those that need to be alone, to restore
 causal order.
 ]]
+-- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge

@@ -20,7 +20,8 @@ A group without a live consumer is removed: an ephemeral one after a minute, ano
 have waited for it as long as its abandon_ms says. A consumer is alive for a minute after its last
 call. What a dead one held is delivered again at once; its name is removed when it holds nothing.
 ]]
--- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
+-- A full Redis allows this first write, and then all others: above all a full Redis must be cleaned
+-- up.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/epoch
 --- @include lib/leader_event

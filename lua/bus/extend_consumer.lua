@@ -13,7 +13,7 @@ STRING bus:consumer-extended:<consumer> has the time of the call, and hold_ms. b
   reads it before it
 takes a message away from that consumer.
 ]]
--- first, as Redis allows it at maxmemory
+-- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 local moment = string.format('%.0f', now)

@@ -11,6 +11,7 @@ ARGV[3...] batches  entries of one group and stream each:
 
 Returns  how many were extended; the others were delivered to another consumer, or are settled
 ]]
+-- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge

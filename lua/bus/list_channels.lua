@@ -9,9 +9,9 @@ ARGV[3]  limit     how many, 1 to 500
 ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out,
-         {group, + or -, ...}, full_ms}, ...}} full_ms: when a publisher that waits for room last
-         found it full, 0 for never; a channel that is named is also returned when it only has a
-         capacity of its own; used_ms is 0 then
+         {group, MEMBERSHIP, ...}, full_ms}, ...}}
+         used_ms   when it was last published to; 0 for a named channel that only has a capacity
+         full_ms   when a publisher that waits for room last found it full; 0 for never
 
 Capacities are those that apply to the next message, even if the channel has not been brought up to
 date.

@@ -264,7 +264,8 @@ end
 local last_cursor = table.remove(ARGV)
 local position, announcement = string.match(last_cursor, '^([^\n]*)\n?(.*)$')
 if announcement ~= '' then
-  -- first, as Redis allows it at maxmemory: the messages are stored, so their groups must be told
+  -- A full Redis allows this first write, and then all others: the messages are stored, so their
+  -- groups must be told.
   redis.call('PERSIST', KEYS[1] .. 'bus:channels')
   --- @include bus/lib/announcement
   local is_done = continue_announcement(announcement)

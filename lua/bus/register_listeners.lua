@@ -27,7 +27,8 @@ A subscription is a member without listeners. It adds patterns, changes only the
 names, and does not bring a deleted group back by a renewal. It is removed when its lease has ended,
 or when it is replaced.
 ]]
--- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
+-- A full Redis allows this first write, and then all others: a full Redis needs workers that drain
+-- it.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/group
 --- @include bus/lib/group_versions

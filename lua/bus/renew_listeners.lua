@@ -10,7 +10,7 @@ ARGV[2...] groups  for each of its groups:
 Returns  {group, ...}: the others, which need bus/register_listeners; that costs six times as many
          commands
 ]]
--- first, as Redis allows it at maxmemory
+-- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/group_versions

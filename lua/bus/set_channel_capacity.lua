@@ -10,7 +10,8 @@ ARGV[3]  bytes     of these
 
 Returns  1
 ]]
--- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+-- A full Redis allows this first write, and then all others: an operator must be able to act when
+-- Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'bus:capacities')
 --- @include bus/lib/pattern_index
 if ARG.entries == '0' then

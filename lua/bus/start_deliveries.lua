@@ -8,6 +8,7 @@ ARGV[2...] entries  up to 500, each: group, stream, id, attempt (which delivery 
 
 Returns  for each entry 1, or 0 when the consumer does not hold it any more
 ]]
+-- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 --- @include bus/lib/acknowledge

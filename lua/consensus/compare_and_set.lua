@@ -30,7 +30,7 @@ local key = KEYS[1] .. 'register:' .. ARG.name
 if (redis.call('HGET', key, 'version') or '0') ~= ARG.if_version then
   return { '', redis.call('HGET', key, 'data') or '' }
 end
--- first, as Redis allows it at maxmemory
+-- A full Redis allows this first write, and then all others.
 if ARG.if_version ~= '0' and #ARG.data <= SMALL_BYTES then redis.call('PERSIST', key) end
 redis.call('ZADD', KEYS[1] .. 'registers', 0, ARG.name)
 -- stylua: ignore

@@ -7,7 +7,7 @@ ARGV[1]  shards    the number that engine/hello has just returned
 
 Returns  1
 ]]
--- first, as Redis allows it at maxmemory: workers must be able to start
+-- A full Redis allows this first write, and then all others: workers must be able to start.
 redis.call('PERSIST', KEYS[1] .. 'meta')
 redis.call('HSET', KEYS[1] .. 'meta', 'shards', ARG.shards)
 return 1

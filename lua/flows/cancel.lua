@@ -23,7 +23,7 @@ local flow = ARG.flow
 local offset = tonumber(ARG.offset)
 local limit = tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
--- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+-- A full Redis allows this first write, and then all others: a full Redis must be able to shrink.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local state, cancelled_at, name = unpack(redis.call('HMGET', key, 'state', 'cancel', 'name'))
 if not state then return { 'missing' } end

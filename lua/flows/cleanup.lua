@@ -19,7 +19,7 @@ after its first page was staged.
 --- @include flows/lib/delete_flow
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
--- first, as Redis allows it at maxmemory: above all a full Redis must be tidied
+-- A full Redis allows this first write, and then all others: above all a full Redis must be tidied.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local tasks, flows = 0, 0
 local flow, due_ms = unpack(redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES'))

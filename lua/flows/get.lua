@@ -22,7 +22,8 @@ local function add_mailbox()
   if string.find(',' .. mailboxes .. ',', ',' .. mailbox .. ',', 1, true) then return end
   local _, separators = string.gsub(mailboxes, ',', ',')
   if separators + 1 >= MAILBOXES_MAX then return end
-  -- first, as Redis allows it at maxmemory: clients can wait for a flow when Redis is full
+  -- A full Redis allows this first write, and then all others: clients can wait for a flow when
+  -- Redis is full.
   redis.call('PERSIST', key)
   redis.call('HSET', key, 'mailbox', mailboxes == '' and mailbox or mailboxes .. ',' .. mailbox)
 end

@@ -15,7 +15,7 @@ The field stuck of the flow is "<moved> <sign> <words>". It counts until the flo
 ]]
 --- @include lib/epoch
 --- @include lib/leader_event
--- first, as Redis allows it at maxmemory: a full Redis may be the reason
+-- A full Redis allows this first write, and then all others: a full Redis may be the reason.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

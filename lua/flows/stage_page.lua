@@ -11,8 +11,8 @@ ARGV[2]  passed    how many pages came before this one
 ARGV[3]  force     "!" also while the fleet is read-only, else ""
 ARGV[4]  into      "" or the flow that these tasks will be added to; their specs name that one
 ARGV[5]  graph     JSON for those who look at the flow later:
-                   {"nodes":[[id,key,name,queue,kind],...], "edges":[[from,to,on,policy,condition
-                   text or null],...]}
+                   {"nodes":[[id,key,name,queue,kind],...],
+                   "edges":[[from,to,on,policy,condition text or null],...]}
 ARGV[6...] lists   nodes, pending parents and edge lists, see flows/lib/add_flow_tasks
 
 A task whose parent is the flow waits for nothing else. An edge list comes in the page of its parent
@@ -22,7 +22,7 @@ flow, and the id of a parent in that flow.
 Returns  "ok"      also when the page, or the whole flow, was there already
          "gap"     an earlier page is missing; it may have been deleted, because the flow was not
                    started within an hour
-         "taken"   a task has the id of one of the tasks: nothing was changed
+         "taken"   one of the ids is in use: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
 Limits of queues do not count here: a flow is accepted as a whole, or not at all.

@@ -16,6 +16,6 @@ if stale then return stale end
 local key = KEYS[1] .. 'memory:store'
 local bound = redis.call('HGET', key, 'identity') or ''
 if bound ~= ARG.expected then return bound == ARG.identity and 1 or 0 end
-redis.call('DEL', key) -- first, as Redis allows it at maxmemory
+redis.call('DEL', key) -- A full Redis allows this first write, and then all others.
 redis.call('HSET', key, 'identity', ARG.identity, 'shown', ARG.shown, 'restore_after', '')
 return 1

@@ -7,8 +7,9 @@ ARGV[1]  epoch       of the leader; '' for a client
 ARGV[2]  identity    of the caller's cold store; nothing happens if the fleet has another
 ARGV[3]  action      'archive': the store has the entry now; for the store 'redis' its text stays
                      'drop': a cold entry that Redis has no room for, or one that the store knows as
-                     forgotten 'purge': the store has the tombstone now 'review': a cold entry
-                     leaves memory:review
+                     forgotten
+                     'purge': the store has the tombstone now
+                     'review': a cold entry leaves memory:review
 ARGV[4...] entries   id, version and uses of each; at most 50
 
 Returns  how many were changed

@@ -13,9 +13,11 @@ ARGV[7]  edits      how many edits the delta has
 
 Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
          {delta, ...}}
-         "stored": the delta is in the stream | "read": there was none, or the stream is sealed |
-         "trimmed": the plan has another snapshot | "lost": Redis has lost the entry `known` |
-         {"deleted"} | {"missing"}. After "trimmed" and "lost" the page is the first of the stream.
+         "stored"   the delta is in the stream
+         "read"     there was no delta, or the stream is sealed
+         "trimmed"  the plan has another snapshot; the page is the first of the stream
+         "lost"     Redis has lost the entry `known`; the page is the first of the stream
+         {"deleted"} or {"missing"} if there is no such plan
 
 A repeat finds its delta in the page and stores nothing. Beyond the page it stores a copy, which
 replicas ignore.

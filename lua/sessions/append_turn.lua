@@ -19,10 +19,14 @@ ARGV[10] header    as of any message
 ARGV[11] body      JSON
 
 Returns  {status, detail, message}
-         "ok", its number, and its id (those of the first call, if it was repeated) |
-         "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of
-         `to` does not | "conflict", the last turn | "not-yours", whose turn it is | "full", "turns"
-         or "bytes"
+         "ok"         with the turn's number and id; those of the first call, if it was repeated
+         "unknown"    there is no such session
+         "closed"     the detail says why
+         "stranger"   the speaker does not participate
+         "absent"     the detail is a name in `to` that does not participate
+         "conflict"   the detail is the number of the last turn
+         "not-yours"  the detail says whose turn it is
+         "full"       the detail is "turns" or "bytes"
 ]]
 --- @include sessions/lib/session
 local speaker = ARG.speaker

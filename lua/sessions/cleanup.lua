@@ -8,7 +8,8 @@ ARGV[2]  limit     how many to look at, 1 to 500
 
 Returns  {closed, deleted, more}: how many of each, and 1 when there may be more
 ]]
--- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
+-- A full Redis allows this first write, and then all others: above all a full Redis must be cleaned
+-- up.
 redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
 --- @include lib/epoch
 --- @include sessions/lib/session

@@ -16,8 +16,10 @@ ARGV[10] until_ms  from now: it is closed then in any case; 0 for never
 ARGV[11...] participants  each: name, role ("" for none)
 
 Returns  {status, name}
-         "ok" | "nobody": `name` has no mailbox | "busy": `name` participates in a thousand sessions
-         already | "crowded": there are too many. If it is not ok, nothing was changed.
+         "ok"       otherwise nothing was changed
+         "nobody"   `name` has no mailbox
+         "busy"     `name` participates in a thousand sessions already
+         "crowded"  there are too many participants
 
 Opening it again by the same id has no effect.
 ]]

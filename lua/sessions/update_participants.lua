@@ -10,10 +10,13 @@ ARGV[4]  role      in the session; "" for none
 ARGV[5]  from      when joining: 1 to read all turns before, 0 only those from now on
 
 Returns  {status, detail}
-         "ok", detail the number of the last turn | "unknown" there is no such session | "closed",
-         detail why | "nobody": who joins has no mailbox | "busy": they participate in a thousand
-         sessions already | "crowded": there is no room for one more | "stranger": who leaves does
-         not participate
+         "ok"        the detail is the number of the last turn
+         "unknown"   there is no such session
+         "closed"    the detail says why
+         "nobody"    whoever joins has no mailbox
+         "busy"      whoever joins participates in a thousand sessions already
+         "crowded"   there is no room for one more
+         "stranger"  whoever leaves does not participate
 
 The others are told by turns of kind joined and left. When the last participant has left, the
 session is closed.

@@ -13,7 +13,8 @@ Returns  "" when the caller has the name, else the info of the spawner that has 
 ]]
 --- @include lib/clock
 local key = KEYS[1] .. 'spawner:' .. ARG.name
--- first, as Redis allows it at maxmemory: running fleets must be visible when Redis is full
+-- A full Redis allows this first write, and then all others: running fleets must be visible when
+-- Redis is full.
 redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARG.ttl_ms))
 local current = redis.call('GET', key)
 

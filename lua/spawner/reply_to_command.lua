@@ -10,7 +10,8 @@ ARGV[3]  ttl_ms    how long the answer is kept for the client
 Returns  how many answers are waiting to be read
 ]]
 local key = KEYS[1] .. 'inbox:order.' .. ARG.command
--- first, as Redis allows it at maxmemory: fleets can be controlled when Redis is full
+-- A full Redis allows this first write, and then all others: fleets can be controlled when Redis is
+-- full.
 redis.call('PERSIST', key)
 local length = redis.call('RPUSH', key, ARG.answer)
 redis.call('PEXPIRE', key, ARG.ttl_ms)

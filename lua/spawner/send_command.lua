@@ -11,7 +11,8 @@ Returns  1, or 0 when no spawner of this name runs
 ]]
 if redis.call('EXISTS', KEYS[1] .. 'spawner:' .. ARG.name) == 0 then return 0 end
 local key = KEYS[1] .. 'inbox:fleet.' .. ARG.name
--- first, as Redis allows it at maxmemory: fleets can be controlled when Redis is full
+-- A full Redis allows this first write, and then all others: fleets can be controlled when Redis is
+-- full.
 redis.call('PERSIST', key)
 redis.call('RPUSH', key, ARG.command)
 redis.call('PEXPIRE', key, ARG.ttl_ms)

@@ -47,7 +47,7 @@ end
 
 local invalid = invalid_epoch_error(ARG.floor)
 if invalid then return invalid end
--- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+-- A full Redis allows this first write, and then all others: somebody must lead when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 list_supervisor(name, lease_ms, ARG.info)
 local refused = wrong_store_error('')

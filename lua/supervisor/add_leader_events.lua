@@ -15,7 +15,7 @@ Returns  how many events were written; 0 when an earlier call with this nonce ha
 --- @include lib/epoch
 --- @include lib/leader_event
 local REMEMBERED_MS = 60000
--- first, as Redis allows it at maxmemory: events matter most when Redis is full
+-- A full Redis allows this first write, and then all others: events matter most when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -25,7 +25,7 @@ later elections.
 --- @include supervisor/lib/majority
 local epoch = ARG.epoch
 local name = ARG.name
--- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+-- A full Redis allows this first write, and then all others: somebody must lead when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = invalid_epoch_error(epoch) or wrong_store_error(ARG.id)
 if refused then return refused end

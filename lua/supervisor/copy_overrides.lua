@@ -16,7 +16,7 @@ HASH agent-overrides keeps them also for agents that Redis does not know now, un
 ]]
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode
--- first, as Redis allows it at maxmemory: operators can act when Redis is full
+-- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if tonumber(ARG.copy) ~= binding_number('copying') then return 0 end
 for i = ARG_INDEX.agents, #ARGV, 2 do

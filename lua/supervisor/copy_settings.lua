@@ -19,7 +19,7 @@ Returns  1 go on with supervisor/copy_overrides; 0 Redis has newer settings, not
 ]]
 --- @include supervisor/lib/election_mode
 --- @include topology/lib/topology
--- first, as Redis allows it at maxmemory: operators can act when Redis is full
+-- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = wrong_store_error(ARG.id)
 if refused then return refused end

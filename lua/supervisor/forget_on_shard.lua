@@ -10,7 +10,8 @@ ARGV[2...] workers  each: its name, and its last heartbeat in milliseconds; one 
 Returns  how many were removed
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: dead workers are removed when Redis is full
+-- A full Redis allows this first write, and then all others: dead workers are removed when Redis is
+-- full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

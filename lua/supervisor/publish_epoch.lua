@@ -10,7 +10,8 @@ Returns  1; an error DEPOSED when the shard has seen a newer one
 From here on the shard refuses all writes of earlier leaders.
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: a new leader must be known when Redis is full
+-- A full Redis allows this first write, and then all others: a new leader must be known when Redis
+-- is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -21,7 +21,8 @@ A read counts only when its reply has arrived: a call that waited in the buffer 
 must not hide the pause. So each call says when the last one was.
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: the fleet is watched when Redis is full
+-- A full Redis allows this first write, and then all others: the fleet is watched when Redis is
+-- full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -15,7 +15,7 @@ Returns  {epoch, server, id, url}
 --- @include lib/layout
 --- @include lib/epoch
 --- @include supervisor/lib/leader
--- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+-- A full Redis allows this first write, and then all others: somebody must lead when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if ARG.info ~= '' then list_supervisor(ARG.name, tonumber(ARG.lease_ms), ARG.info) end
 local epoch = current_epoch()

@@ -15,7 +15,8 @@ It stays writable if its last leader had on_minority = continue, or an operator 
 read-only mode. An operator's own read-only mode is not touched.
 ]]
 --- @include supervisor/lib/majority
--- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
+-- A full Redis allows this first write, and then all others: a full Redis can be made read-only,
+-- and writable again.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local store_id, store_url, on_minority, forced =
   unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url', 'on-minority', 'forced'))

@@ -12,7 +12,7 @@ ARGV[3]  value     a whole number; 0 deletes the setting
 Returns  1; an error WRONGSTORE <url> for `expect`: that consensus store keeps it
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: operators can act when Redis is full
+-- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch) or (ARG.field == 'expect' and wrong_store_error(''))
 if refused then return refused end

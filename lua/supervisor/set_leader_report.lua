@@ -11,7 +11,8 @@ ARGV[4]  ttl_ms    how long the report is kept
 Returns  1
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: reports matter most when Redis is full
+-- A full Redis allows this first write, and then all others: reports matter most when Redis is
+-- full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -17,7 +17,8 @@ refused. supervisor/report_majority writes `voters ...`.
 ]]
 --- @include lib/epoch
 --- @include supervisor/lib/end_read_only
--- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
+-- A full Redis allows this first write, and then all others: a full Redis can be made read-only,
+-- and writable again.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

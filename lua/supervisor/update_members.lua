@@ -19,7 +19,8 @@ A dead worker is unregistered, so its next heartbeat, if there is one, returns k
 again as a new incarnation. Its claims end with their leases.
 ]]
 --- @include lib/epoch
--- first, as Redis allows it at maxmemory: the member list is kept up to date when Redis is full
+-- A full Redis allows this first write, and then all others: the member list is kept up to date
+-- when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -18,7 +18,7 @@ local is_bound = redis.call('HEXISTS', BINDING_KEY, 'id') == 1
 if not is_bound and binding_number('unbound') > 0 then return { 0, '' } end
 local leader = is_bound and get_leader()
 if leader then return { 0, leader.name } end
--- first, as Redis allows it at maxmemory
+-- A full Redis allows this first write, and then all others.
 redis.call('UNLINK', BINDING_KEY, KEYS[1] .. 'agent-overrides')
 local epoch = string.format('%.0f', math.max(current_epoch() + 1, now_us))
 redis.call('HSET', BINDING_KEY, 'unbound', epoch)

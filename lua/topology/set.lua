@@ -23,7 +23,7 @@ The version grows even when a topology is deleted, so that everybody with an old
 local REMEMBERED_MS = 60000
 local key = KEYS[1] .. 'topology'
 local nonce_key = KEYS[1] .. 'event-nonce:topology:' .. ARG.nonce
--- first, as Redis allows it at maxmemory: operators can act when Redis is full
+-- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', key)
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -24,7 +24,7 @@ local version = tonumber(ARG.version)
 local changed = memory.earlier_result(nonce)
 if changed then return changed end
 
--- first, as Redis allows it at maxmemory
+-- A full Redis allows this first write, and then all others.
 redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX)
 changed = 0
 if version then

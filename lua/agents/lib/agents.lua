@@ -13,11 +13,12 @@ that only grows, in microseconds, even when a failover lost the last one. ZSET a
 names by their revision, deleted ones included: a client with an older view asks for what changed
 since.
 
-Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-workers` (<agent>
-<worker>) and `worker-agents` (<worker> <agent>). A pair counts while its worker is known, so a
-crash needs no write. HASH external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside
-workers, HASH offline-agents since when agents are offline, HASH stand-ins
-`<stand-in> <who> <since_ms>` by the agent that is replaced.
+ZSET agent-workers     "<agent> <worker>" for each worker that hosts an agent. A pair counts while
+                       its worker is known, so a crash needs no write
+ZSET worker-agents     the same pairs, reversed
+HASH external-agents   agent outside workers -> "<until_ms> <ttl_ms> <load>"
+HASH offline-agents    agent -> since when it is offline
+HASH stand-ins         replaced agent -> "<stand-in> <who> <since_ms>"
 ]]
 --- @include lib/clock
 --- @include lib/leader_event
@@ -78,7 +79,8 @@ local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end
 
--- agent: as stored, if it is known. kind: an AGENT_KIND. Returns the agent, and whether it changed.
+-- Stores a profile and an AGENT_KIND. `agent` is nil for a new one. Returns the agent, and whether
+-- it has changed.
 local function set_profile(name, agent, profile, kind, who)
   if agent and agent.profile == profile and agent.kind == kind then return agent, false end
   local is_known = agent ~= nil

@@ -71,7 +71,7 @@ local function load_preference(worker, can_serve)
     if has_room then redis.call('SET', key, ' ' .. queues .. ' \n' .. served, 'PX', IDLE_MS) end
   end
 
-  -- first, as Redis allows it at maxmemory
+  -- A full Redis allows this first write, and then all others.
   if better_workers then redis.call('PERSIST', KEYS[1] .. 'lease') end
   return preference
 end

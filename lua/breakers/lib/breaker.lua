@@ -27,8 +27,8 @@ local KEPT_MS = 86400000
 -- Loads the breaker of a subject. read_only: the caller will not change it.
 local function load_breaker(subject, read_only)
   local key = KEYS[1] .. 'breaker:' .. subject
-  -- first, as Redis allows it at maxmemory: calls are protected, and operators can act, when Redis
-  -- is full
+  -- A full Redis allows this first write, and then all others: calls are protected, and operators
+  -- can act, when Redis is full.
   if not read_only then redis.call('PERSIST', key) end
   local breaker = {}
   local flat = redis.call('HGETALL', key)

@@ -37,8 +37,7 @@ local function may_have_next_turn(group, stream, id)
   return #later > 1 or #later == 1 and is_addressed_to(group, later[1][2])
 end
 
--- The group is done with entries that it held and has acknowledged; sizes, total: see
--- remove_acknowledged.
+-- Forgets that a group holds entries, after XACK. `sizes` and `total` are for remove_acknowledged.
 local function release_messages(group, stream, ids, sizes, total)
   local members = {}
   local prefix = stream .. ' '
@@ -55,10 +54,11 @@ local function release_messages(group, stream, ids, sizes, total)
   end
   remove_acknowledged(group, stream, ids, sizes, total)
   local settings = get_group_settings(group)
+  -- An ordered group may get the stream's next entry only now.
   if settings and settings.ordered then mark_unread(group, stream, 1) end
 end
 
--- Makes a dead letter of an entry that a group holds. fields: nil when they have to be read.
+-- Makes a dead letter of an entry that a group holds. `fields` are read if they are not given.
 local function dead_letter_held(group, stream, id, attempts, reason, fields)
   if not fields then
     local entry = redis.call('XRANGE', stream_key(stream), id, id)[1]

@@ -106,7 +106,7 @@ local function delete_entries(group, stream, channel, ids)
 end
 
 -- Notes that one more group is done with some entries, and deletes those that no group needs any
--- more. sizes: "number number ...", bytes of their fields. total: the sum of these, if it is known.
+-- more. `sizes` has the bytes of each, as "number number ...". `total` is their sum, or nil.
 local function remove_acknowledged(group, stream, ids, sizes, total)
   if is_session(stream) then return end
   local lane = string.sub(stream, 1, 1)
@@ -118,7 +118,7 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
     local fields = {}
     local updates = {}
     local obsolete = {}
-    local numbers = parse_numbers(sizes)
+    local entry_sizes = parse_numbers(sizes)
     unneeded = {}
     for i, id in ipairs(ids) do
       fields[i] = lane .. id
@@ -130,7 +130,7 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
         updates[#updates + 1] = string.format('%d', remaining)
       else
         unneeded[#unneeded + 1] = ids[i]
-        bytes = bytes + numbers[i] + ENTRY_BYTES
+        bytes = bytes + entry_sizes[i] + ENTRY_BYTES
         if stored then obsolete[#obsolete + 1] = fields[i] end
       end
     end

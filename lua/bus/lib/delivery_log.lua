@@ -3,16 +3,18 @@ bus/lib/delivery_log: records for which groups messages were stored, and which g
 
 Acknowledgements write nothing: a group has acknowledged what it has read, does not hold, and has
 not given up.
-STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM
-  bus:delivery-log:older, which
-keeps 64 of them. Both expire a day after their last change, so a line never outlives a later one.
 
-A line: "\t<message id>\t<entry>" for each message, then "\t\r<what> <stream> <group>,<group>...
-<reason>\n". what: published, requeued, dead or dropped. Messages that were published together
-mostly have consecutive entries, and ids that differ in their last two characters. Then only these
-two are written, after the id of the first.
+STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM
+bus:delivery-log:older, which keeps 64 of them. Both expire a day after their last change, so a line
+never outlives a later one. A line has these parts:
+
+  \t<message id>\t<entry>                             for each message
+  \t\r<what> <stream> <group>,<group>... <reason>\n   what: published, requeued, dead or dropped
+
+Messages that were published together mostly have consecutive entries, and ids that differ in their
+last two characters. Then only these two are written, after the id of the first.
 ]]
--- ids: of the entries. headers: their envelopes, which begin with the id of the message.
+-- Adds a line about the entries with these `ids` and `headers`. `reason` is optional.
 local function log_deliveries(what, stream, groups, ids, headers, reason)
   local LOG_PAGE_BYTES = 65536
   local PAGES_MAX = '64'

@@ -6,7 +6,7 @@ may come back. The parameter `drops` is {left = how many entries this call may s
 ]]
 --- @include bus/lib/delivery_log
 --- @include bus/lib/dead_letter_message
--- entries: the fields of each id, as far as they exist.
+-- Logs dropped entries, as dead letters if the group stays. `entries` has the fields of each id.
 local function record_dropped(group, stream, ids, entries)
   local settings = get_group_settings(group)
   local headers = {}

@@ -22,15 +22,15 @@ local function is_inactive(group)
   local seen, blocking_since = unpack(redis.call('HMGET', key, 'seen', 'blocks'))
   blocking_since = tonumber(blocking_since) or 0
   last_call = last_call or tonumber(seen) or 0
-  if blocking_since < last_call then
+  if blocking_since < last_call then -- it has called since, so the time begins again
     blocking_since = now
     redis.call('HSET', key, 'blocks', string.format('%.0f', now))
   end
   return now - last_call > SILENT_MS or now - blocking_since > BLOCKING_MS
 end
 
--- Many groups take long to check, and refused publishers come back often: so once a second is
--- enough for those, and for a page of them. Returns the number of the page, or false.
+-- Returns which page of the channel's groups to check, or false for none. Refused publishers come
+-- back often, so a channel with many groups has only one page checked each second.
 local function begin_check(channel)
   local MANY = 50
   local PAUSE_MS = 1000
@@ -40,8 +40,8 @@ local function begin_check(channel)
     return false
   end
   redis.call('HSET', key, 'checked', string.format('%.0f', now))
-  return (tonumber(redis.pcall('HINCRBY', key, 'checks', '1')) or 0)
-    % math.ceil(channel.group_count / GROUPS_PER_CHECK)
+  local checks = tonumber(redis.pcall('HINCRBY', key, 'checks', '1')) or 0
+  return checks % math.ceil(channel.group_count / GROUPS_PER_CHECK)
 end
 
 -- Returns whether the groups or the entries of a channel have changed. The channel must have been

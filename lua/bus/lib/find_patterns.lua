@@ -1,5 +1,5 @@
 --[[
-bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index. 
+bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index.
 ]]
 local CAPACITY_OWNER = '#' -- stands in place of a group for the pattern of a capacity
 local index_ranges = {} -- what this call has read of the index

@@ -1,8 +1,14 @@
 --[[
 bus/lib/group: keeps the settings, unread streams and counters of consumer groups.
 
-HASH bus:groups: group -> "<visibility_ms> <deliveries> <ordered> <ephemeral> <abandon_ms> <events>[
-  <pattern>...]"
+HASH bus:groups: group -> these settings, with spaces between them:
+  visibility_ms  how long a consumer may hold a message before it is delivered again
+  deliveries     after so many, a message becomes a dead letter
+  ordered        1 if the group gets one message of a stream at a time, or 0
+  ephemeral      1 if the group is removed soon after its last consumer has gone, or 0
+  abandon_ms     how long messages may wait without a consumer before it is removed; 0 for ever
+  events         1 if it reads the stream of events, or 0
+  pattern ...    the topics that it subscribes to, if any
 ZSET bus:unread-index:<group>: streams (see bus/lib/channel) that may have something new for it,
   ranked by lane, then by turns
 ZSET bus:in-flight:<group>: `<stream> <entry>` -> when it is delivered again, in milliseconds:

@@ -23,10 +23,12 @@ local function members_key(group, version)
   return KEYS[1] .. 'bus:group-members:' .. group .. '|' .. version
 end
 
--- Returns the versions of a group. live: a lease of a worker has not expired; left: all of its
--- workers have left; replaced: see the member =; kept: it is live, or may be restarting. A deploy
--- may take minutes, so listeners get RESTART_MS for that, whether their workers have left or
--- crashed.
+-- Returns the versions of a group, each with its `id` and `text`, and these facts:
+--   live      the lease of one of its workers has not expired
+--   left      all of its workers have left
+--   replaced  another version was started after they had left
+--   kept      it is live, or may be restarting. A deploy may take minutes, so listeners get
+--             RESTART_MS for that, whether their workers have left or crashed
 local function read_versions(group)
   local versions = {}
   local all = redis.call('HGETALL', KEYS[1] .. 'bus:group-versions:' .. group)

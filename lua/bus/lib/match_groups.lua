@@ -1,11 +1,9 @@
 --[[
 bus/lib/match_groups: finds the groups that get the messages of a channel.
 
-STRING bus:version counts changes of groups and capacities; a channel with an older version is
-  brought up to date when
-it is published to and when it is cleaned up. HASH bus:patterns has the patterns of the groups that
-have any. A mailbox @a belongs to group @a, the broadcast * goes to all groups @..., the channel !g
-to group g; the groups of a session ~s are its participants.
+STRING bus:version counts the changes of groups and capacities. A channel with an older version is
+matched again when it is published to or cleaned up. A topic goes to the groups with a matching
+pattern in HASH bus:patterns. CHANNEL lists the other kinds of channels.
 ]]
 --- @include bus/lib/channel
 -- More groups than this are told of a message by bus/lib/announcement.

@@ -10,7 +10,7 @@ the task is suspended. HASH cycle-search:<from><origin> has for each task that i
 one that this waits for, and LIST cycle-search:<from><origin>:next those whose children it has not
 looked at yet.
 
-tasks/lib/suspend includes this and makes it on first use; others find find_path there.
+tasks/lib/suspend includes this file, and other scripts call get_waits().find_path.
 ]]
 --- @include lib/work
 --- @include tasks/lib/record

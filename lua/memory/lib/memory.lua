@@ -216,7 +216,7 @@ do
   -- Removes an entry from Redis. It leaves no tombstone.
   function memory.delete(id)
     local state = memory.read(id)
-    drop_body(id) -- first, as Redis allows it at maxmemory
+    drop_body(id) -- A full Redis allows this first write, and then all others.
     redis.call('HDEL', root .. 'known', id)
     redis.call('ZREM', root .. 'review', id)
     redis.call('ZREM', root .. 'hot', id)
