@@ -287,6 +287,17 @@ class LIMIT_POLICY:
     """It is cancelled."""
 
 
+class NEEDED_AS:
+    """The scores in ZSET `needed-by:<id>`: what the task is to the member that needs it."""
+
+    CHILD: Final = 0
+    """The member has spawned it."""
+    OTHER: Final = 1
+    """The member has waited for it, or was given it in place of a child."""
+    BUDGET_OWNER: Final = 2
+    """The member only spends its budget."""
+
+
 class DUE:
     """The prefixes of the members of ZSET `due`. A bare id is a task that becomes ready."""
 

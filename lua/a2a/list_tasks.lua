@@ -12,18 +12,21 @@ Returns  {cursor, {id, context, state, version, since_ms, wait}, ...}
          since_ms  0 before its first transition
          wait      of a suspended task, as in tasks/lib/suspend; else ""
 
-It reads only the first line of each record, so large results cost nothing. Tasks that are gone or unreadable are left out.
+It reads only the first line of each record, so large results cost nothing. Tasks that are gone or
+unreadable are left out.
 ]]
 local page = redis.call('ZSCAN', KEYS[1] .. 'a2a:tasks:' .. ARG.owner, ARG.cursor, 'COUNT', 100)
 local reply = { page[1] }
 for at = 1, #page[2], 2 do
-  local id, context = string.sub(page[2][at], 1, 22), string.sub(page[2][at], 23)
+  local id = string.sub(page[2][at], 1, LENGTH.ID)
+  local context = string.sub(page[2][at], LENGTH.ID + 1)
   local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 99)
   local state, version =
-    string.match(type(status) == 'string' and status or '', '^([qrsdwpfc])(%d+)')
+    string.match(type(status) == 'string' and status or '', '^([' .. STATES.ALL .. '])(%d+)')
   if state then
     local since = string.match(status, '^%w+ %d+ %d+ %d+ (%d+)') or '0'
-    local wait = state == 'p' and redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    local wait = state == STATE.SUSPENDED
+      and redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
     reply[#reply + 1] =
       { id, context, state, version, since, type(wait) == 'string' and wait or '' }
   end

@@ -1,5 +1,5 @@
 --[[
-a2a/reserve_task: decides the id of the task that an A2A message starts, and adds it to its owner's list.
+a2a/reserve_task: decides the id of the task that an A2A message starts, and lists it for its owner.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,12 +11,15 @@ ARGV[5]  keep_ms   for how long a repeated message is recognised
 
 Returns  the id: the new one, or that of an earlier call for this message
 
-The caller then enqueues the task with this id. If it dies before, the list has an entry without a task, which
-a2a/list_tasks skips. Each call examines a few entries, and removes those whose task is gone.
+The caller then enqueues the task with this id. If it dies before, the list has an entry without a
+task, which a2a/list_tasks skips. Each call examines a few entries, and removes those whose task is
+gone.
 ]]
 --- @include lib/clock
-local LIST_KEEP_MS, EXAMINED = 30 * 86400000, 4
-local list, message = KEYS[1] .. 'a2a:tasks:' .. ARG.owner, KEYS[1] .. 'a2a:message:' .. ARG.message
+local LIST_KEEP_MS = 30 * 86400000
+local EXAMINED = 4
+local list = KEYS[1] .. 'a2a:tasks:' .. ARG.owner
+local message = KEYS[1] .. 'a2a:message:' .. ARG.message
 local known = redis.call('GET', message)
 local id = known or ARG.id
 redis.call('ZADD', list, now, id .. ARG.context)
@@ -25,7 +28,7 @@ if not known then redis.call('SET', message, id, 'PX', ARG.keep_ms) end
 
 for _, entry in ipairs(redis.call('ZRANDMEMBER', list, EXAMINED)) do
   local is_old = tonumber(redis.call('ZSCORE', list, entry)) < now - tonumber(ARG.keep_ms)
-  if is_old and redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(entry, 1, 22)) == 0 then
+  if is_old and redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(entry, 1, LENGTH.ID)) == 0 then
     redis.call('ZREM', list, entry)
   end
 end

@@ -18,7 +18,7 @@ tasks/send_signal would resume the tasks of all callers.
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
 local message = KEYS[1] .. 'a2a:message:' .. ARG.message
--- first, as Redis allows it at maxmemory: input lets a task end
+-- A full Redis allows this write, and then all later ones. Input lets a task end.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('EXISTS', message) == 1 then return 1 end
 

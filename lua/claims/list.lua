@@ -10,8 +10,9 @@ Returns  {cursor, {member, claimant, ...}}
 ]]
 --- @include lib/clock
 --- @include tasks/lib/claim_holder
-local page, found =
-  redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500), {}
+local page =
+  redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500)
+local found = {}
 for i = 1, #page[2], 2 do
   local holder, is_worker = holder_of(page[2][i])
   if holder and not is_worker and tonumber(page[2][i + 1]) > now then

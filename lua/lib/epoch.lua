@@ -1,14 +1,16 @@
 --[[
 lib/epoch: refuses writes of a leader that was replaced.
 
-STRING epoch on each shard holds the lowest epoch that may write there; it only grows. A new leader publishes its
-epoch to every shard before it acts, so later writes of a predecessor that was paused have no effect.
+STRING epoch on each shard holds the lowest epoch that may write there; it only grows. A new leader
+publishes its epoch to every shard before it acts, so later writes of a predecessor that was paused
+have no effect.
 
-STRING epoch-server names the server that stored it. Any other server (a promoted replica, or this one after a
-restart) may have missed elections. Epochs follow the clock, so it raises the epoch to the present time: that refuses
-all leaders that were elected before, until one is elected anew.
+STRING epoch-server names the server that stored it. Any other server (a promoted replica, or this
+one after a restart) may have missed elections. Epochs follow the clock, so it raises the epoch to
+the present time: that refuses all leaders that were elected before, until one is elected anew.
 
-On a shard that is bound to a consensus store, only the epoch that supervisor/confirm_leader has stored may write.
+On a shard that is bound to a consensus store, only the epoch that supervisor/confirm_leader has
+stored may write.
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/election_mode

@@ -1,8 +1,8 @@
 --[[
 lib/leader_event: writes an event that is not about a task's transition, with a leader's epoch.
 
-Each is an entry of its own, because subjects are names of any length, which lib/event would shorten. If the
-stream's key holds somebody else's data, the event is lost and the work goes on.
+Each is an entry of its own, because subjects are names of any length, which lib/event would
+shorten. If the stream's key holds somebody else's data, the event is lost and the work goes on.
 ]]
 --- @include lib/event
 local function add_leader_event(epoch, kind, subject, detail)
@@ -13,7 +13,7 @@ local function add_leader_event(epoch, kind, subject, detail)
     '~',
     EVENT_ENTRIES_MAX,
     '*',
-    'e',
+    ENTRY_FIELD.EVENTS,
     kind .. ' - - ' .. detail .. '\n' .. subject .. ',1,' .. epoch
   )
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. kind, 1)

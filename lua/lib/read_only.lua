@@ -1,8 +1,8 @@
 --[[
 lib/read_only: refuses new work while STRING read-only exists.
 
-supervisor/set_read_only writes it. Enqueues, unless they are forced, and claims check it first. Heartbeats, finishes,
-releases, cancels and all reads go on.
+supervisor/set_read_only writes it. Enqueues, unless they are forced, and claims check it first.
+Heartbeats, finishes, releases, cancels and all reads go on.
 ]]
 -- Returns the error for a caller that wants new work, or nil. An enqueue passes its argument
 -- `on_full`, which ends with "!" if the enqueue is forced.

@@ -3,8 +3,8 @@ limits/get: returns limits with their current state.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         slots to look at, "<limit>" or "<limit>:<key>"; none: it returns only {slot, ...}, up to 1,000
-                   of those that are set, paused, or have tasks waiting
+ARGV[1...] slots   to look at, "<limit>" or "<limit>:<key>"; none: it returns only {slot, ...}, up
+                   to 1,000 of those that are set, paused, or have tasks waiting
 
 Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wake_ms}, ...}
          own       1 when a limit of just that name is set, else 0

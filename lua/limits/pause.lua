@@ -8,12 +8,14 @@ ARGV[2]  ms        from now; 0 ends the pause; -1 for no end
 
 Returns  how long it is paused now, in milliseconds; -1 for no end
 
-Running tasks continue. A longer pause is not shortened, except by 0. Waiting tasks are ready again when it is over; if
-it was ended by 0, those of other keys need limits/release_waiting.
+Running tasks continue. A longer pause is not shortened, except by 0. Waiting tasks are ready again
+when it is over; if it was ended by 0, those of other keys need limits/release_waiting.
 ]]
 --- @include tasks/lib/finalize_task
-local slot, ms = ARG.slot, tonumber(ARG.ms)
--- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+local slot = ARG.slot
+local ms = tonumber(ARG.ms)
+-- A full Redis allows this write, and then all later ones. An operator must be able to act when
+-- Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'pauses')
 if ms == 0 then
   get_limits().resume(slot)

@@ -10,8 +10,9 @@ Returns  {cursor}
 ]]
 --- @include tasks/lib/finalize_task
 --- @include lib/pages
-local name, state = ARG.name, read_cursor(ARG.cursor)
--- first, as Redis allows it at maxmemory: a full Redis must be able to drain
+local name = ARG.name
+local state = read_cursor(ARG.cursor)
+-- A full Redis allows this write, and then all later ones. A full Redis must be able to drain.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, function(slot)
   if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then

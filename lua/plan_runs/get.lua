@@ -4,9 +4,10 @@ plan_runs/get: returns the tasks and flows that were started for items of a plan
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      its name
-ARGV[2...]         items, at most 100
+ARGV[2...] items   at most 100
 
-Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left}, ...}  for those that have a run
+Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left}, ...}  for those that
+         have a run
          entry, outcome      see plan_runs/lib/plan_runs
          status, progress    of a task: the first bytes of its record, and what it has reported
          due_ms              when a delayed task becomes ready
@@ -19,14 +20,14 @@ local function text_of(value)
 end
 
 local reply = {}
-for i = 2, #ARGV do
-  local id, entry = run_of(ARGV[i])
+for i = ARG_INDEX.items, #ARGV do
+  local id, entry = run_of(ARG.plan, ARGV[i])
   if id then
     local flow = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. id, 'state', 'total', 'left')
     reply[#reply + 1] = {
       ARGV[i],
       entry,
-      text_of(redis.call('HGET', runs_key, id)),
+      text_of(redis.call('HGET', runs_key(ARG.plan), id)),
       text_of(redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 400)),
       text_of(redis.pcall('GET', KEYS[1] .. 'progress:' .. id)),
       text_of(redis.pcall('ZSCORE', KEYS[1] .. 'due', id)),

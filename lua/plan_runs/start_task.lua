@@ -10,7 +10,8 @@ ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
 ARGV[5]  on_full   as in tasks/enqueue
 ARGV[6...] groups  as in tasks/enqueue, with one task without a unique key
 
-Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
+Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing
+                          was changed
          {"no-plan"}      the plan was deleted
          {"no-item"}      this incarnation of the item was removed
          else as tasks/enqueue
@@ -18,8 +19,11 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
 --- @include plan_runs/lib/plan_runs
-local refused = refuse_start(ARG.item, ARG.replaces, ARG.entry) or read_only_error(ARG.on_full)
+local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
+  or read_only_error(ARG.on_full)
 if refused then return refused end
 local answer = create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups))
-if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then store_run(ARG.item, ARG.entry, now) end
+if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then
+  store_run(ARG.plan, ARG.item, ARG.entry, now)
+end
 return answer

@@ -1,14 +1,15 @@
 --[[
 rq/claim: takes the next job from RQ's queues, makes its task and claims it.
 
-KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use RQ's keys, so they need one server
+KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use RQ's keys, so they
+                   need one server
 
 ARGV[1]  claimant  as in tasks/claim
 ARGV[2]  id        for the new task; it is also the nonce of tasks/claim
 ARGV[3]  lease_ms  as in tasks/claim
 ARGV[4]  jobs      prefix of RQ's key of a job
 ARGV[5]  suspended RQ's key that `rq suspend` sets
-ARGV[6...]         queues in order of preference, each:
+ARGV[6...] queues  in order of preference, each:
          spec        the spec line of its tasks
          name        its name in RQ
          list        RQ's key of its job ids
@@ -17,17 +18,21 @@ ARGV[6...]         queues in order of preference, each:
 Returns  {{id, record} or {}, suspended, empty, dropped, not_lists}
          suspended  1 while RQ is suspended
          empty      the lists that are empty, on which the caller may block
-         dropped    the ids that were removed because their job has expired or was deleted, at most 100
+         dropped    the ids that were removed because their job has expired or was deleted, at most
+                    100
          not_lists  the keys that should be lists, and hold another type
 
-Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's started registry at
-once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
+Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's
+started registry at once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the
+field coordq_task.
 ]]
 local function claim()
   --- @include tasks/lib/finalize_task
   --- @include tasks/lib/promote
   --- @include tasks/lib/grant_claims
-  local DROPPED_MAX, DESCRIPTION_MAX, STARTED_S = 100, 200, 90
+  local DROPPED_MAX = 100
+  local DESCRIPTION_MAX = 200
+  local STARTED_S = 90
   local empty, dropped, not_lists = {}, {}, {}
 
   -- Cuts a text without splitting a UTF-8 character.
@@ -44,16 +49,17 @@ local function claim()
 
   local function create_task(job_id, spec, name, started)
     local key = ARG.jobs .. job_id
-    local fields = redis.pcall('HMGET', key, 'description', 'enqueued_at', 'coordq_task')
+    local description, enqueued_at, last_task =
+      unpack(redis.pcall('HMGET', key, 'description', 'enqueued_at', 'coordq_task'))
     local args = cjson.encode({
       job = job_id,
       queue = name,
-      description = shorten(fields[1] or ''),
-      enqueued_at = shorten(fields[2] or ''),
+      description = shorten(description or ''),
+      enqueued_at = shorten(enqueued_at or ''),
     })
-    local task = parse_record('q1\n' .. spec .. '\n' .. args)
+    local task = parse_record(STATE.READY .. '1\n' .. spec .. '\n' .. args)
     task.id = ARG.id
-    delete_dead_letter(fields[3])
+    delete_dead_letter(last_task)
     redis.pcall('HSET', key, 'status', 'started', 'coordq_task', task.id)
     redis.call('PERSIST', key) -- its ttl limits the time in the queue only
     redis.pcall('ZADD', started, math.floor(now / 1000) + STARTED_S, job_id .. ':' .. task.id)
@@ -79,7 +85,7 @@ local function claim()
   end
 
   local function next_task()
-    for at = 6, #ARGV, 4 do
+    for at = ARG_INDEX.queues, #ARGV, 4 do
       local queue, name = string.match(ARGV[at], '^([^ ]+) ([^ ]+)')
       if not get_queue_settings(queue).paused then
         local task = choose_tasks(queue, ' ' .. name .. ' ', 1, ARG.claimant)[1]

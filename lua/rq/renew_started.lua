@@ -8,12 +8,13 @@ ARGV[2]  started   RQ's key of a queue's started registry
 
 Returns  how many entries were renewed; call again if that is above 0
 
-RQ fails a job whose entry has expired. So each of the 200 oldest entries that expires within 30 s gets another 90 s, if
-its job has an unfinished task.
+RQ fails a job whose entry has expired. So each of the 200 oldest entries that expires within 30 s
+gets another 90 s, if its job has an unfinished task.
 ]]
 --- @include lib/clock
 --- @include tasks/lib/record
-local now_s, renewed = math.floor(now / 1000), 0
+local now_s = math.floor(now / 1000)
+local renewed = 0
 for _, entry in ipairs(redis.call('ZRANGEBYSCORE', ARG.started, 0, now_s + 30, 'LIMIT', 0, 200)) do
   local id = redis.pcall('HGET', ARG.jobs .. string.match(entry, '^[^:]*'), 'coordq_task')
   local task = type(id) == 'string' and load_record(id)

@@ -13,15 +13,18 @@ ARGV[7]  words     the occurrence in words, for events
 ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
 ARGV[10] policy    which missed occurrences run: skip | one | all
-ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see tasks/lib/create_tasks for reject-now
+ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see
+                   tasks/lib/create_tasks for reject-now
 ARGV[12...] groups the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it
-         {"skipped", why}    nothing was enqueued, and the schedule continues with the next occurrence
-         {"waiting", id}     the occurrence stays due, because that run has not ended; only under the policy all
+         {"skipped", why}    nothing was enqueued, and the schedule continues with the next
+                             occurrence
+         {"waiting", id}     the occurrence stays due, because that run has not ended; only under
+                             the policy all
          {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
-         {"changed"}         the schedule, or what is due, is not as the caller read it: nothing was changed; so
-                             no occurrence runs twice, whoever else leads or has led
+         {"changed"}         the schedule, or what is due, is not as the caller read it: nothing was
+                             changed; so no occurrence runs twice, whoever else leads or has led
 
          an error DEPOSED <epoch>: a newer leader was seen; STOPPED <who and why>: the fleet is
          read-only, see lib/read_only. Nothing was changed
@@ -36,7 +39,10 @@ A run by hand ignores pauses and earlier runs.
 --- @include tasks/lib/create_tasks
 local RUNS_MAX = 20
 local UNCHECKED_MAX_MS = 2000 -- a scheduler looks at a due schedule every second
-local epoch, name, words, missed = ARG.epoch, ARG.name, ARG.words, tonumber(ARG.missed)
+local epoch = ARG.epoch
+local name = ARG.name
+local words = ARG.words
+local missed = tonumber(ARG.missed)
 local manual = ARG.due_ms == ''
 local group = read_groups(ARGV, ARG_INDEX.groups)[1]
 local id = group and group.values[group.first]
@@ -50,7 +56,7 @@ local function live_runs(runs)
   local live = {}
   for run in string.gmatch(runs, '%d+ (%w+) [^\n]*') do
     local task = load_record(run)
-    if task and not string.find('sfc', task.state, 1, true) then live[#live + 1] = task end
+    if task and not string.find(STATES.ENDED, task.state, 1, true) then live[#live + 1] = task end
   end
   return live
 end
@@ -79,10 +85,12 @@ local function skip(why)
 end
 
 local function record_run(runs)
-  local lines, amount = ARG.slot_ms .. ' ' .. id .. ' - ' .. now, 1
+  local lines = ARG.slot_ms .. ' ' .. id .. ' - ' .. now
+  local amount = 1
   for line in string.gmatch(runs, '[^\n]+') do
     if amount < RUNS_MAX then
-      lines, amount = lines .. '\n' .. line, amount + 1
+      lines = lines .. '\n' .. line
+      amount = amount + 1
     end
   end
   redis.call('HSET', key, 'runs', lines, 'last', manual and now or ARG.slot_ms)
@@ -96,7 +104,8 @@ local function cancel_all(tasks)
   flush_changes()
 end
 
--- Returns the time up to which occurrences count as missed: when a scheduler last came back after an absence.
+-- Returns the time up to which occurrences count as missed: when a scheduler last came back after
+-- an absence.
 local function update_missed_until(slot)
   local facts = redis.call('HMGET', key, 'checked', 'missed_until')
   local was_absent = now - math.max(slot, tonumber(facts[1] or 0) or 0) > UNCHECKED_MAX_MS
@@ -105,8 +114,9 @@ local function update_missed_until(slot)
   return missed_until
 end
 
--- Whether the occurrence waits for a run that has not ended. A missed one is never skipped. Besides, a run that was
--- enqueued late gets as much time as it would have had, before it counts as overlapping.
+-- Whether the occurrence waits for a run that has not ended. A missed one is never skipped.
+-- Besides, a run that was enqueued late gets as much time as it would have had, before it counts as
+-- overlapping.
 local function must_wait(runs, run)
   local slot = tonumber(ARG.slot_ms)
   local was_missed = slot <= update_missed_until(slot)

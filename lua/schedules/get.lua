@@ -8,9 +8,12 @@ ARGV[2]  name      the one, else ""
 ARGV[3]  offset    how many to skip
 ARGV[4]  limit     how many at most
 
-Returns  {now_ms, next_ms, schedule, ...}: the time, when the next one is due that is not yet (inf: none), and for
-         each {name, next_ms, fields of its HASH, states}. fields is "" when the key holds something else; states
-         has a letter for each of the stored runs: the state in its record now, - when that is gone; it is ""
+Returns  {now_ms, next_ms, schedule, ...}: the time, when the next one is due that is not yet (inf:
+         none), and for
+         each {name, next_ms, fields of its HASH, states}. fields is "" when the key holds something
+           else; states
+         has a letter for each of the stored runs: the state in its record now, - when that is gone;
+           it is ""
          unless which is one
 ]]
 --- @include lib/clock
@@ -28,7 +31,8 @@ local function states_of(fields)
   return states
 end
 
-local all, scores = KEYS[1] .. 'schedules', nil
+local all = KEYS[1] .. 'schedules'
+local scores
 if ARG.which == 'one' then
   local score = redis.call('ZSCORE', all, ARG.name)
   scores = score and { ARG.name, score } or {}

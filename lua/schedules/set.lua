@@ -7,22 +7,26 @@ ARGV[1]  name      the schedule
 ARGV[2]  seen      the version that is replaced; 0: there is none
 ARGV[3]  what      its definition: JSON, see coordq/work/schedules/model.py
 ARGV[4]  anchor    what intervals count from: milliseconds since 1970
-ARGV[5]  next      the first occurrence, milliseconds since 1970, or inf: none, because it is paused or over
+ARGV[5]  next      the first occurrence, milliseconds since 1970, or inf: none, because it is paused
+                   or over
 ARGV[6]  paused    1 or 0
 ARGV[7]  seen_next the next occurrence as the caller read it, or inf
-ARGV[8]  kept      "<now_ms> <occurrence_ms> ...": those that are due and have not fired; "" for none
+ARGV[8]  kept      "<now_ms> <occurrence_ms> ...": those that are due and have not fired; "" for
+                   none
 
 Returns  {"ok", version}       also when an earlier call did it
-         {"changed", version}  somebody has changed or fired it; 0: it was deleted. Nothing was changed
+         {"changed", version}  somebody has changed or fired it; 0: it was deleted. Nothing was
+                               changed
 
-ZSET schedules ranks names by their next occurrence. HASH schedule:<name>: version, what, anchor, paused, added, kept;
-checked, missed_until (see schedules/fire);
-fired, skipped, missed (how often); last (occurrence), note (why one was skipped last), runs (the last ones, a line
-each, see tasks/lib/finalize_task). A new definition keeps the history.
+ZSET schedules ranks names by their next occurrence. HASH schedule:<name>: version, what, anchor,
+paused, added, kept; checked, missed_until (see schedules/fire); fired, skipped, missed (how often);
+last (occurrence), note (why one was skipped last), runs (the last ones, a line each, see
+tasks/lib/finalize_task). A new definition keeps the history.
 ]]
 --- @include lib/layout
 --- @include lib/clock
-local name, seen = ARG.name, tonumber(ARG.seen)
+local name = ARG.name
+local seen = tonumber(ARG.seen)
 local key = KEYS[1] .. 'schedule:' .. name
 local facts = redis.call('HMGET', key, 'version', 'what', 'anchor', 'paused')
 local version = tonumber(facts[1] or 0) or 0

@@ -4,7 +4,7 @@ shards/apply_outbox: applies the entries of another shard's outbox, each once.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    the other shard
-ARGV[2...]         entries, as shards/read_outbox returned them there
+ARGV[2...] entries  as shards/read_outbox returned them there
 
 Returns  {applied, {problem, ...}}
          applied   the number of the last of these entries
@@ -15,7 +15,7 @@ local PROBED_MS = 60000
 local handlers = {}
 
 local function has_ended(task)
-  return string.find('sfc', task.state, 1, true)
+  return string.find(STATES.ENDED, task.state, 1, true)
 end
 local function is_waiting(task)
   return task and (task.state == STATE.WAITING or task.state == STATE.SUSPENDED)
@@ -23,7 +23,7 @@ end
 
 -- Waits: see shards/lib/remote_waits
 
--- Returns a task, or the last of its alternatives that has taken over.
+-- Returns a task, or the last of its fallbacks that has taken over.
 local function load_current(id)
   local task = load_record(id)
   for _ = 1, 100 do
@@ -37,9 +37,16 @@ end
 
 -- again: "1" when the edge should be there already.
 function handlers.watch(parent, child, policy, again)
-  local task, edge = load_current(parent), child .. 'a' .. policy .. '@' .. parent
+  local task = load_current(parent)
+  local edge = child .. EDGE_ON.ALWAYS .. policy .. EDGE_MARK.REMOTE .. parent
   if not task or has_ended(task) then
-    return send_to_shard(child, 'ended', parent, child, task and get_flows().ending_of(task) or 'c')
+    return send_to_shard(
+      child,
+      'ended',
+      parent,
+      child,
+      task and get_flows().ending_of(task) or ENDING.CANCELLED
+    )
   end
   if again == '1' and redis.call('LPOS', KEYS[1] .. 'children:' .. task.id, edge) then return end
   get_waits().add_child(task, edge)
@@ -47,7 +54,10 @@ function handlers.watch(parent, child, policy, again)
 end
 
 function handlers.unwatch(parent, child)
-  get_waits().remove_edge(parent, child .. 'aw@' .. parent)
+  get_waits().remove_edge(
+    parent,
+    child .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME .. EDGE_MARK.REMOTE .. parent
+  )
 end
 
 function handlers.ended(parent, child, ended)
@@ -55,25 +65,20 @@ function handlers.ended(parent, child, ended)
   if edge then get_flows().fire_remote(parent, ended, edge) end
 end
 
--- behind: ids, each of which waits for the next; `child` waits for the first, and the search began at the last.
+-- behind: ids, each of which waits for the next; `child` waits for the first, and the search began
+-- at the last.
 function handlers.probe(child, behind, search)
-  local origin = string.sub(behind, -22)
-  if redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, 22)) == 0 then
-    return
-  end
-  if not is_waiting(load_record(child)) then return end
+  local origin = string.sub(behind, -LENGTH.ID)
   if
-    not redis.call(
-      'SET',
-      KEYS[1] .. 'probed:' .. search .. origin .. child,
-      1,
-      'NX',
-      'PX',
-      PROBED_MS
-    )
+    redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, LENGTH.ID))
+    == 0
   then
     return
   end
+  if not is_waiting(load_record(child)) then return end
+  local probed_key = KEYS[1] .. 'probed:' .. search .. origin .. child
+  local is_first_visit = redis.call('SET', probed_key, 1, 'NX', 'PX', PROBED_MS)
+  if not is_first_visit then return end
   local path = child == origin and { child }
     or get_waits().find_path(
       child,
@@ -94,7 +99,12 @@ end
 -- What a task of another shard needs or has spawned: see tasks/lib/retention and tasks/lib/spawn
 
 function handlers.keep(id, holder, score)
-  get_retention().need({ id = holder, flags = 'd' }, id, false, score == '2')
+  get_retention().need(
+    { id = holder, flags = FLAG.NEEDS_OTHERS },
+    id,
+    false,
+    tonumber(score) == NEEDED_AS.BUDGET_OWNER
+  )
 end
 
 function handlers.forget(holder)
@@ -102,9 +112,10 @@ function handlers.forget(holder)
   get_retention().review(holder)
 end
 
--- See bus/lib/publish_deduplication. The review answers with `forget` if the task has ended meanwhile.
+-- See bus/lib/publish_deduplication. The review answers with `forget` if the task has ended
+-- meanwhile.
 function handlers.published(id, message_id)
-  get_retention().need(load_record(id) or { id = id, flags = 'd' }, message_id, false)
+  get_retention().need(load_record(id) or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, false)
   get_retention().review(id)
 end
 
@@ -142,16 +153,19 @@ local function apply(text)
   propagate_completions()
 end
 
-local numbers, problems, number = KEYS[1] .. 'outbox-numbers', {}, '0'
--- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+local numbers = KEYS[1] .. 'outbox-numbers'
+local problems = {}
+local number = '0'
+-- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
+-- Redis is full.
 redis.call('PERSIST', numbers)
 local last = tonumber(redis.call('HGET', numbers, ARG.source) or 0) or 0
-last = last < 2 * now_us and last or 0
-for at = 2, #ARGV do
+last = last < 2 * now_us and last or 0 -- a damaged number must not block all entries
+for at = ARG_INDEX.entries, #ARGV do
   number = string.match(ARGV[at], '%d+')
   if tonumber(number) > last then
-    local fine, problem = pcall(apply, ARGV[at])
-    if not fine then
+    local success, problem = pcall(apply, ARGV[at])
+    if not success then
       problem = type(problem) == 'table' and problem.err or tostring(problem)
       problems[#problems + 1] = string.sub(ARGV[at], 1, 200) .. ': ' .. problem
     end

@@ -9,21 +9,26 @@ ARGV[3]  version   freeze: above that of every shard; grant: that of the freeze
 ARGV[4]  tasks     the share to grant
 ARGV[5]  bytes     the share to grant
 
-Returns  {version, tasks, bytes, high, low, max_bytes}  what waits on this shard, and the bounds of the whole queue
+Returns  {version, tasks, bytes, high, low, max_bytes}  what waits on this shard, and the bounds of
+         the whole queue
          {}        another caller has come between: nothing was changed
 
-A caller freezes all shards, and then grants them what is free. A later freeze makes its remaining grants void, so the
-shares never add up to more than the bounds. Shard 0 is frozen first and granted last; in between it refuses other
-callers for up to a second, so that they do not keep interrupting each other.
+A caller freezes all shards, and then grants them what is free. A later freeze makes its remaining
+grants void, so the shares never add up to more than the bounds. Shard 0 is frozen first and granted
+last; in between it refuses other callers for up to a second, so that they do not keep interrupting
+each other.
 ]]
 --- @include tasks/lib/queue
 --- @include shards/lib/backlog_share
 local LOCK_MS = 1000
-local action, name, version = ARG.action, ARG.queue, tonumber(ARG.version)
-local share, settings =
-  get_share(name) or { version = 0, locked_until = 0 }, get_queue_settings(name)
+local action = ARG.action
+local name = ARG.queue
+local version = tonumber(ARG.version)
+local share = get_share(name) or { version = 0, locked_until = 0 }
+local settings = get_queue_settings(name)
 local tasks, bytes = backlog_of(name)
-tasks, bytes = math.max(0, tasks), math.max(0, bytes)
+tasks = math.max(0, tasks)
+bytes = math.max(0, bytes)
 if action == 'freeze' then
   local is_locked = share.locked_until > now and share.locked_until <= now + LOCK_MS
   if is_locked or version <= share.version then return {} end

@@ -1,12 +1,12 @@
 --[[
-shards/claim_permitted: claims the tasks that shard 0 has permitted to start, and lets the others wait.
+shards/claim_permitted: claims the tasks that shard 0 has permitted, and lets the others wait.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  as in tasks/claim
 ARGV[2]  nonce     as in tasks/claim
 ARGV[3]  lease_ms  as in tasks/claim
-ARGV[4...]         verdicts of shards/grant_permits; "<id> <ticket> wait -" when shard 0 did not answer
+ARGV[4...] decisions  of shards/grant_permits; "<id> <ticket> wait -" when shard 0 did not answer
 
 Returns  as tasks/claim, without requests
 
@@ -31,7 +31,8 @@ local function apply(id, ticket, what, detail)
     return task
   end
   -- after a crash a task keeps its slots, by the permit that an earlier call has used
-  local is_in_use = not task and has_flag(load_record(id) or { flags = '-' }, 'h')
+  local is_in_use = not task
+    and has_flag(load_record(id) or { flags = FLAG.NONE }, FLAG.HOLDS_SLOTS)
   if (what == 'ok' or detail == '-') and not is_in_use then
     send_to_shard(0, 'release', id, string.format('%.0f', ticket + 1))
   end
@@ -46,12 +47,14 @@ local function apply(id, ticket, what, detail)
   return nil
 end
 
-local reply, waited_ms = find_previous_grant(ARG.claimant, ARG.nonce), nil
+local reply = find_previous_grant(ARG.claimant, ARG.nonce)
+local waited_ms
 if not reply then
-  -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+  -- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
+  -- Redis is full.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local tasks = {}
-  for at = 4, #ARGV do
+  for at = ARG_INDEX.decisions, #ARGV do
     tasks[#tasks + 1] = apply(string.match(ARGV[at], '^(%w+) (%d+) (%S+) (%S+)$'))
   end
   reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))

@@ -1,12 +1,13 @@
 --[[
-shards/grant_permits: decides whether tasks of another shard may start, and charges their limits; shard 0 only.
+shards/grant_permits: decides on shard 0 whether tasks of another shard may start, and charges them.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         requests, as tasks/claim or tasks/finish returned them; see limits/lib/shared_limits
+ARGV[1...] requests  as tasks/claim or tasks/finish returned them; see limits/lib/shared_limits
 
-Returns  {verdict, ...}  for shards/claim_permitted, each "<id> <ticket> <what>", where what is
-         "ok <flags>"      it may start, with these flags of limits/lib/limit_state; also when an earlier call decided so
+Returns  {decision, ...}  for shards/claim_permitted, each "<id> <ticket> <what>", where what is
+         "ok <flags>"      it may start, with these flags of limits/lib/limit_state; also when an
+                           earlier call decided so
          "wait <slot>"     that limit refuses it, and will invite it
          "skipped <slot>", "gave-way <slot>"  the policy of that limit cancels it
          "stale -"         a later request for this task has a permit
@@ -24,14 +25,15 @@ local function decide(task)
   return get_admission().admit_remote(task)
 end
 
--- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+-- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
+-- Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 promote() -- tasks that have waited come first
-local verdicts = {}
-for at = 1, #ARGV do
+local decisions = {}
+for at = ARG_INDEX.requests, #ARGV do
   local task = shared.parse_request(ARGV[at])
-  verdicts[at] = task.id .. ' ' .. task.ticket .. ' ' .. decide(task)
+  decisions[at] = task.id .. ' ' .. task.ticket .. ' ' .. decide(task)
   shared.announce_wake_time(task)
 end
 flush_changes()
-return verdicts
+return decisions

@@ -17,7 +17,7 @@ local position = redis.call(
   '~',
   EVENT_ENTRIES_MAX,
   '*',
-  'e',
+  ENTRY_FIELD.EVENTS,
   ARG.event .. ' - - ' .. ARG.detail .. '\n' .. ARG.subject
 )
 redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. ARG.event, 1)

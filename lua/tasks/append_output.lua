@@ -5,17 +5,18 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim; output of any other is refused
 ARGV[2]  progress  JSON, or "" for none
-ARGV[3...]         log lines, oldest first, at most 200
+ARGV[3...] lines   of the log, oldest first, at most 200
 
 Returns  1 stored, 0 the claim is no longer held: nothing was changed
 
 The log keeps the last LINES_MAX lines; log and progress expire a day after the last output.
-Progress is also an event, with its JSON as the detail, while a group of the bus subscribes to task.progress.
+Progress is also an event, with its JSON as the detail, while a group of the bus subscribes to
+task.progress.
 ]]
 local LINES_MAX = 1000
 local KEPT_MS = 86400000
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
-local id = string.sub(ARG.member, 1, 22)
+local id = string.sub(ARG.member, 1, LENGTH.ID)
 if ARG.progress ~= '' then
   local key = KEYS[1] .. 'progress:' .. id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
@@ -29,9 +30,9 @@ if ARG.progress ~= '' then
     write_events()
   end
 end
-if #ARGV > 2 then
+if #ARGV >= ARG_INDEX.lines then
   local key = KEYS[1] .. 'log:' .. id
-  redis.call('RPUSH', key, unpack(ARGV, 3))
+  redis.call('RPUSH', key, unpack(ARGV, ARG_INDEX.lines))
   redis.call('LTRIM', key, -LINES_MAX, -1)
   redis.call('PEXPIRE', key, KEPT_MS)
 end

@@ -8,21 +8,23 @@ ARGV[2]  reason    why, for its record
 ARGV[3]  state     "" or the letter of a state: an unfinished task in another one counts as missing
 
 Returns  {"cancelled"}          it was not running, and has ended
-         {"requested", worker}  it is running: its worker was told, and is reminded by each tasks/heartbeat
+         {"requested", worker}  it is running: its worker was told, and is reminded by each
+                                tasks/heartbeat
          {"ended", state}       it had ended already: nothing was changed
          {"missing"}
          {"foreign"}            its record was not written by coordq
-         The first two end with "more" when work may be left, which tasks/promote_due and every claim continue.
+         The first two end with "more" when work may be left, which tasks/promote_due and every
+           claim continue.
 ]]
 --- @include tasks/lib/finalize_task
 local id = ARG.id
--- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+-- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' }
 end
-if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } end
+if string.find(STATES.ENDED, task.state, 1, true) then return { 'ended', task.state } end
 if ARG.state ~= '' and ARG.state ~= task.state then return { 'missing' } end
 local answer = cancel_task(task, ARG.reason)
 flush_changes()

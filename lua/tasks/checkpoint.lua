@@ -9,14 +9,18 @@ ARGV[3]  steps     keep | forget: whether the next attempt gets the results of t
 
 Returns  1 stored, 0 the claim is no longer held: nothing was changed
 
-Each checkpoint replaces the one before. Every later attempt gets it, also after a requeue. It is deleted when the
-task succeeds, or with its record.
+Each checkpoint replaces the one before. Every later attempt gets it, also after a requeue. It is
+deleted when the task succeeds, or with its record.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/checkpoints
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
-local task = load_record(string.sub(ARG.member, 1, 22))
-if not task or task.state ~= STATE.RUNNING or task.fence ~= string.sub(ARG.member, 24) then
+local task = load_record(string.sub(ARG.member, 1, LENGTH.ID))
+if
+  not task
+  or task.state ~= STATE.RUNNING
+  or task.fence ~= string.sub(ARG.member, LENGTH.ID + 2)
+then
   return 0
 end
 if ARG.steps == 'forget' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id) end

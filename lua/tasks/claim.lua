@@ -5,21 +5,25 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  <worker>/<child>:<fetcher>; the part before ':' becomes the record's worker
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large or limited, see tasks/lib/grant_claims
+ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large or limited, see
+                   tasks/lib/grant_claims
 ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
-ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and 2,000 pairs
-ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
-                   #<code version>, see tasks/lib/reroute
+ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and
+                   2,000 pairs
+ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the
+                   first may be #<code version>, see tasks/lib/reroute
 
 Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it
          next_due_ms  from now until something is due, -1 when nothing is scheduled
-         more         1 when there may be more for this claimant right now; -1 when tasks may be held back until
-                      next_due_ms
-         routes       how many routes with requirements there are: when this changes, read them again
-         waited_ms    for how long the task in the middle was ready; -1 without tasks, and in a repeated call
-         request      only on several shards: a task that needs a permit first, see limits/lib/shared_limits; it counts
-                      towards want
+         more         1 when there may be more for this claimant right now; -1 when tasks may be
+                      held back until next_due_ms
+         routes       how many routes with requirements there are: when this changes, read them
+                      again
+         waited_ms    for how long the task in the middle was ready; -1 without tasks, and in a
+                      repeated call
+         request      only on several shards: a task that needs a permit first, see
+                      limits/lib/shared_limits; it counts towards want
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -49,7 +53,8 @@ local function claim()
   --- @include tasks/lib/finalize_task
   --- @include tasks/lib/promote
   --- @include tasks/lib/grant_claims
-  local granted, more = find_previous_grant(ARG.claimant, ARG.nonce), 0
+  local granted = find_previous_grant(ARG.claimant, ARG.nonce)
+  local more = 0
   local next_due, waited_ms
   -- fails here if somebody else's data is in the way, and not when tasks have left their lists
   redis.call('ZCARD', KEYS[1] .. 'lease')

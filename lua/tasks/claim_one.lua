@@ -11,7 +11,8 @@ ARGV[5]  version   as the caller saw it; -1 for any
 
 Returns  {"ok", id, record}
          {"conflict", state, version, worker}  it has changed
-         {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing was changed
+         {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing
+                            was changed
          {"missing"}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
@@ -31,7 +32,8 @@ local version = tonumber(ARG.version)
 if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
   return { 'conflict', task.state, task.version, task.worker }
 end
--- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+-- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
+-- Redis is full.
 redis.call('ZCARD', KEYS[1] .. 'lease')
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if get_limits().any_set() then

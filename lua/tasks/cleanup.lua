@@ -11,7 +11,8 @@ ARGV[5]  queues_at cursor of the queues to continue at, "" to begin
 ARGV[6]  limit     how many dead letters and ended tasks to look at, 1 to 1000
 
 Returns  {dead, events, ended, lists, ended_at, queues_at}
-         dead      dead letters deleted, now or when they are no longer needed; if as many as the limit, there may be more
+         dead      dead letters deleted, now or when they are no longer needed; if as many as the
+                   limit, there may be more
          events    stream entries deleted
          ended     ended tasks removed from the list because their records have expired
          lists     empty ready lists removed from the index
@@ -23,7 +24,7 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local limit = tonumber(ARG.limit)
--- first, as Redis allows it at maxmemory: above all a full Redis must be tidied
+-- A full Redis allows this write, and then all later ones. Above all a full Redis must be tidied.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function delete_old_dead_letters(age_ms)
@@ -43,7 +44,8 @@ local function delete_old_events(age_ms)
 end
 
 local function remove_expired_from_ended(at)
-  local key, removed = KEYS[1] .. 'ended', 0
+  local key = KEYS[1] .. 'ended'
+  local removed = 0
   local ids = redis.call('LRANGE', key, at, at + limit - 1)
   for i, id in ipairs(ids) do
     if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then
@@ -56,7 +58,8 @@ local function remove_expired_from_ended(at)
 end
 
 local function remove_empty_lists(cursor)
-  local state, removed = read_cursor(cursor), 0
+  local state = read_cursor(cursor)
+  local removed = 0
   local stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, function(name, lists)
     return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. name, lists, function(list)
       if
@@ -73,8 +76,8 @@ local function remove_empty_lists(cursor)
   return removed, stopped and cjson.encode(state) or ''
 end
 
-local dead, events =
-  delete_old_dead_letters(tonumber(ARG.dead_ms)), delete_old_events(tonumber(ARG.events_ms))
+local dead = delete_old_dead_letters(tonumber(ARG.dead_ms))
+local events = delete_old_events(tonumber(ARG.events_ms))
 local ended, ended_at = remove_expired_from_ended(tonumber(ARG.ended_at))
 set_work_left(WORK.PER_CALL) -- or deleting dead letters could keep the scan from advancing
 local lists, queues_at = remove_empty_lists(ARG.queues_at)

@@ -3,23 +3,28 @@ tasks/delete_tasks: deletes tasks that have ended, with all that belongs to them
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         ids, at most 500
+ARGV[1...] ids     at most 500
 
 Returns  {deleted, {id, holder, ...}}
          deleted   how many; tasks that have not ended stay
-         holder    the unfinished flow or task, in words, for which that task is kept; see tasks/lib/retention
+         holder    the unfinished flow or task, in words, for which that task is kept; see
+                   tasks/lib/retention
 ]]
 --- @include tasks/lib/finalize_task
--- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+-- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local deleted, kept = 0, {}
+local deleted = 0
+local kept = {}
 for _, id in ipairs(ARGV) do
   local task = load_record(id)
-  local ended = task and string.find('sfc', task.state, 1, true) and not has_flag(task, FLAG.PURGED)
+  local ended = task
+    and string.find(STATES.ENDED, task.state, 1, true)
+    and not has_flag(task, FLAG.PURGED)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
     local holder = get_retention().delete(id, { keep_listed = true })
     if holder then
-      kept[#kept + 1], kept[#kept + 2] = id, holder
+      kept[#kept + 1] = id
+      kept[#kept + 1] = holder
     else
       deleted = deleted + 1
     end

@@ -4,9 +4,11 @@ tasks/emit: sets one chunk of a running task's output, and drops the chunks that
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim; output of any other is refused
-ARGV[2]  serial    counts the calls of this claim; one that is not larger than the last changes nothing
+ARGV[2]  serial    counts the calls of this claim; one that is not larger than the last changes
+                   nothing
 ARGV[3]  step      the id of the step as a JSON string, which is empty outside steps
-ARGV[4]  index     the number of the chunk within its step, from 0; earlier chunks from this number on are dropped
+ARGV[4]  index     the number of the chunk within its step, from 0; earlier chunks from this number
+                   on are dropped
 ARGV[5]  chunk     JSON, or "" to drop only
 ARGV[6]  digest    of the chunk
 ARGV[7]  most      bytes: the oldest items are deleted while the output is larger
@@ -15,61 +17,120 @@ Returns  1 stored, now or by an earlier call; 0 the claim is no longer held
 
 Outside steps, a chunk that equals the one with its index is a replay and changes nothing.
 
-HASH output:<id> lives as long as the record, which gets the flag f:
+HASH output:<id> lives as long as the record, which gets FLAG.HAS_OUTPUT:
   <n>             item n, from 1: [step, index, chunk], or [step, index] for a drop
   last, deleted   the number of the newest item, and of the newest that was deleted
   bytes           the size of the items, each with ITEM_BYTES on top
   call            "<fence> <serial>" of the last call
   n:<step>        how many chunks the step has
-  d:<index>       a digest of each of the first COMPARED_MAX chunks outside steps; later ones count as different
+  d:<index>       a digest of each of the first COMPARED_MAX chunks outside steps; later ones count
+                  as different
 The field o:<step> of checkpoint:<id> tells later runs that the step has emitted.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/checkpoints
 --- @include tasks/lib/output_readers
-local ITEM_BYTES, COMPARED_MAX = 64, 20000
-if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
-local id, fence, step, index, chunk =
-  string.sub(ARG.member, 1, 22), string.sub(ARG.member, 24), ARG.step, ARG.index, ARG.chunk
+local ITEM_BYTES = 64
+local COMPARED_MAX = 20000
+local id = string.sub(ARG.member, 1, LENGTH.ID)
+local fence = string.sub(ARG.member, LENGTH.ID + 2)
 local key = KEYS[1] .. 'output:' .. id
-local found =
-  redis.call('HMGET', key, 'call', 'last', 'deleted', 'bytes', 'n:' .. step, 'd:' .. index)
-local last_fence, serial = string.match(found[1] or '', '^(%d+) (%d+)$')
-if last_fence == fence and tonumber(serial) >= tonumber(ARG.serial) then return 1 end
-local last, deleted, bytes =
-  tonumber(found[2]) or 0, tonumber(found[3]) or 0, tonumber(found[4]) or 0
-local replaces = tonumber(index) < (tonumber(found[5]) or 0)
-local digest = step == '""' and chunk ~= '' and tonumber(index) < COMPARED_MAX and ARG.digest
-if index == '0' and chunk ~= '' then
+local index = tonumber(ARG.index)
+local has_chunk = ARG.chunk ~= ''
+local is_outside_steps = ARG.step == '""'
+local is_compared = is_outside_steps and has_chunk and index < COMPARED_MAX
+
+-- Returns what the hash says about this call, this step and this index.
+local function read_output()
+  local call, last, deleted, bytes, chunks, digest = unpack(
+    redis.call(
+      'HMGET',
+      key,
+      'call',
+      'last',
+      'deleted',
+      'bytes',
+      'n:' .. ARG.step,
+      'd:' .. ARG.index
+    )
+  )
+  local last_fence, last_serial = string.match(call or '', '^(%d+) (%d+)$')
+  return {
+    has_this_call = last_fence == fence and tonumber(last_serial) >= tonumber(ARG.serial),
+    last = tonumber(last) or 0,
+    deleted = tonumber(deleted) or 0,
+    bytes = tonumber(bytes) or 0,
+    chunks_of_step = tonumber(chunks) or 0,
+    digest = digest,
+  }
+end
+
+-- Tells later runs that this step has emitted.
+local function note_emitter(task)
+  local old_flags = task.flags
+  local is_new = save_checkpoint(task, 'o:' .. ARG.step, 1)
+  if is_new then redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1) end
+  add_flag(task, FLAG.HAS_OUTPUT)
+  if task.flags ~= old_flags then redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task)) end
+end
+
+-- Deletes the oldest items while the output is too large. The last two may be of this call, and
+-- stay.
+local function trim(output)
+  local DELETED_MAX = 2000
+  local bytes_max = tonumber(ARG.most)
+  local oldest = {}
+  while output.bytes > bytes_max and output.deleted < output.last - 2 and #oldest < DELETED_MAX do
+    output.deleted = output.deleted + 1
+    local field = string.format('%d', output.deleted)
+    oldest[#oldest + 1] = field
+    output.bytes = output.bytes - redis.call('HSTRLEN', key, field) - ITEM_BYTES
+  end
+  if #oldest > 0 then redis.call('HDEL', key, unpack(oldest)) end
+end
+
+-- Stores the chunk. If it `replaces` earlier ones, an item that drops them comes first.
+local function write_output(output, replaces)
+  local chunks_of_step = has_chunk and index + 1 or index
+  local fields = { 'call', fence .. ' ' .. ARG.serial, 'n:' .. ARG.step, chunks_of_step }
+  local function append(item)
+    output.last = output.last + 1
+    output.bytes = output.bytes + #item + ITEM_BYTES
+    fields[#fields + 1] = string.format('%d', output.last)
+    fields[#fields + 1] = item
+  end
+  if replaces then append('[' .. ARG.step .. ',' .. ARG.index .. ']') end
+  if has_chunk then append('[' .. ARG.step .. ',' .. ARG.index .. ',' .. ARG.chunk .. ']') end
+  if is_compared then
+    fields[#fields + 1] = 'd:' .. ARG.index
+    fields[#fields + 1] = ARG.digest
+  end
+  trim(output)
+  redis.call(
+    'HSET',
+    key,
+    'last',
+    output.last,
+    'deleted',
+    output.deleted,
+    'bytes',
+    output.bytes,
+    unpack(fields)
+  )
+end
+
+if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
+local output = read_output()
+if output.has_this_call then return 1 end
+if index == 0 and has_chunk then
   local task = load_record(id)
   if not task then return 0 end
-  local flags = task.flags
-  if save_checkpoint(task, 'o:' .. step, 1) then
-    redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1)
-  end
-  add_flag(task, FLAG.HAS_OUTPUT)
-  if task.flags ~= flags then redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task)) end
+  note_emitter(task)
 end
-if replaces and digest and digest == found[6] or not replaces and chunk == '' then return 1 end
-local fields =
-  { 'call', fence .. ' ' .. ARG.serial, 'n:' .. step, tonumber(index) + (chunk == '' and 0 or 1) }
-local function set(field, value)
-  fields[#fields + 1], fields[#fields + 2] = field, value
-end
-local function append(item)
-  last, bytes = last + 1, bytes + #item + ITEM_BYTES
-  set(last, item)
-end
-if replaces then append('[' .. step .. ',' .. index .. ']') end
-if chunk ~= '' then append('[' .. step .. ',' .. index .. ',' .. chunk .. ']') end
-if digest then set('d:' .. index, digest) end
-local most, oldest = tonumber(ARG.most), {}
-while bytes > most and deleted < last - 2 and #oldest < 2000 do
-  deleted = deleted + 1
-  oldest[#oldest + 1] = string.format('%d', deleted)
-  bytes = bytes - redis.call('HSTRLEN', key, oldest[#oldest]) - ITEM_BYTES
-end
-if #oldest > 0 then redis.call('HDEL', key, unpack(oldest)) end
-redis.call('HSET', key, 'last', last, 'deleted', deleted, 'bytes', bytes, unpack(fields))
+local replaces = index < output.chunks_of_step
+local is_replay = replaces and is_compared and ARG.digest == output.digest
+local has_nothing_to_drop = not replaces and not has_chunk
+if is_replay or has_nothing_to_drop then return 1 end
+write_output(output, replaces)
 wake_readers(id)
 return 1

@@ -3,8 +3,8 @@ tasks/enqueue: creates up to 500 tasks of one shard.
 
 KEYS[1]  root      prefix of every key of the shard; the script touches nothing outside it
 
-ARGV[1]  on_full   reject (all or nothing) | wait (as many as fit) | force; with a "!" at the end also while
-                   the fleet is read-only, see lib/read_only
+ARGV[1]  on_full   reject (all or nothing) | wait (as many as fit) | force; with a "!" at the end
+                   also while the fleet is read-only, see lib/read_only
 ARGV[2...] groups  of tasks that differ only in id and arguments, each:
          spec        the record's spec line
          queue       its queue

@@ -1,17 +1,20 @@
 --[[
-tasks/enqueue_shedding: creates tasks like tasks/enqueue, and makes room by shedding less urgent ones.
+tasks/enqueue_shedding: creates tasks like tasks/enqueue, and sheds less urgent ones for room.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  on_full   shed or shed-now (see tasks/lib/create_tasks), with a "!" as in tasks/enqueue
 ARGV[2...] groups  as in tasks/enqueue
 
-Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as urgent, so this one
-         was shed itself and is a dead letter. "-" means that the call has shed enough, about 15 tasks: call again
+Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as
+                              urgent, so this one
+         was shed itself and is a dead letter. "-" means that the call has shed enough, about 15
+           tasks: call again
 
-A shed task becomes a dead letter with the reason "shed": the youngest of the least urgent list first, as many as it
-takes to make room for the new one. The first 50 and the last 150 lists of the queue are looked at. Tasks that wait for a
-limit take room as well, and go before others of their priority: a hundred of them are looked at.
+A shed task becomes a dead letter with the reason "shed": the youngest of the least urgent list
+first, as many as it takes to make room for the new one. The first 50 and the last 150 lists of the
+queue are looked at. Tasks that wait for a limit take room as well, and go before others of their
+priority: a hundred of them are looked at.
 ]]
 --- @include lib/layout
 --- @include tasks/lib/ready_lists

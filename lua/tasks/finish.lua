@@ -23,10 +23,11 @@ ARGV[7...] outcomes  of about 256 KiB with their records, each:
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          status    "ok" stored | "duplicate" stored before by this claim |
                    "stale" the claim is no longer held: nothing was changed |
-                   "dependency-cycle", "senseless-wait" for SUSPEND: the task is a dead letter instead
+                   "dependency-cycle", "senseless-wait" for SUSPEND: the task is a dead letter
+                     instead
 
-The members of ZSET lease are id|fence, so being one is the proof of a claim. The first write is a ZREM, which Redis
-allows at maxmemory, and then it allows all that follows in the script.
+The members of ZSET lease are id|fence, so being one is the proof of a claim. The first write is a
+ZREM, which Redis allows at maxmemory, and then it allows all that follows in the script.
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -69,16 +70,20 @@ local function finish()
   local function write_records()
     if #records > 0 then redis.call('MSET', unpack(records)) end
     if #due > 0 then redis.call('ZADD', KEYS[1] .. 'due', unpack(due)) end
-    records, due = {}, {}
+    records = {}
+    due = {}
   end
 
   -- Makes a task ready or scheduled again. `body` is its last error or nil, and `what` the event.
   local function put_back(task, state, delay_ms, body, what)
-    task.state, task.version, task.since, task.worker = state, task.version + 1, now, '-'
+    task.state = state
+    task.version = task.version + 1
+    task.since = now
+    task.worker = '-'
     local size = #records
     records[size + 1] = KEYS[1] .. 't:' .. task.id
     records[size + 2] = format_record(task, store_outcome(task, body))
-    if state == 'd' then
+    if state == STATE.SCHEDULED then
       due[#due + 1] = string.format('%.0f', now + delay_ms)
       due[#due + 1] = task.id
       change_counter(task.queue, 'scheduled', 1)
@@ -86,7 +91,12 @@ local function finish()
     else
       make_ready(task, true)
     end
-    add_event(task.id, what, task, state == 'd' and string.format('%.0f', delay_ms) or '')
+    add_event(
+      task.id,
+      what,
+      task,
+      state == STATE.SCHEDULED and string.format('%.0f', delay_ms) or ''
+    )
   end
 
   local function retry(task, delay_ms, body)

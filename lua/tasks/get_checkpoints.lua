@@ -4,24 +4,29 @@ tasks/get_checkpoints: returns what tasks have stored in earlier runs.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  cursor    where to go on with the first task; 0 to begin
-ARGV[2...]         ids, at most 500
+ARGV[2...] ids     at most 500
 
 Returns  {{field, text, ...}, ...}  per id the HASH of tasks/lib/checkpoints; {} when there is none
 
-When the reply has 256 KiB, the tasks that are not complete get only the fields wait and until, and the field cursor.
-Call again for these, with the cursor of the first.
+When the reply has 256 KiB, the tasks that are not complete get only the fields wait and until, and
+the field cursor. Call again for these, with the cursor of the first.
 ]]
---- @include lib/sizes
-local FIELD_BYTES, bytes_left, all = 256, PAGE_BYTES, {}
-for i = 2, #ARGV do
-  local key, cursor, flat, is_complete =
-    KEYS[1] .. 'checkpoint:' .. ARGV[i], i == 2 and ARG.cursor or '0', {}, false
+local FIELD_BYTES = 256
+local bytes_left = LENGTH.PAGE
+local all = {}
+for i = ARG_INDEX.ids, #ARGV do
+  local key = KEYS[1] .. 'checkpoint:' .. ARGV[i]
+  local cursor = i == ARG_INDEX.ids and ARG.cursor or '0'
+  local flat = {}
+  local is_complete = false
   local function add(field, text)
-    flat[#flat + 1], flat[#flat + 2] = field, text
+    flat[#flat + 1] = field
+    flat[#flat + 1] = text
   end
   while bytes_left > 0 and not is_complete do
     local page = redis.call('HSCAN', key, cursor, 'COUNT', '4')
-    cursor, is_complete = page[1], page[1] == '0'
+    cursor = page[1]
+    is_complete = page[1] == '0'
     for at = 1, #page[2], 2 do
       add(page[2][at], page[2][at + 1])
       bytes_left = bytes_left - #page[2][at + 1] - FIELD_BYTES
@@ -33,6 +38,6 @@ for i = 2, #ARGV do
     if wait[2] then add('until', wait[2]) end
     add('cursor', cursor)
   end
-  all[i - 1] = flat
+  all[#all + 1] = flat
 end
 return all

@@ -4,9 +4,10 @@ tasks/get_records: returns the records of tasks, up to about 256 KiB.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  large     1 to get every result, 0 to leave out those of 16 KiB or more
-ARGV[2...]         ids, at most 500
+ARGV[2...] ids     at most 500
 
-Returns  {record, ...}  of the first ids, at least one; nil for a task that is gone, "" for a key of another type
+Returns  {record, ...}  of the first ids, at least one; nil for a task that is gone, "" for a key of
+                        another type
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome

@@ -1,5 +1,5 @@
 --[[
-tasks/get_steps: returns a page of the steps that a task has stored, in the order of their completion.
+tasks/get_steps: returns a page of a task's stored steps, in the order of their completion.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,17 +11,19 @@ Returns  {more, text, ...}  more: 1 when there is another page; text: as in task
 
 A page ends after 500 steps, or when it has 256 KiB.
 ]]
---- @include lib/sizes
 local STEPS_MAX = 500
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 0 then return {} end
-local key, skip = KEYS[1] .. 'steps:' .. ARG.id, tonumber(ARG.skip)
-local reply, bytes = { 0 }, 0
+local key = KEYS[1] .. 'steps:' .. ARG.id
+local skip = tonumber(ARG.skip)
+local reply = { 0 }
+local bytes = 0
 for number = skip + 1, math.floor(redis.call('HLEN', key) / 2) do
-  if number > skip + STEPS_MAX or bytes >= PAGE_BYTES then
+  if number > skip + STEPS_MAX or bytes >= LENGTH.PAGE then
     reply[1] = 1
     break
   end
   local text = redis.call('HGET', key, number) or ''
-  reply[#reply + 1], bytes = text, bytes + #text
+  reply[#reply + 1] = text
+  bytes = bytes + #text
 end
 return reply

@@ -8,14 +8,20 @@ ARGV[1]  id        the task
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
           total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs}
          the record has the whole error, but no large result, see tasks/lib/outcome
-         each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
-         turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
-         that of all tenants with ready tasks there, estimated from the first thousand; how many of them are before
+         each may be false; position is how many entries are before it in its ready list, -1 when
+           more than 1,000
+         turn, of a ready task of a tenant, where they take turns: {weight, weights, before,
+           tenants}: its weight and
+         that of all tenants with ready tasks there, estimated from the first thousand; how many of
+           them are before
          it, and how many there are; else false
-         waiting, of a ready task that waits for a limit: {position, ...}: how many are before it, then the limit as
+         waiting, of a ready task that waits for a limit: {position, ...}: how many are before it,
+           then the limit as
          limits/get returns it; else false
-         kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else false
-         retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
+         kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else
+           false
+         retention, of an ended task that others need: {flags, how many tasks need it, the first of
+           them}; else false
          put_backs: {count, reason}, see tasks/lib/put_backs; else false
          {} when there is no such task
 ]]
@@ -41,7 +47,7 @@ if task.state == STATE.READY then
   position = -1
   local entries = redis.call('LRANGE', key, 0, 999)
   for i, entry in ipairs(entries) do
-    if string.sub(entry, 1, 22) == id then
+    if string.sub(entry, 1, LENGTH.ID) == id then
       position = i - 1
       break
     end
@@ -50,10 +56,13 @@ end
 -- Returns the position of a ready task's tenant among the others.
 local function turn_of(fair_list, tenant)
   if get_queue_settings(task.queue).unfair then return false end
-  local key, fairness = KEYS[1] .. 'fair:' .. task.queue .. ':' .. fair_list, get_fairness()
-  local before, tenants = redis.call('ZRANK', key, tenant), redis.call('ZRANGE', key, 0, 999)
+  local key = KEYS[1] .. 'fair:' .. task.queue .. ':' .. fair_list
+  local fairness = get_fairness()
+  local before = redis.call('ZRANK', key, tenant)
+  local tenants = redis.call('ZRANGE', key, 0, 999)
   if not before then return false end
-  local known, total = fairness.weights_at(task.queue, { tenant, unpack(tenants) }), 0
+  local known = fairness.weights_at(task.queue, { tenant, unpack(tenants) })
+  local total = 0
   for i = 2, #known do
     total = total + 1 / fairness.stride_for(known[i])
   end
@@ -76,7 +85,7 @@ end
 local function retention_status()
   if
     not (
-      string.find('sfc', task.state, 1, true)
+      string.find(STATES.ENDED, task.state, 1, true)
       and has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS)
     )
   then
@@ -106,12 +115,12 @@ return {
   task.state == STATE.SCHEDULED and ms_left('due', id),
   position,
   redis.call('HGETALL', KEYS[1] .. 'queue:' .. task.queue),
-  ms_left('due', 'x' .. id),
-  ms_left('due', 'y' .. id),
+  ms_left('due', DUE.QUEUE_TIMEOUT .. id),
+  ms_left('due', DUE.TOTAL_TIMEOUT .. id),
   now,
   task.state == STATE.READY and tenant and turn_of(fair_list, tenant) or false,
   limit_status(),
-  task.state == STATE.READY and ms_left('due', 'h' .. id) or false,
+  task.state == STATE.READY and ms_left('due', DUE.KEPT_SLOTS .. id) or false,
   retention_status(),
   put_backs(),
 }

@@ -7,30 +7,67 @@ ARGV[1]  worker    its name
 ARGV[2]  lease_ms  from now on
 ARGV[3]  info      JSON about the worker, or "" when it has not changed
 ARGV[4]  joins     "1": register the worker if it is not known | ""
-ARGV[5...]         claims "id|fence" that it holds, at most 1000
+ARGV[5...] claims  "id|fence" that it holds, at most 1000
 
 Returns  {known, expires_in_ms, {lost claim, ...}, {cancelled claim, ...}, now_ms}
-         known     1 | 0 the worker was declared dead and removed: it has to join with its next heartbeat. Only that
-                   one registers it again, so the worker learns of it whatever reply is lost
-         expires_in_ms  until the next lease of the shard expires, whoever holds it: call tasks/reclaim_expired
+         known     1 | 0 the worker was declared dead and removed: it has to join with its next
+                   heartbeat. Only that one registers it again, so the worker learns of it whatever
+                   reply is lost
+         expires_in_ms  until the next lease of the shard expires, whoever holds it: call
+                        tasks/reclaim_expired
                    then, or at once when it is not above 0; false when nothing is claimed
          now_ms    the time: with it the worker's next heartbeats can do without this script
 
-A worker that knows the time may send plain commands instead: ZADD workers XX GT CH <now> <worker>, and ZADD lease
-XX GT CH <now + lease> <claim> ... for its claims. Because of XX these do not bring back a worker that was removed.
-With every third heartbeat it also asks for the time, whether its info still exists, whether anything is cancelled,
-and which lease expires next. It has to call this script when the first command does not return 1, when one of these
-answers is not as expected, and when its info has changed.
+A worker that knows the time may send plain commands instead: ZADD workers XX GT CH <now> <worker>,
+and ZADD lease XX GT CH <now + lease> <claim> ... for its claims. Because of XX these do not bring
+back a worker that was removed. With every third heartbeat it also asks for the time, whether its
+info still exists, whether anything is cancelled, and which lease expires next. It has to call this
+script when the first command does not return 1, when one of these answers is not as expected, and
+when its info has changed.
 
-If no worker has sent a heartbeat for more than half a lease, Redis was away, not the workers: then no lease
-expires for one lease, so that all of them can send one first.
+If no worker has sent a heartbeat for more than half a lease, Redis was away, not the workers: then
+no lease expires for one lease, so that all of them can send one first.
 ]]
 --- @include lib/layout
 --- @include lib/clock
 local lease_ms = tonumber(ARG.lease_ms)
 local info_key = KEYS[1] .. 'worker:' .. ARG.worker
 
--- first, as Redis allows it at maxmemory: heartbeats must succeed when Redis is full
+-- Extends the leases of claims, and returns the claims that have none any more.
+local function extend_leases(claims)
+  local expiry = string.format('%.0f', now + lease_ms)
+  local scored = {}
+  for i, claim in ipairs(claims) do
+    scored[2 * i - 1], scored[2 * i] = expiry, claim
+  end
+  -- Counting the changed leases is cheaper than asking for each, and nearly always enough.
+  local extended = redis.call('ZADD', KEYS[1] .. 'lease', 'XX', 'CH', unpack(scored))
+  if extended == #claims then return {} end
+  local lost = {}
+  for i, score in ipairs(redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(claims))) do
+    if not score then lost[#lost + 1] = claims[i] end
+  end
+  return lost
+end
+
+-- Returns the claims whose tasks have to be stopped, except those that are lost.
+local function find_cancelled(claims, lost)
+  if redis.call('EXISTS', KEYS[1] .. 'cancels') == 0 then return {} end
+  local is_lost, ids, cancelled = {}, {}, {}
+  for _, claim in ipairs(lost) do
+    is_lost[claim] = true
+  end
+  for i, claim in ipairs(claims) do
+    ids[i] = string.sub(claim, 1, LENGTH.ID)
+  end
+  for i, is_member in ipairs(redis.call('SMISMEMBER', KEYS[1] .. 'cancels', unpack(ids))) do
+    if is_member == 1 and not is_lost[claims[i]] then cancelled[#cancelled + 1] = claims[i] end
+  end
+  return cancelled
+end
+
+-- A full Redis allows this write, and then all later ones. Heartbeats must succeed when Redis is
+-- full.
 local known = redis.call('PEXPIRE', info_key, lease_ms * 3)
 if ARG.info ~= '' and known == 1 then
   redis.call('SET', info_key, ARG.info, 'KEEPTTL')
@@ -38,39 +75,17 @@ elseif ARG.info ~= '' and ARG.joins == '1' then
   redis.call('SET', info_key, ARG.info, 'PX', lease_ms * 3)
   known = 1
 end
-local last = redis.call('ZRANGE', KEYS[1] .. 'workers', -1, -1, 'WITHSCORES')
-if last[2] and now - tonumber(last[2]) > lease_ms / 2 then
+local last_heartbeat = redis.call('ZRANGE', KEYS[1] .. 'workers', -1, -1, 'WITHSCORES')[2]
+if last_heartbeat and now - tonumber(last_heartbeat) > lease_ms / 2 then
   redis.call('SET', KEYS[1] .. 'reclaim-grace', '1', 'PX', lease_ms)
 end
 redis.call('ZADD', KEYS[1] .. 'workers', now, ARG.worker)
 
-local lost, cancelled, is_lost = {}, {}, {}
-if #ARGV > 4 then
-  local expiry, scores = string.format('%.0f', now + lease_ms), {}
-  for i = 5, #ARGV do
-    scores[#scores + 1] = expiry
-    scores[#scores + 1] = ARGV[i]
-  end
-  -- counting the changed leases is cheaper than asking for each, and nearly always enough
-  local extended = redis.call('ZADD', KEYS[1] .. 'lease', 'XX', 'CH', unpack(scores))
-  if extended < #ARGV - 4 then
-    for i, score in ipairs(redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(ARGV, 5))) do
-      if not score then
-        lost[#lost + 1] = ARGV[i + 4]
-        is_lost[ARGV[i + 4]] = true
-      end
-    end
-  end
-  if redis.call('EXISTS', KEYS[1] .. 'cancels') == 1 then
-    local ids = {}
-    for i = 5, #ARGV do
-      ids[#ids + 1] = string.sub(ARGV[i], 1, 22)
-    end
-    for i, hit in ipairs(redis.call('SMISMEMBER', KEYS[1] .. 'cancels', unpack(ids))) do
-      local member = ARGV[i + 4]
-      if hit == 1 and not is_lost[member] then cancelled[#cancelled + 1] = member end
-    end
-  end
+local lost, cancelled = {}, {}
+local claims = { unpack(ARGV, ARG_INDEX.claims) }
+if #claims > 0 then
+  lost = extend_leases(claims)
+  cancelled = find_cancelled(claims, lost)
 end
 local next_expiry = redis.call('ZRANGE', KEYS[1] .. 'lease', 0, 0, 'WITHSCORES')
 return { known, next_expiry[2] and math.ceil(next_expiry[2] - now) or false, lost, cancelled, now }

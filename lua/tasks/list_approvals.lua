@@ -1,5 +1,5 @@
 --[[
-tasks/list_approvals: returns a page of the tasks that wait for an approval, in the order of their ids.
+tasks/list_approvals: returns a page of the tasks that wait for an approval, ordered by id.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,19 +10,19 @@ Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
          after     the id after which the next page begins; "" on the last page
          spec      the second line of its record
          until_ms  when the wait times out; 0: never
-         wait      JSON, see tasks/lib/suspend; for a step of a flow, its arguments
+         wait      JSON, see tasks/lib/suspend; for a node of a flow, its arguments
 
-ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256 KiB.
+ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256
+KiB.
 ]]
 --- @include tasks/lib/record
---- @include lib/sizes
 local TASKS_MAX = 100
-local reply, bytes = { '' }, 0
-for at, id in
-  ipairs(
-    redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARG.first, ARG.last, 'LIMIT', 0, TASKS_MAX)
-  )
-do
+local reply = { '' }
+local bytes = 0
+local ids =
+  redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARG.first, ARG.last, 'LIMIT', 0, TASKS_MAX)
+
+for at, id in ipairs(ids) do
   local task = load_record(id)
   if task and task.state == STATE.SUSPENDED then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
@@ -36,7 +36,7 @@ do
     reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait }
     bytes = bytes + #wait + #task.text
   end
-  if at == TASKS_MAX or bytes >= PAGE_BYTES then
+  if at == TASKS_MAX or bytes >= LENGTH.PAGE then
     reply[1] = id
     break
   end

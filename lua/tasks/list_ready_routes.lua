@@ -1,28 +1,34 @@
 --[[
-tasks/list_ready_routes: returns which kinds of tasks are ready, for a claimant that has no list of handlers.
+tasks/list_ready_routes: returns which kinds of tasks are ready, for a claimant without handlers.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  claimant  JSON: who asks, and for which tasks; ZSET external-claimants keeps the latest 200 for `coordq why`
+ARGV[1]  claimant  JSON: who asks, and for which tasks; ZSET external-claimants keeps the latest 200
+                   for `coordq why`
 ARGV[2]  limit     how many lists of each queue
-ARGV[3...]         queues, at most 100
+ARGV[3...] queues  at most 100
 
 Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
-         list      for each queue its first ready lists, the most urgent first, as tasks/claim reads them
+         list      for each queue its first ready lists, the most urgent first, as tasks/claim reads
+                   them
          expired   1: a lease has expired, call tasks/reclaim_expired for at most 100 | 0
          due       1: something is due, call tasks/promote_due | 0
          outbox    1: there are entries for other shards | 0
-         preference  1: better agents are preferred, so say when you are idle, see agents/lib/claim_preference | 0
+         preference  1: better agents are preferred, so say when you are idle, see
+                     agents/lib/claim_preference | 0
 
-After an outage of Redis all leases have expired, and a claimant may be back before the heartbeat that starts the
-grace period. So the lease of a worker counts as expired only 10 s after a claimant first saw it so. STRING
-expired-lease-seen holds the end of that lease, and its TTL tells since when.
+After an outage of Redis all leases have expired, and a claimant may be back before the heartbeat
+that starts the grace period. So the lease of a worker counts as expired only 10 s after a claimant
+first saw it so. STRING expired-lease-seen holds the end of that lease, and its TTL tells since
+when.
 ]]
 --- @include lib/layout
 --- @include lib/clock
 --- @include tasks/lib/claim_holder
 local function may_reclaim()
-  local GRACE_MS, KEEP_MS, key = 10000, 7 * 86400000, KEYS[1] .. 'expired-lease-seen'
+  local GRACE_MS = 10000
+  local KEEP_MS = 7 * 86400000
+  local key = KEYS[1] .. 'expired-lease-seen'
   local expired =
     redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0, 100)
   for i = 1, #expired, 2 do
@@ -51,9 +57,10 @@ end
 
 note_claimant()
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
-local lists, last = {}, string.format('%.0f', tonumber(ARG.limit) - 1)
-for i = 3, #ARGV do
-  lists[i - 2] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last)
+local lists = {}
+local last = string.format('%.0f', tonumber(ARG.limit) - 1)
+for i = ARG_INDEX.queues, #ARGV do
+  lists[#lists + 1] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last)
 end
 return {
   lists,

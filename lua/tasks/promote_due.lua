@@ -7,7 +7,8 @@ ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 
 Returns  {handled, next_due_ms}
          handled      how many due members were handled, see lib/work
-         next_due_ms  from now until something is due, 0 when something is, -1 when nothing is scheduled
+         next_due_ms  from now until something is due, 0 when something is, -1 when nothing is
+                      scheduled
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task

@@ -9,15 +9,19 @@ ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {cancelled}}
 
-Scheduled tasks and those that wait for a limit share their indexes with other queues. These are scanned only for as
-long as the queue's counters say that there is something to find.
-Running tasks continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
+Scheduled tasks and those that wait for a limit share their indexes with other queues. These are
+scanned only for as long as the queue's counters say that there is something to find. Running tasks
+continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/finalize_task
-local SCAN_PAGE, LOOK_COST, SLOTS = 100, 0.1, 'limits-with-waiting'
-local name, left, cancelled = ARG.queue, tonumber(ARG.limit), 0
+local SCAN_PAGE = 100
+local LOOK_COST = 0.1
+local SLOTS = 'limits-with-waiting'
+local name = ARG.queue
+local left = tonumber(ARG.limit)
+local cancelled = 0
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function cancel(id, state)
@@ -25,7 +29,8 @@ local function cancel(id, state)
   if not task or task.state ~= state or task.queue ~= name then return end
   remove_from_backlog(task)
   end_task(task, STATE.CANCELLED, reason_json('cancelled', 'its queue was purged'), 'purged')
-  cancelled, left = cancelled + 1, left - 1
+  cancelled = cancelled + 1
+  left = left - 1
 end
 
 local function purge_ready_lists()
@@ -36,10 +41,11 @@ local function purge_ready_lists()
       list = list
         .. (redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1] or '')
     end
-    local key, before = KEYS[1] .. 'ready:' .. name .. ':' .. list, cancelled
+    local key = KEYS[1] .. 'ready:' .. name .. ':' .. list
+    local before = cancelled
     local entries = redis.call('LPOP', key, math.ceil(left)) or {}
     for _, entry in ipairs(entries) do
-      cancel(string.sub(entry, 1, 22), 'q')
+      cancel(string.sub(entry, 1, LENGTH.ID), STATE.READY)
     end
     if redis.call('EXISTS', key) == 0 then remove_from_ready_index(name, list) end
     left = left - LOOK_COST * (#entries - (cancelled - before) + 5)
@@ -51,12 +57,17 @@ local function has_any(counter)
   return (redis.call('HGET', KEYS[1] .. 'queue:' .. name, counter) or '0') ~= '0'
 end
 
--- Cancels the queue's tasks on a page of a ZSET. Returns the cursor to go on with, or nil at the end.
+-- Cancels the queue's tasks on a page of a ZSET. Returns the cursor to go on with, or nil at the
+-- end.
 local function purge_page(cursor, key, state)
-  local page, ids, keys = redis.call('ZSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE), {}, {}
+  local page = redis.call('ZSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE)
+  local ids = {}
+  local keys = {}
   for i = 1, #page[2], 2 do
-    local id = state == 'q' and string.sub(page[2][i], 1, 22) or page[2][i] -- longer members of due are no tasks
-    ids[#ids + 1], keys[#keys + 1] = id, KEYS[1] .. 't:' .. id
+    -- longer members of due are no tasks
+    local id = state == STATE.READY and string.sub(page[2][i], 1, LENGTH.ID) or page[2][i]
+    ids[#ids + 1] = id
+    keys[#keys + 1] = KEYS[1] .. 't:' .. id
   end
   for i, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
     if left <= 0 then return cursor end
@@ -66,22 +77,25 @@ local function purge_page(cursor, key, state)
   return page[1] ~= '0' and page[1] or nil
 end
 
--- the scans that are not complete, each as "<cursor> <key>"
+-- Goes on with the scan of a key, which may add further scans to `places`. Returns its next cursor.
+local function continue_scan(key, cursor, places)
+  if key == 'due' then return has_any('scheduled') and purge_page(cursor, key, STATE.SCHEDULED) end
+  if not has_any('ready') then return nil end
+  if key ~= SLOTS then return purge_page(cursor, key, STATE.READY) end
+  local next_cursor, slots = unpack(redis.call('SSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE))
+  for _, slot in ipairs(slots) do
+    places[#places + 1] = '0 limit-waiting:' .. slot
+  end
+  return next_cursor ~= '0' and next_cursor
+end
+
+-- A stack of the scans that are not complete, each as "<cursor> <key>".
 local places = ARG.cursor ~= '' and cjson.decode(ARG.cursor) or { '0 ' .. SLOTS, '0 due' }
 purge_ready_lists()
 while left > 0 and #places > 0 do
   local cursor, key = string.match(table.remove(places), '^(%d+) (.*)$')
-  if not has_any(key == 'due' and 'scheduled' or 'ready') then
-    cursor = nil
-  elseif key == SLOTS then
-    local page = redis.call('SSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE)
-    for _, slot in ipairs(page[2]) do
-      places[#places + 1] = '0 limit-waiting:' .. slot
-    end
-    cursor = page[1] ~= '0' and page[1]
-  else
-    cursor = purge_page(cursor, key, key == 'due' and 'd' or 'q')
-  end
+  cursor = continue_scan(key, cursor, places)
+  -- The scan of slots goes to the bottom, so that the slots it has found are purged first.
   if cursor then table.insert(places, key == SLOTS and 1 or #places + 1, cursor .. ' ' .. key) end
   left = left - 5 * LOOK_COST
 end

@@ -8,25 +8,28 @@ ARGV[2]  limit     how many at most, 1 to 1000
 
 Returns  {reclaimed, grace_ms, expires_in_ms}
          reclaimed how many were released
-         grace_ms  > 0: nothing is released for so long, because Redis was away (see tasks/heartbeat)
+         grace_ms  > 0: nothing is released for so long, because Redis was away (see
+                   tasks/heartbeat)
          expires_in_ms  until the next lease expires; false when nothing is claimed
 
-If the worker still sends heartbeats, a reply was lost, and the task loses nothing. If it was silent when the lease
-ended, that counts as a crash. Workers that were silent for a day are removed.
+If the worker still sends heartbeats, a reply was lost, and the task loses nothing. If it was silent
+when the lease ended, that counts as a crash. Workers that were silent for a day are removed.
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/release_claim
 local FORGOTTEN_MS = 86400000
 
--- Whether a worker was alive when one of its leases expired. A lease that nobody extends expires one lease after the
--- last heartbeat, so a dead worker was silent for all of it; a living one sends several in that time. The length of a
--- lease follows from the TTL of the worker's info, which is three leases from each heartbeat by tasks/heartbeat. Plain
--- heartbeats do not renew it, so the lease seems somewhat shorter, but there are only two of them in a row.
+-- Whether a worker was alive when one of its leases expired. A lease that nobody extends expires
+-- one lease after the last heartbeat, so a dead worker was silent for all of it; a living one sends
+-- several in that time. The length of a lease follows from the TTL of the worker's info, which is
+-- three leases from each heartbeat by tasks/heartbeat. Plain heartbeats do not renew it, so the
+-- lease seems somewhat shorter, but there are only two of them in a row.
 local function was_alive(worker, ended)
   local last_heartbeat = tonumber(redis.call('ZSCORE', KEYS[1] .. 'workers', worker) or '0')
   local info_ms = redis.call('PTTL', KEYS[1] .. 'worker:' .. worker)
-  return info_ms > 0 and ended - last_heartbeat < (info_ms + now - last_heartbeat) / 6
+  local lease_ms = (info_ms + now - last_heartbeat) / 3
+  return info_ms > 0 and ended - last_heartbeat < lease_ms / 2
 end
 
 local refused = stale_epoch_error(ARG.epoch)
@@ -47,15 +50,13 @@ local reclaimed = 0
 for i = 1, #expired, 2 do
   local member = expired[i]
   redis.call('ZREM', KEYS[1] .. 'lease', member)
-  local id = string.sub(member, 1, 22)
+  local id = string.sub(member, 1, LENGTH.ID)
   local task = load_record(id)
-  if task and task.state == STATE.RUNNING and task.fence == string.sub(member, 24) then
+  if task and task.state == STATE.RUNNING and task.fence == string.sub(member, LENGTH.ID + 2) then
     change_counter(task.queue, 'reclaimed', 1)
-    release_claim(
-      task,
-      'lease-expired',
-      not was_alive(string.match(task.worker, '^[^/]*'), tonumber(expired[i + 1]))
-    )
+    local worker = string.match(task.worker, '^[^/]*')
+    local has_crashed = not was_alive(worker, tonumber(expired[i + 1]))
+    release_claim(task, 'lease-expired', has_crashed)
     reclaimed = reclaimed + 1
   elseif not task then
     add_unreadable_dead_letter(id)

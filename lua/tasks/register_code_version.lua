@@ -1,5 +1,7 @@
 --[[
-tasks/register_code_version: records that a worker runs a version of the code, so that tasks can wait for its restart.
+tasks/register_code_version: records that a worker runs a version of the code.
+
+Tasks can then wait for that version's restart.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -8,10 +10,12 @@ ARGV[2]  keep_ms   for how long it counts as recent
 
 Returns  1
 
-ZSET code-versions: version -> until when it counts as recent, in milliseconds. It holds the newest 1,000, and expires.
+ZSET code-versions: version -> until when it counts as recent, in milliseconds. It holds the newest
+1,000, and expires.
 ]]
 --- @include lib/clock
-local VERSIONS_MAX, key = 1000, KEYS[1] .. 'code-versions'
+local VERSIONS_MAX = 1000
+local key = KEYS[1] .. 'code-versions'
 -- first, as Redis allows it at maxmemory
 redis.call('ZREMRANGEBYSCORE', key, '-inf', string.format('%.0f', now))
 redis.call('ZADD', key, string.format('%.0f', now + tonumber(ARG.keep_ms)), ARG.version)

@@ -3,33 +3,39 @@ tasks/release_worker_claims: releases every claim of a worker that is known to b
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner or an operator
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner or an
+                   operator
 ARGV[2]  worker    its name
 ARGV[3]  reason    crash (counts as a crash of each task) | shutdown
 ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {released}}
 
-Call it only when all processes of the worker are known to have ended: silence is no proof, and what is taken from a
-living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
+Call it only when all processes of the worker are known to have ended: silence is no proof, and what
+is taken from a living worker runs twice. What it claims after a page was read is left to the next
+page, or to the end of its lease.
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/release_claim
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local crash, at = ARG.reason == 'crash', ARG.cursor == '' and '0' or ARG.cursor
+local crash = ARG.reason == 'crash'
+local at = ARG.cursor == '' and '0' or ARG.cursor
 local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
-local cursor, released = page[1] == '0' and '' or page[1], 0
+local cursor = page[1] == '0' and '' or page[1]
+local released = 0
 for i = 1, #page[2], 2 do
   if work_left <= 0 then
     cursor = at -- the next call reads this page again
     break
   end
   local member = page[2][i]
-  local task = load_record(string.sub(member, 1, 22))
-  local held = task and task.state == STATE.RUNNING and task.fence == string.sub(member, 24)
-  -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+  local task = load_record(string.sub(member, 1, LENGTH.ID))
+  local held = task
+    and task.state == STATE.RUNNING
+    and task.fence == string.sub(member, LENGTH.ID + 2)
+  -- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
   if
     held
     and string.match(task.worker, '^[^/]+') == ARG.worker

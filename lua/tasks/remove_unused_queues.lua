@@ -1,55 +1,63 @@
 --[[
-tasks/remove_unused_queues: finds queues that have been empty and unused for some time, or removes them.
+tasks/remove_unused_queues: finds or removes queues that have been empty and unused for some time.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
-ARGV[2]  action    find | remove | markers: delete the markers of queues that were removed, a page a call
+ARGV[2]  action    find | remove | markers: delete the markers of queues that were removed, a page a
+                   call
 ARGV[3]  unused_ms for how long nothing must have happened in a queue
-ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the cursor, "" to begin
+ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the cursor,
+                   "" to begin
 
 Returns  {cursor, {queue, ...}}
          queue     is unused on this shard, or unknown to it
          cursor    for markers: where to go on; "" at the end
 
-The field `unused` of queue:<name> is "<since_ms> <sum of its totals>". It is written anew when the sum has changed. Dead
-letters have no index by queue, so a queue in which a task has failed stays while any dead letter from before that
-moment is left. The caller removes a queue only if all shards have found it, so that its totals never fall in part.
+The field `unused` of queue:<name> is "<since_ms> <sum of its totals>". It is written anew when the
+sum has changed. Dead letters have no index by queue, so a queue in which a task has failed stays
+while any dead letter from before that moment is left. The caller removes a queue only if all shards
+have found it, so that its totals never fall in part.
 ]]
 --- @include lib/epoch
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
 
-local function is_unused(name)
-  local key, total = KEYS[1] .. 'queue:' .. name, 0
-  local values = redis.pcall(
-    'HMGET',
-    key,
-    'settings',
-    'unused',
-    'failed',
-    'enqueued',
-    'succeeded',
-    'cancelled',
-    'waiting',
-    'scheduled',
-    'ready',
-    'running',
-    'suspended'
-  )
-  if values.err or values[1] and values[1] ~= '0 0 0 0 0' then return false end
-  for i = 3, #values do
-    if i > 6 and values[i] and values[i] ~= '0' then return false end
-    total = total + (tonumber(values[i] or 0) or 0)
+-- Returns the sum of a queue's totals, or nil if it has unfinished tasks.
+local function sum_if_empty(key)
+  local current = redis.call('HMGET', key, 'waiting', 'scheduled', 'ready', 'running', 'suspended')
+  for _, amount in ipairs(current) do
+    if amount and amount ~= '0' then return nil end
   end
-  if redis.call('EXISTS', KEYS[1] .. 'weights:' .. name) == 1 then return false end
+  local sum = 0
+  local totals = redis.call('HMGET', key, 'failed', 'enqueued', 'succeeded', 'cancelled')
+  for _, total in ipairs(totals) do
+    sum = sum + (tonumber(total) or 0)
+  end
+  return sum
+end
+
+local function is_unused(name)
+  local DEFAULT_SETTINGS = '0 0 0 0 0'
+  local key = KEYS[1] .. 'queue:' .. name
+  local fields = redis.pcall('HMGET', key, 'settings', 'unused', 'failed')
+  if fields.err then return false end
+  local settings, unused, failed = unpack(fields)
+  if settings and settings ~= DEFAULT_SETTINGS then return false end
+  local sum = sum_if_empty(key)
+  if not sum or redis.call('EXISTS', KEYS[1] .. 'weights:' .. name) == 1 then return false end
   if redis.call('SISMEMBER', KEYS[1] .. 'queues', name) == 0 then return true end
-  local since = string.match(values[2] or '', string.format('^(%%d+) %.0f$', total))
-  if not since then redis.call('HSET', key, 'unused', string.format('%.0f %.0f', now, total)) end
-  return since
-    and now - since >= tonumber(ARG.unused_ms)
-    and not (values[3] and redis.call('ZCOUNT', KEYS[1] .. 'dead', '-inf', since) > 0)
+
+  local since, sum_then = string.match(unused or '', '^(%d+) (%S+)$')
+  if sum_then ~= string.format('%.0f', sum) then
+    redis.call('HSET', key, 'unused', string.format('%.0f %.0f', now, sum))
+    return false
+  end
+  if now - since < tonumber(ARG.unused_ms) then return false end
+  local may_have_dead_letters = failed
+    and redis.call('ZCOUNT', KEYS[1] .. 'dead', '-inf', since) > 0
+  return not may_have_dead_letters
 end
 
 -- Names of queues and routes may contain colons, so every beginning of `rest` can be the queue.

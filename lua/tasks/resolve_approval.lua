@@ -3,16 +3,17 @@ tasks/resolve_approval: approves or rejects a task that waits for an approval.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task: a handler that waits, or a step of a flow
-ARGV[2]  verdict   approve | reject
-ARGV[3]  key       which of a handler's approvals is meant: "<key>" or "<key>#<occurrence>"; "" for the one it waits for now
+ARGV[1]  id        the task: a handler that waits, or a node of a flow
+ARGV[2]  decision  approve | reject
+ARGV[3]  key       which of a handler's approvals is meant: "<key>" or "<key>#<occurrence>"; "" for
+                   the one it waits for now
 ARGV[4]  by        who decides
 ARGV[5]  note      a comment, "" for none
 ARGV[6]  value     JSON that goes with an approval
 ARGV[7]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[8]  request   the request that the person saw, see tasks/lib/suspend; "" for the present one
 
-Returns  {"ok"}                 the task continues; a step has ended
+Returns  {"ok"}                 the task continues; a node has ended
          {"other", key}         it waits for another approval: nothing was changed
          {"state", state}       it does not wait for an approval: nothing was changed
          {"missing"}
@@ -23,12 +24,12 @@ Returns  {"ok"}                 the task continues; a step has ended
 --- @include tasks/lib/finalize_task
 local REMEMBERED_MS = 60000
 local KEPT_MS = 86400000
-local NAMED = '"by":' .. cjson.encode(ARG.by) .. ',"note":' .. cjson.encode(ARG.note)
+local who_and_why = '"by":' .. cjson.encode(ARG.by) .. ',"note":' .. cjson.encode(ARG.note)
 local waits = get_waits()
-local approved = ARG.verdict == 'approve'
+local approved = ARG.decision == 'approve'
 
--- A step without a handler succeeds with the value, or fails.
-local function end_step(task)
+-- A node without a handler succeeds with the value, or fails.
+local function end_node(task)
   waits.remove(task)
   if approved then return end_task(task, STATE.SUCCEEDED, ARG.value, '') end
   local message = ARG.by .. ' rejected it' .. (ARG.note ~= '' and ': ' .. ARG.note or '')
@@ -38,7 +39,7 @@ local function end_step(task)
     '{"type":"ApprovalRejected","message":'
       .. cjson.encode(message)
       .. ',"reason":"rejected",'
-      .. NAMED
+      .. who_and_why
       .. '}',
     'rejected'
   )
@@ -52,7 +53,17 @@ local function log_decision(task)
   redis.pcall('PEXPIRE', key, KEPT_MS)
 end
 
--- first, as Redis allows it at maxmemory: an approval frees memory
+-- Returns the key of the approval that the task waits for, if the caller means another one.
+local function key_if_not_meant(task, wait)
+  local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
+  local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
+  local is_other_key = ARG.key ~= '' and ARG.key ~= wait.key and ARG.key ~= numbered
+  local is_other_request = ARG.request ~= '' and ARG.request ~= (wait.request or task.id)
+  if not is_other_key and not is_other_request then return nil end
+  return occurrence > 1 and numbered or wait.key
+end
+
+-- A full Redis allows this write, and then all later ones. An approval frees memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(ARG.id)
 if not task then
@@ -62,23 +73,21 @@ local wait = task.state == STATE.SUSPENDED and waits.get(task)
 local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. task.id .. ':' .. ARG.nonce
 if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
 if not wait or wait.kind ~= 'approval' then return { 'state', task.state } end
-local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
-local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
-if
-  ARG.key ~= '' and ARG.key ~= wait.key and ARG.key ~= numbered
-  or ARG.request ~= '' and ARG.request ~= (wait.request or task.id)
-then
-  return { 'other', occurrence > 1 and numbered or wait.key }
-end
+local other_key = key_if_not_meant(task, wait)
+if other_key then return { 'other', other_key } end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
 log_decision(task)
 if wait.is_step then
-  end_step(task)
+  end_node(task)
 else
   waits.resume(
     task,
     wait,
-    '{' .. (approved and '"value":' .. ARG.value or '"error":"rejected"') .. ',' .. NAMED .. '}'
+    '{'
+      .. (approved and '"value":' .. ARG.value or '"error":"rejected"')
+      .. ','
+      .. who_and_why
+      .. '}'
   )
 end
 flush_changes()

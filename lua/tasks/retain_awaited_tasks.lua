@@ -1,14 +1,15 @@
 --[[
-tasks/retain_awaited_tasks: keeps the records of tasks for a running task that waits for them, see tasks/lib/retention.
+tasks/retain_awaited_tasks: keeps the records of tasks for a running task that waits for them.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim of the task that waits
-ARGV[2...]         ids, at most 500; those without a record are skipped
+ARGV[2...] ids     at most 500; those without a record are skipped
 
 Returns  1 they are kept, 0 the claim is no longer held: nothing was changed
 
-Those of the same flow that have failed count as handled, as they would if they had failed during the wait.
+Those of the same flow that have failed count as handled, as they would if they had failed during
+the wait.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/ready_lists
@@ -18,7 +19,7 @@ local function handle_failure(flow, id)
   if
     not task
     or option(task, OPTION.FLOW) ~= flow
-    or not string.find('fc', task.state, 1, true)
+    or not string.find(STATE.FAILED .. STATE.CANCELLED, task.state, 1, true)
   then
     return
   end
@@ -28,20 +29,21 @@ local function handle_failure(flow, id)
     has_flag(task, FLAG.FAILURE_UNHANDLED)
     and redis.call('HGET', flow_key, 'state') == 'running'
   then
-    task.flags = string.gsub(task.flags, 'b', '')
+    remove_flag(task, FLAG.FAILURE_UNHANDLED)
     redis.call('HINCRBY', flow_key, 'unhandled', -1)
     if task.state == STATE.FAILED then redis.call('HINCRBY', flow_key, 'handled', 1) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
 end
 
--- first, as Redis allows it at maxmemory: running tasks must be able to finish
+-- A full Redis allows this write, and then all later ones. Running tasks must be able to finish.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local holder = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
-  and load_record(string.sub(ARG.member, 1, 22))
+  and load_record(string.sub(ARG.member, 1, LENGTH.ID))
 if not holder then return 0 end
-local flow = not option(holder, OPTION.CALLBACK) and option(holder, OPTION.FLOW) -- a callback changes no outcome
-for i = 2, #ARGV do
+-- a callback changes no outcome
+local flow = not option(holder, OPTION.CALLBACK) and option(holder, OPTION.FLOW)
+for i = ARG_INDEX.ids, #ARGV do
   get_retention().need(holder, ARGV[i], false)
   if flow then handle_failure(flow, ARGV[i]) end
 end

@@ -5,29 +5,32 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      of the signal
 ARGV[2]  value     JSON that goes with it
-ARGV[3]  keep_ms   how long tasks that wait later get it as well, see tasks/lib/signal_queue; 0: not at all
+ARGV[3]  keep_ms   how long tasks that wait later get it as well, see tasks/lib/signal_queue; 0: not
+                   at all
 ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
 
 Returns  {resumed, more}
-         resumed   how many tasks this call has resumed, at most 40, whose copies of the value take about 256 KiB
+         resumed   how many tasks this call has resumed, at most 40, whose copies of the value take
+                   about 256 KiB
          more      1 when others still wait: call again
          {"full"}  1,000 signals of that name are kept already: nothing was changed
 
-Tasks that waited when the signal was first sent get it once, however often the call is repeated: that moment is
-stored under the nonce.
+Tasks that waited when the signal was first sent get it once, however often the call is repeated:
+that moment is stored under the nonce.
 ]]
 --- @include lib/layout
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
 local waits = get_waits()
-local PAGE, bytes_left = 40, PAGE_BYTES
+local PAGE = 40
+local bytes_left = LENGTH.PAGE
 local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARG.name
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.nonce
 local is_kept = ARG.keep_ms ~= '0'
 
--- first, as Redis allows it at maxmemory: a signal frees memory
+-- A full Redis allows this write, and then all later ones. A signal frees memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local sent_us = redis.call('GET', nonce_key)
 if not sent_us then

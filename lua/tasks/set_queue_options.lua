@@ -11,73 +11,104 @@ ARGV[5]  low       tasks at which it takes more again
 ARGV[6]  max_bytes bytes, 0 = no limit
 ARGV[7]  fair      1 or 0: whether tenants take turns, or the oldest task is next
 ARGV[8]  shards    how many the namespace has
-ARGV[9]  cursor    "" to begin; then what the call before returned, and the other settings are ignored
+ARGV[9]  cursor    "" to begin; then what the call before returned, and the other settings are
+                   ignored
 
 Returns  {cursor, {field, value, ...}}  the queue as it is now, once the cursor is ""
 
-A new order is applied to the ready lists a page a call. The field `reorder` holds the state of that walk, see
-lib/pages, so that any later call completes it.
+A new order is applied to the ready lists a page a call. The field `reorder` holds the state of that
+walk, see lib/pages, so that any later call completes it.
 ]]
 --- @include lib/layout
 --- @include shards/lib/backlog_share
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index
 --- @include lib/pages
-local name = ARG.queue
-local function given(at)
-  return ARG.cursor == '' and ARGV[at] or ''
+local queue = ARG.queue
+local key = KEYS[1] .. 'queue:' .. queue
+local index = KEYS[1] .. 'ready-index:' .. queue
+local is_first_page = ARG.cursor == ''
+
+-- Returns the value that a setting gets, as text.
+local function new_value(argument, current)
+  local is_given = is_first_page and argument ~= ''
+  return string.format('%.0f', is_given and argument or current)
 end
-local key = KEYS[1] .. 'queue:' .. name
-local before = get_queue_settings(name)
-local values =
-  { before.paused and 1 or 0, before.strict and 1 or 0, before.high, before.low, before.max_bytes }
-for i = 1, 5 do
-  if given(i + 1) ~= '' then values[i] = given(i + 1) end
-  values[i] = string.format('%.0f', values[i])
+
+-- Writes the field `settings`, see tasks/lib/queue.
+local function write_settings(before)
+  local values = {
+    new_value(ARG.paused, before.paused and 1 or 0),
+    new_value(ARG.strict, before.strict and 1 or 0),
+    new_value(ARG.high, before.high),
+    new_value(ARG.low, before.low),
+    new_value(ARG.max_bytes, before.max_bytes),
+  }
+  local is_unfair = new_value(ARG.fair, before.unfair and 0 or 1) == '0'
+  if is_unfair then values[#values + 1] = '1' end
+  redis.call('HSET', key, 'settings', table.concat(values, ' '))
+  redis.call('SADD', KEYS[1] .. 'queues', queue)
+  local has_new_bounds = is_first_page and (ARG.high ~= '' or ARG.max_bytes ~= '')
+  if has_new_bounds and ARG.shards ~= '1' then
+    -- An empty share makes the next producer divide the new bounds.
+    local share = get_share(queue) or { version = 0 }
+    set_share(queue, share.version + 1, 0, 0, 0)
+  end
 end
--- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
-redis.call('PERSIST', key)
-local unfair = given(7) == '' and before.unfair or given(7) == '0'
-redis.call('HSET', key, 'settings', table.concat(values, ' ') .. (unfair and ' 1' or ''))
-redis.call('SADD', KEYS[1] .. 'queues', name)
-if ARG.shards ~= '1' and given(4) .. given(6) ~= '' then -- the next producer divides the new bounds
-  set_share(name, (get_share(name) or { version = 0 }).version + 1, 0, 0, 0)
-end
-settings_cache = {}
-local settings = get_queue_settings(name)
-local index, stored = KEYS[1] .. 'ready-index:' .. name, redis.call('HGET', key, 'reorder')
-local state, turns_change = read_cursor(stored), unfair ~= (before.unfair or false)
-if turns_change or settings.strict ~= before.strict then
-  state, stored = { turns = state.turns or turns_change }, true
-end
-local stopped = stored
-  and scan_members('ZSCAN', index, state, function(list, tenants)
-    local fair_key = state.turns
-      and string.sub(list, -1) == '~'
-      and KEYS[1] .. 'fair:' .. name .. ':' .. list
-    if
-      fair_key
-      and scan_members('ZSCAN', fair_key, tenants, function(tenant)
-        get_fairness().reset_pass(name, list, tenant)
+
+-- Ranks a page of the ready lists anew. Returns true if more are left.
+local function reorder_page(state)
+  return scan_members('ZSCAN', index, state, function(list, tenants)
+    if state.turns and string.sub(list, -1) == '~' then
+      local fair_key = KEYS[1] .. 'fair:' .. queue .. ':' .. list
+      local stopped = scan_members('ZSCAN', fair_key, tenants, function(tenant)
+        get_fairness().reset_pass(queue, list, tenant)
       end)
-    then
-      return true
+      if stopped then return true end
     end
-    update_ready_index(name, list)
+    update_ready_index(queue, list)
     spend_work(2.5)
   end)
-if stopped then
-  redis.call('HSET', key, 'reorder', cjson.encode(state))
-else
-  redis.call('HDEL', key, 'reorder')
 end
-if not settings.paused and ARG.cursor == '' then
+
+-- Begins the walk if the order has changed, or continues an earlier one. Returns true if it goes
+-- on.
+local function reorder(before, after)
+  local stored = redis.call('HGET', key, 'reorder')
+  local state = read_cursor(stored)
+  local turns_change = (after.unfair or false) ~= (before.unfair or false)
+  if turns_change or after.strict ~= before.strict then
+    state = { turns = state.turns or turns_change }
+  elseif not stored then
+    return false
+  end
+  local has_more = reorder_page(state)
+  if has_more then
+    redis.call('HSET', key, 'reorder', cjson.encode(state))
+  else
+    redis.call('HDEL', key, 'reorder')
+  end
+  return has_more
+end
+
+local function wake_all_workers()
   local LISTS_MAX = 32
   local lists = redis.call('ZRANGE', index, 0, LISTS_MAX - 1)
   for _, list in ipairs(lists) do
-    wake_workers(name, list, 8)
+    wake_workers(queue, list, 8)
   end
-  if #lists == LISTS_MAX then add_markers(name, '*', 400) end -- every worker of the queue waits for these too
+  -- Every worker of the queue also waits for the route "*".
+  if #lists == LISTS_MAX then add_markers(queue, '*', 400) end
 end
-wake_producers(name, settings)
-return { stopped and 'more' or '', stopped and {} or redis.call('HGETALL', key) }
+
+local before = get_queue_settings(queue)
+-- A full Redis allows this write, and then all later ones. An operator must be able to act when
+-- Redis is full.
+redis.call('PERSIST', key)
+write_settings(before)
+local settings = get_queue_settings(queue, true)
+local has_more = reorder(before, settings)
+if is_first_page and not settings.paused then wake_all_workers() end
+wake_producers(queue, settings)
+if has_more then return { 'more', {} } end
+return { '', redis.call('HGETALL', key) }

@@ -11,7 +11,8 @@ Returns  what these two return, or, with nothing changed:
          {"stale"}          the claim is no longer held
          {"cancelled"}      the parent is being cancelled
          {"different", id}  the key belongs to this child, which has another name or other arguments
-         or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there; see tasks/lib/spawn
+         or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there;
+           see tasks/lib/spawn
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/ready_index

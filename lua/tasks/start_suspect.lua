@@ -1,5 +1,7 @@
 --[[
-tasks/start_suspect: notes that a suspect begins to run alone, so that the next crash of its worker counts against it.
+tasks/start_suspect: notes that a task which is suspected of crashes begins to run alone.
+
+The next crash of its worker then counts against it.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,11 +12,15 @@ Returns  1 noted, 0 the claim is no longer held: nothing was changed
 See tasks/lib/release_claim.
 ]]
 --- @include tasks/lib/record
--- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+-- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
-  and load_record(string.sub(ARG.member, 1, 22))
-if not task or task.state ~= STATE.RUNNING or task.fence ~= string.sub(ARG.member, 24) then
+  and load_record(string.sub(ARG.member, 1, LENGTH.ID))
+if
+  not task
+  or task.state ~= STATE.RUNNING
+  or task.fence ~= string.sub(ARG.member, LENGTH.ID + 2)
+then
   return 0
 end
 if remove_flag(task, FLAG.WAITING_SUSPECT) then

@@ -11,9 +11,10 @@ ARGV[5]  total     as in limits/spend; "" when there is nothing to book
 
 Returns  1 stored; 0 the claim is no longer held; -1 the task has `most` steps already
 
-HASH steps:<id> has two fields for each step: <n>, its text, where n counts from 1 in the order of completion, and
-k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see tasks/lib/retention.
-A step that is stored again is replaced: its run was cancelled before the reply, repeated it, and goes on with this result.
+HASH steps:<id> has two fields for each step: <n>, its text, where n counts from 1 in the order of
+completion, and k:<step>, which is n. The record gets FLAG.HAS_STEPS, and the hash lives as long as
+the record, see tasks/lib/retention. A step that is stored again is replaced: its run was cancelled
+before the reply, repeated it, and goes on with this result.
 ]]
 --- @include tasks/lib/record
 if ARG.total ~= '' then
@@ -21,9 +22,10 @@ if ARG.total ~= '' then
   book_spending(ARG.member, tonumber(ARG.total))
 end
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
--- first, as Redis allows it at maxmemory: the work is paid for, and running tasks must be able to finish
+-- A full Redis allows this write, and then all later ones. The work is paid for, and running tasks
+-- must be able to finish.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local id = string.sub(ARG.member, 1, 22)
+local id = string.sub(ARG.member, 1, LENGTH.ID)
 local key = KEYS[1] .. 'steps:' .. id
 local number = tonumber(redis.call('HGET', key, 'k:' .. ARG.step) or '')
   or math.floor(redis.call('HLEN', key) / 2) + 1

@@ -1,17 +1,17 @@
 --[[
-limits/lib/book_spending: books what a run has spent against the limits of its task. Shared by limits/spend and tasks/store_step.
+limits/lib/book_spending: books what a run has spent against the limits of its task.
 ]]
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include limits/lib/limit_state
 -- member: "id|fence". total: all that this run has spent so far.
 local function book_spending(member, total)
-  local task = get_limits().any_set() and load_record(string.sub(member, 1, 22))
+  local task = get_limits().any_set() and load_record(string.sub(member, 1, LENGTH.ID))
   if not task then return end
-  -- first, as Redis allows it at maxmemory: the units are spent
+  -- A full Redis allows this write, and then all later ones. The units are spent.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local flags = task.flags
-  get_limits().book(task, string.sub(member, 24), total)
+  get_limits().book(task, string.sub(member, LENGTH.ID + 2), total)
   if task.flags ~= flags then
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
   end

@@ -1,10 +1,11 @@
 --[[
 limits/lib/budget: stores what the runs of a task have spent.
 
-HASH budget:<id>, which lives as long as the record, and exists while that has the flag w:
-  paid          when its limits were charged its declared cost, in milliseconds, if that was in an earlier run
+HASH budget:<id>, which lives as long as the record, and exists while that has FLAG.HAS_BUDGET:
+  paid          when its limits were charged its declared cost, in milliseconds, if that was in an
+                earlier run
   <fence>       what this run has booked against its limits
-  cap           of the task's own budget, if it differs from the option M
+  cap           of the task's own budget, if it differs from OPTION.BUDGET
   spent         what the task and its descendants have booked against that budget
   <id>|<fence>  the part of one of their runs
 
@@ -16,8 +17,8 @@ end
 
 -- The caller writes the record.
 local function set_budget_field(task, field, number)
-  local key, ttl_ms =
-    KEYS[1] .. 'budget:' .. task.id, redis.call('PTTL', KEYS[1] .. 't:' .. task.id)
+  local key = KEYS[1] .. 'budget:' .. task.id
+  local ttl_ms = redis.call('PTTL', KEYS[1] .. 't:' .. task.id)
   redis.pcall('HSET', key, field, string.format('%.6f', number))
   if ttl_ms >= 0 then redis.call('PEXPIRE', key, ttl_ms) end
   add_flag(task, FLAG.HAS_BUDGET)

@@ -1,16 +1,17 @@
 --[[
-limits/lib/limit_admission: decides whether a task may start by all of its limits, and what happens if not.
+limits/lib/limit_admission: decides whether its limits let a task start, and what happens if not.
 
-All limits of a task are checked before any is charged. The first that refuses decides: the task waits there, see
-limits/lib/limit_state, or, if all slots are taken, the limit's policy applies. cancel-oldest and cancel-newest: of the
-tasks that hold a slot, wait for one or start now, the oldest or youngest is cancelled while there are more than
-the limit has slots; the worker of a running one is told to stop it, and its slot is free when it has. skip: the
-task that would start now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
+All limits of a task are checked before any is charged. The first that refuses decides: the task
+waits there, see limits/lib/limit_state, or, if all slots are taken, the limit's policy applies.
+cancel-oldest and cancel-newest: of the tasks that hold a slot, wait for one or start now, the
+oldest or youngest is cancelled while there are more than the limit has slots; the worker of a
+running one is told to stop it, and its slot is free when it has. skip: the task that would start
+now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
 ]]
 --- @include limits/lib/limit_state
 local admission_module = nil
--- How many more checks of tenants and limits a claim may make, of about eight commands each. This is
--- apart from lib/work, so that a call which has used up its work on due members still claims.
+-- How many more checks of tenants and limits a claim may make, of about eight commands each. This
+-- is apart from lib/work, so that a call which has used up its work on due members still claims.
 local checks_left = 48
 
 local function spend_checks(amount)
@@ -19,10 +20,16 @@ end
 
 local function get_admission()
   if admission_module then return admission_module end
-  local COMPETITORS_MAX, INVITED_MS = 100, 1000
-  local limits, admission = get_limits(), {}
+  local COMPETITORS_MAX = 100
+  local INVITED_MS = 1000
+  local limits = get_limits()
+  local admission = {}
   admission_module = admission
-  local refused_until, held_back, admitted, ended_ids, charged = {}, {}, {}, {}, {}
+  local refused_until = {} -- slot -> when to ask again, if it refuses every task
+  local held_back = {} -- slot -> the refused tasks, until they are written
+  local admitted = {} -- id -> a task that this call starts, whose record is not written yet
+  local ended_ids = {} -- the tasks that a policy has cancelled in this call
+  local charged = {} -- the slots that this call has charged
 
   local has_shared = false
 
@@ -34,79 +41,82 @@ local function get_admission()
     return not limit.is_remote and limit
   end
 
-  -- Returns when to ask again, and whether a slot is missing; nil when the task may start.
-  local function refusal(task, slot, limit)
-    local until_ms = limits.paused_until(slot)
-    if until_ms then return until_ms end
-    if not limit then return nil end
-    if
-      limit.concurrency > 0
-      and not has_flag(task, FLAG.HOLDS_SLOTS)
-      and limits.count_held(slot) >= limit.concurrency
-    then
-      return limits.FOR_EVER, true
-    end
-    if has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
-    local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
-    if
-      kept > 0
-      and limit.concurrency > 0
-      and limit.policy == 'q'
-      and limits.count_held(slot) + kept >= limit.concurrency
-    then
-      return now + INVITED_MS
-    end
-    if has_flag(task, FLAG.PAID_LIMITS) then return nil end
+  -- Returns when to ask again if the rate or the quota refuses a task, or nil. `kept` is the number
+  -- of starts that are reserved for invited tasks.
+  local function rate_or_quota_refusal(task, slot, limit, kept)
     if limit.rate > 0 then
       local starts, next_us = limits.free_starts(slot, limit, kept + 1)
-      if starts == 0 then return math.ceil(next_us / 1000) end
-      if starts <= kept then return math.min(math.ceil(next_us / 1000), now + INVITED_MS) end
+      local next_ms = math.ceil(next_us / 1000)
+      if starts == 0 then return next_ms end
+      if starts <= kept then return math.min(next_ms, now + INVITED_MS) end
     end
-    if limit.budget > 0 and not limits.fits_budget(slot, limit, limits.cost_of(task)) then
+    if limit.quota > 0 and not limits.fits_quota(slot, limit, limits.cost_of(task)) then
       return limits.period_end(limit)
     end
     return nil
   end
 
-  -- Returns the refusal: slot, limit, when to ask again, whether a slot is missing; nil when there is none.
+  -- Returns when to ask again, and whether a slot is missing; nil when the task may start.
+  local function refusal(task, slot, limit)
+    local until_ms = limits.paused_until(slot)
+    if until_ms then return until_ms end
+    if not limit or has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
+    local free_slots = math.huge
+    if limit.concurrency > 0 then free_slots = limit.concurrency - limits.count_held(slot) end
+    if free_slots <= 0 then return limits.FOR_EVER, true end
+    local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
+    if free_slots <= kept and limit.policy == LIMIT_POLICY.QUEUE then return now + INVITED_MS end
+    if has_flag(task, FLAG.PAID_LIMITS) then return nil end
+    return rate_or_quota_refusal(task, slot, limit, kept)
+  end
+
+  -- Returns the refusal: slot, limit, when to ask again, whether a slot is missing; nil when there
+  -- is none.
   function admission.find_refusal(task)
-    local known = task.flags ~= FLAG.NONE
-      and (has_flag(task, FLAG.HOLDS_SLOTS) or has_flag(task, FLAG.PAID_LIMITS))
+    local has_passed_before = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS)
     for _, slot in ipairs(limits.slots_of(task)) do
       local limit = own_limit(task, slot)
-      if refused_until[slot] and not known then return slot, limit, refused_until[slot] end
+      if refused_until[slot] and not has_passed_before then
+        return slot, limit, refused_until[slot]
+      end
       local wake_ms, needs_slot = refusal(task, slot, limit)
       if wake_ms then return slot, limit, wake_ms, needs_slot end
     end
     return nil
   end
 
-  -- Takes the slots of a task that starts, and charges its rates and budgets.
+  -- Counts a start against the rate and the quota of a limit. Returns whether the limit has either.
+  local function pay(task, slot, limit)
+    if limit.rate > 0 then limits.use_start(slot, limit) end
+    if limit.quota > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
+    return limit.rate > 0 or limit.quota > 0
+  end
+
+  -- Takes the slots of a task that starts, and charges its rates and quotas.
   function admission.charge(task)
-    local holds, pays = false, false
+    local needs_slots = not has_flag(task, FLAG.HOLDS_SLOTS)
+    local must_pay = needs_slots and not has_flag(task, FLAG.PAID_LIMITS)
+    local holds, has_paid = false, false
     for _, slot in ipairs(limits.slots_of(task)) do
       local limit = own_limit(task, slot)
-      if limit and limit.concurrency > 0 and not has_flag(task, FLAG.HOLDS_SLOTS) then
-        local birth = tonumber(string.sub(task.id, 1, 9), 32) or 0
-        redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, string.format('%.0f', birth), task.id)
-        holds = true
-      end
       if limit then
         spend_checks(charged[slot] and 1 or 2)
         charged[slot] = true
-      end
-      if
-        limit
-        and not has_flag(task, FLAG.PAID_LIMITS)
-        and not has_flag(task, FLAG.HOLDS_SLOTS)
-      then
-        if limit.rate > 0 then limits.use_start(slot, limit) end
-        if limit.budget > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
-        pays = pays or limit.rate > 0 or limit.budget > 0
+        if needs_slots and limit.concurrency > 0 then
+          local created_ms = tonumber(string.sub(task.id, 1, LENGTH.TIME), 32) or 0
+          redis.call(
+            'ZADD',
+            KEYS[1] .. 'slots:' .. slot,
+            string.format('%.0f', created_ms),
+            task.id
+          )
+          holds = true
+        end
+        if must_pay and pay(task, slot, limit) then has_paid = true end
       end
     end
-    local flags = (holds and 'h' or '') .. (pays and 'g' or '')
-    if flags ~= '' then task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. flags end
+    if holds then add_flag(task, FLAG.HOLDS_SLOTS) end
+    if has_paid then add_flag(task, FLAG.PAID_LIMITS) end
   end
 
   local function cancel_waiting(task, slot, reason)
@@ -127,7 +137,8 @@ local function get_admission()
     spend_checks(held_back[slot] and 0.25 or 2)
     local batch = held_back[slot] or { wake_ms = wake_ms, entries = {} }
     batch.wake_ms = math.min(batch.wake_ms, wake_ms)
-    batch.entries[#batch.entries + 1], batch.entries[#batch.entries + 2] = task, entry
+    batch.entries[#batch.entries + 1] = task
+    batch.entries[#batch.entries + 1] = entry
     held_back[slot] = batch
   end
 
@@ -138,8 +149,8 @@ local function get_admission()
     held_back = {}
   end
 
-  -- Returns the admitted tasks that have not been cancelled for others since, and stores those that wait or
-  -- need a permit.
+  -- Returns the admitted tasks that have not been cancelled for others since, and stores those that
+  -- wait or need a permit.
   function admission.remaining(tasks)
     write_held_back()
     local left = {}
@@ -155,16 +166,17 @@ local function get_admission()
 
   local function competitors_of(task, slot)
     local competitors = { task }
-    for _, id in ipairs(redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)) do
+    local holders = redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)
+    for _, id in ipairs(holders) do
       local competitor = admitted[id] or load_record(id) or limits.shared().load_permit(id)
       if competitor and not has_flag(competitor, FLAG.CANCEL_REQUESTED) then
         competitors[#competitors + 1] = competitor
       end
     end
-    for _, entry in
-      ipairs(redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, COMPETITORS_MAX - 1))
-    do
-      local competitor = load_record(string.sub(entry, 1, 22))
+    local waiting =
+      redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, COMPETITORS_MAX - 1)
+    for _, entry in ipairs(waiting) do
+      local competitor = load_record(string.sub(entry, 1, LENGTH.ID))
       if competitor and competitor.state == STATE.READY then
         competitors[#competitors + 1] = competitor
       end
@@ -178,9 +190,9 @@ local function get_admission()
   end
 
   -- The shard in an id says nothing about its age.
-  local function is_older(one, other)
-    return string.sub(one.id, 1, 9) .. string.sub(one.id, 12)
-      < string.sub(other.id, 1, 9) .. string.sub(other.id, 12)
+  local function is_older(task, other)
+    return string.sub(task.id, 1, LENGTH.TIME) .. string.sub(task.id, 12)
+      < string.sub(other.id, 1, LENGTH.TIME) .. string.sub(other.id, 12)
   end
 
   local function cancel_remote(task, slot)
@@ -191,38 +203,46 @@ local function get_admission()
     limits.shared().save_permit(task)
   end
 
+  -- Cancels `chosen`, one of those that compete with `task`. Returns what apply_policy returns.
   local function give_way(chosen, task, slot)
-    if chosen.is_remote then return chosen == task and 'gone' or cancel_remote(chosen, slot) end
-    if chosen.state == STATE.RUNNING then
+    if chosen.is_remote then
+      if chosen == task then return 'gone' end
+      cancel_remote(chosen, slot)
+    elseif chosen.state == STATE.RUNNING then
       cancel_task(chosen, 'limit ' .. slot .. ' gave its slot to another task')
-      return nil
+    else
+      local held_slots = has_flag(chosen, FLAG.HOLDS_SLOTS)
+      cancel_waiting(chosen, slot, 'gave-way')
+      if chosen == task then return 'gone' end
+      if held_slots then return 'free' end
     end
-    local held = has_flag(chosen, FLAG.HOLDS_SLOTS)
-    cancel_waiting(chosen, slot, 'gave-way')
-    return chosen == task and 'gone' or held and 'free' or nil
+    return nil
   end
 
   -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
   local function apply_policy(task, slot, limit)
     if limit.is_shared and limits.shared().checks_holders(task, slot) then return nil end
-    if limit.policy == 's' then
+    if limit.policy == LIMIT_POLICY.SKIP then
       if not task.is_remote then cancel_waiting(task, slot, 'skipped') end
       return 'gone'
     end
     write_held_back()
-    local competitors, outcome = competitors_of(task, slot), nil
+    local competitors = competitors_of(task, slot)
+    local outcome
     spend_checks(#competitors / 8)
     table.sort(competitors, is_older)
     -- on several shards more than one may have gathered while the holders were checked
-    for at = 1, math.min(#competitors - limit.concurrency, limit.is_shared and COMPETITORS_MAX or 1) do
-      local result =
-        give_way(competitors[limit.policy == 'o' and at or #competitors + 1 - at], task, slot)
+    local cancels_max = limit.is_shared and COMPETITORS_MAX or 1
+    for at = 1, math.min(#competitors - limit.concurrency, cancels_max) do
+      local from_oldest = limit.policy == LIMIT_POLICY.CANCEL_OLDEST
+      local chosen = competitors[from_oldest and at or #competitors + 1 - at]
+      local result = give_way(chosen, task, slot)
       if outcome ~= 'gone' then outcome = result or outcome end
     end
     return outcome
   end
 
-  -- For a task of another shard; returns the end of its verdict, see shards/grant_permits.
+  -- For a task of another shard; returns the end of its decision, see shards/grant_permits.
   function admission.admit_remote(task)
     local shared = limits.shared()
     for _, name in ipairs(limits.slots_of(task)) do
@@ -235,8 +255,12 @@ local function get_admission()
       shared.save_permit(task)
       return 'ok ' .. task.flags
     end
-    local outcome = needs_slot and limit.policy ~= 'q' and apply_policy(task, slot, limit)
-    if outcome == 'gone' then return (limit.policy == 's' and 'skipped ' or 'gave-way ') .. slot end
+    local outcome = needs_slot
+      and limit.policy ~= LIMIT_POLICY.QUEUE
+      and apply_policy(task, slot, limit)
+    if outcome == 'gone' then
+      return (limit.policy == LIMIT_POLICY.SKIP and 'skipped ' or 'gave-way ') .. slot
+    end
     if outcome == 'free' then return admission.admit_remote(task) end
     shared.add_remote(slot, task, wake_ms)
     return 'wait ' .. slot
@@ -252,8 +276,17 @@ local function get_admission()
     return not slot or 'parked'
   end
 
-  -- entry: from the ready list. Returns true when the task may start and was charged, or will ask for a permit;
-  -- "parked" when it waits for a limit, and false when it has ended.
+  -- Returns whether a slot that has refused one task will refuse all that follow. The rest of a
+  -- quota may do for a cheaper task, and an invited task has its place.
+  local function refuses_all(slot, limit)
+    if not limit then return true end
+    local has_invited = limit.is_shared and limits.shared().places_kept(slot) > 0
+    return limit.quota == 0 and not has_invited
+  end
+
+  -- Decides about a task that has left its ready list as `entry`. Returns true when the task may
+  -- start and was charged, or will ask for a permit; "parked" when it waits for a limit, and false
+  -- when it has ended.
   function admission.admit(task, entry)
     if ended_ids[task.id] then return false end
     local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
@@ -268,14 +301,12 @@ local function get_admission()
       admitted[task.id] = task
       return true
     end
-    local outcome = needs_slot and limit.policy ~= 'q' and apply_policy(task, slot, limit)
-    if outcome == 'gone' then return false end
-    if outcome == 'free' then return admission.admit(task, entry) end
-    if not needs_slot or limit.policy == 'q' then
-      -- the limit refuses all that follow as well; but what is left of a budget may do for a cheaper task, and an
-      -- invited one has its place
-      local is_kept = limit and limit.is_shared and limits.shared().places_kept(slot) > 0
-      if not limit or limit.budget == 0 and not is_kept then refused_until[slot] = wake_ms end
+    if needs_slot and limit.policy ~= LIMIT_POLICY.QUEUE then
+      local outcome = apply_policy(task, slot, limit)
+      if outcome == 'gone' then return false end
+      if outcome == 'free' then return admission.admit(task, entry) end
+    elseif refuses_all(slot, limit) then
+      refused_until[slot] = wake_ms
     end
     hold_back(task, entry, slot, wake_ms)
     return 'parked'

@@ -1,12 +1,14 @@
 --[[
-limits/lib/limit_state: keeps the state of limits: who holds a slot, what was spent, which tasks wait.
+limits/lib/limit_state: keeps who holds the slots of limits, what was spent, and which tasks wait.
 
-HASH limits: name -> "<rate> <period_us> <burst> <b bucket | s sliding window> <concurrency>
-<q queue | o cancel-oldest | n cancel-newest | s skip> <budget> <budget_ms> <the definition as JSON>"; 0: none.
-On several shards the window's letter is a capital: the limit is shared, see limits/lib/shared_limits.
-A task counts against the limits in its option l, "<limit>" or "<limit>:<key>", and always against
-queue:<queue>, task:<name> and tenant:<tenant>. Each of these texts is a slot name with its own state. The limit
-that applies to it has the same name, or else the name before its first colon.
+HASH limits maps the name of a limit to this text, in which 0 means none:
+
+  <rate> <period_us> <burst> <LIMIT_WINDOW> <concurrency> <LIMIT_POLICY> <quota> <quota_ms> <JSON>
+
+The JSON is its definition, for clients. For several shards, see limits/lib/shared_limits. A task
+counts against the limits in its OPTION.LIMITS, "<limit>" or "<limit>:<key>", and always against
+queue:<queue>, task:<name> and tenant:<tenant>. Each of these texts is a slot name with its own
+state. The limit that applies to it has the same name, or else the name before its first colon.
 
   ZSET slots:<slot>          ids that hold a slot, scored by when they were created
   STRING bucket:<slot>       when the bucket is full again, in microseconds
@@ -16,11 +18,12 @@ that applies to it has the same name, or else the name before its first colon.
   SET limits-with-waiting    slots that have any
   ZSET pauses                slot or limit -> until when nothing starts, in milliseconds
 
-A task that waits for a limit is still ready: state, counters and version are as in its ready list. The due
-member l<slot> says when to look at a slot again; the end of a task that holds a slot lets the next one start
-at once. Flags of a record: h it holds slots, g it has paid rate and budget. Both survive a crash, so recovery
-waits for no limit. But h is kept for a minute only, until the due member h<id>, so that a task which nobody
-starts does not hold up others. Flag i: it has reported what it spends, so its declared cost no longer counts.
+A task that waits for a limit is still ready: state, counters and version are as in its ready list.
+DUE.LIMIT_ROOM says when to look at a slot again; the end of a task that holds a slot lets the next
+one start at once. FLAG.HOLDS_SLOTS and FLAG.PAID_LIMITS survive a crash, so recovery waits for no
+limit. But slots are kept for a minute only, until DUE.KEPT_SLOTS, so that a task which nobody
+starts does not hold up others. Once a task has reported what it spends, its declared cost no longer
+counts.
 
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
@@ -30,9 +33,15 @@ local limits_module = nil
 
 local function get_limits()
   if limits_module then return limits_module end
-  local WAKE_MAX, LATE_MS, STARTS_SHOWN = 20, 1000, 1000
-  local STRICT, FOR_EVER = 35184372088832, 9007199254740992
-  local definitions, pauses, any_pause, limits = {}, {}, nil, { FOR_EVER = FOR_EVER }
+  local WAKE_MAX = 20
+  local LATE_MS = 1000
+  local STARTS_SHOWN = 1000
+  local STRICT = 2 ^ 45 -- the distance between priorities, see ready_rank of tasks/lib/ready_lists
+  local FOR_EVER = 2 ^ 53
+  local definitions = {}
+  local pauses = {}
+  local any_pause
+  local limits = { FOR_EVER = FOR_EVER }
   limits_module = limits
   --- @include limits/lib/budget
   limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
@@ -60,18 +69,18 @@ local function get_limits()
   end
 
   local function read_limit(text)
-    local rate, period, burst, window, concurrency, policy, budget, budget_ms =
+    local rate, period, burst, window, concurrency, policy, quota, quota_ms =
       string.match(text, '^(%d+) (%d+) (%d+) (%a) (%d+) (%l) ([%d.]+) (%d+) ')
     if not rate then return false end
     local limit = {
       rate = tonumber(rate),
       period_us = tonumber(period),
       concurrency = tonumber(concurrency),
-      window = window == 's' or window == 'S',
-      is_shared = window == 'B' or window == 'S',
+      window = window == LIMIT_WINDOW.SLIDING or window == LIMIT_WINDOW.SHARED_SLIDING,
+      is_shared = window == LIMIT_WINDOW.SHARED_BUCKET or window == LIMIT_WINDOW.SHARED_SLIDING,
       policy = policy,
-      budget = tonumber(budget),
-      budget_ms = tonumber(budget_ms),
+      quota = tonumber(quota),
+      quota_ms = tonumber(quota_ms),
     }
     limit.is_remote = limit.is_shared and not limits.is_shard_0
     if limit.rate > 0 then
@@ -114,6 +123,7 @@ local function get_limits()
     return read_or_nil('ZCARD', key('slots:', slot)) or 0
   end
 
+  -- Returns the units that a task's start takes from quotas.
   function limits.cost_of(task)
     return has_flag(task, FLAG.REPORTED_SPENDING) and 0
       or tonumber(option(task, OPTION.COST) or '1')
@@ -123,20 +133,21 @@ local function get_limits()
     return tonumber(read_or_nil('GET', key('spent:', slot)) or '0') or 0
   end
 
-  -- Returns the end of the current period of a budget.
+  -- Returns the end of the current period of a quota.
   function limits.period_end(limit)
-    return (math.floor(now / limit.budget_ms) + 1) * limit.budget_ms
+    return (math.floor(now / limit.quota_ms) + 1) * limit.quota_ms
   end
 
-  -- A task that costs more than the whole budget may start in a new period.
-  function limits.fits_budget(slot, limit, cost)
+  -- A task that costs more than the whole quota may start in a new period.
+  function limits.fits_quota(slot, limit, cost)
     local spent = limits.units_spent(slot)
-    return spent == 0 or spent < limit.budget and spent + cost <= limit.budget
+    return spent == 0 or spent < limit.quota and spent + cost <= limit.quota
   end
 
   function limits.spend(slot, limit, units)
     if units == 0 then return end
-    -- INCRBYFLOAT makes Redis 6.2 write behind its arguments when the script had a longer command before
+    -- INCRBYFLOAT makes Redis 6.2 write behind its arguments when the script had a longer command
+    -- before
     local spent = string.gsub(
       string.format('%.6f', math.max(0, limits.units_spent(slot) + units)),
       '%.?0+$',
@@ -151,14 +162,16 @@ local function get_limits()
     )
   end
 
-  -- Returns when a bucket is full again. After a change of the limit the stored value may be far too late.
+  -- Returns when a bucket is full again. After a change of the limit the stored value may be far
+  -- too late.
   local function full_at(slot, limit)
     local full_us = tonumber(read_or_nil('GET', key('bucket:', slot)) or '0') or 0
     if full_us > now_us + limit.slack_us + limit.step_us + 1 then return now_us + limit.slack_us end
     return math.max(now_us, full_us)
   end
 
-  -- Returns how many tasks the rate lets start now, at most `starts_max`, and when the next may, in microseconds.
+  -- Returns how many tasks the rate lets start now, at most `starts_max`, and when the next may, in
+  -- microseconds.
   function limits.free_starts(slot, limit, starts_max)
     if limit.window then
       local starts = read_or_nil(
@@ -183,6 +196,7 @@ local function get_limits()
     return free, full_us + free * limit.step_us - limit.slack_us
   end
 
+  -- Counts one start against the rate of a limit.
   function limits.use_start(slot, limit)
     if limit.window then
       redis.pcall('RPUSH', key('window:', slot), string.format('%.0f', now_us))
@@ -207,7 +221,8 @@ local function get_limits()
     limits.next_wake_ms = math.min(limits.next_wake_ms or at_ms, at_ms)
   end
 
-  -- Returns the rank of an entry among waiting tasks: as in a ready list, but comparable between queues.
+  -- Returns the rank of an entry among waiting tasks: as in a ready list, but comparable between
+  -- queues.
   local function waiting_rank(task, entry)
     local strict = get_queue_settings(task.queue).strict
     local score = tonumber(ready_rank(entry, ready_list_of(task), strict))
@@ -215,8 +230,8 @@ local function get_limits()
     return string.format('%.0f', score)
   end
 
-  -- entries: {task, entry, ...}. wake_ms: when the first may run; FOR_EVER when a task must end first.
-  -- again: they have waited here before, so there is no event.
+  -- entries: {task, entry, ...}. wake_ms: when the first may run; FOR_EVER when a task must end
+  -- first. again: they have waited here before, so there is no event.
   function limits.add_waiting(slot, entries, wake_ms, again)
     local scored = {}
     for i = 1, #entries, 2 do
@@ -253,6 +268,7 @@ local function get_limits()
     return nil
   end
 
+  -- Returns whether no task of this shard waits for a slot, and then stops watching the slot.
   local function clean_up_if_empty(slot)
     if read_or_nil('ZCARD', key('limit-waiting:', slot)) ~= 0 then return false end
     redis.call('SREM', KEYS[1] .. 'limits-with-waiting', slot)
@@ -276,18 +292,27 @@ local function get_limits()
       if (read_or_nil('ZREM', key('limit-waiting:', slot), plain, stamped) or 0) > 0 then
         clean_up_if_empty(slot)
         local limit = limits.get(slot)
-        if limit and limit.is_remote and limit.policy ~= 'q' then
+        if limit and limit.is_remote and limit.policy ~= LIMIT_POLICY.QUEUE then
           send_to_shard(0, 'withdraw', task.id, slot)
         end
       end
     end
   end
 
-  -- Returns how many waiting tasks of a slot may run now, and when to look again: FOR_EVER when a task must end
-  -- first. Tasks that were made claimable but are not claimed, because no worker serves them, must not hold up
-  -- others: so there is another look after LATE_MS.
+  -- Returns whether a quota is too small for `first`, the best task that waits on this shard, or
+  -- nil.
+  local function is_quota_used_up(slot, limit, first)
+    if limit.quota == 0 then return false end
+    if first then return not limits.fits_quota(slot, limit, limits.cost_of(first)) end
+    return limit.is_shared and not limits.fits_quota(slot, limit, 0)
+  end
+
+  -- Returns how many waiting tasks of a slot may run now, and when to look again: FOR_EVER when a
+  -- task must end first. Tasks that were made claimable but are not claimed, because no worker
+  -- serves them, must not hold up others: so there is another look after LATE_MS.
   function limits.free_places(slot, first)
-    local until_ms, limit = limits.paused_until(slot), limits.get(slot)
+    local until_ms = limits.paused_until(slot)
+    local limit = limits.get(slot)
     if until_ms then return 0, until_ms end
     if not limit then return WAKE_MAX, now end
     local room = math.min(
@@ -301,46 +326,52 @@ local function get_limits()
       local starts, next_us = limits.free_starts(slot, limit, WAKE_MAX)
       local next_ms = math.ceil(next_us / 1000)
       if starts == 0 then return 0, next_ms end
-      room, later = math.min(room, starts), math.min(later, next_ms)
+      room = math.min(room, starts)
+      later = math.min(later, next_ms)
     end
-    if
-      limit.budget > 0
-      and (first or limit.is_shared)
-      and not limits.fits_budget(slot, limit, first and limits.cost_of(first) or 0)
-    then
-      return 0, limits.period_end(limit)
-    end
+    if is_quota_used_up(slot, limit, first) then return 0, limits.period_end(limit) end
     return room, later
+  end
+
+  -- Returns the milliseconds until a time, or -1 if that is FOR_EVER.
+  local function ms_until(at_ms)
+    if at_ms >= FOR_EVER then return -1 end
+    return math.max(0, at_ms - now)
   end
 
   -- Returns the state of a slot as limits/get returns it.
   function limits.describe(slot)
     local texts = read_or_nil('HMGET', KEYS[1] .. 'limits', slot, string.match(slot, '^[^:]*'))
-      or {}
-    local limit, until_ms = limits.get(slot), limits.paused_until(slot)
+    local own_definition, general_definition = unpack(texts or {})
+    local limit = limits.get(slot)
     local best = (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0) or {})[1]
-    local room, later = limits.free_places(slot, best and load_record(string.sub(best, 1, 22)))
+    local room, later =
+      limits.free_places(slot, best and load_record(string.sub(best, 1, LENGTH.ID)))
+    local free_starts = -1
+    if limit and limit.rate > 0 then free_starts = limits.free_starts(slot, limit, STARTS_SHOWN) end
     return {
       slot,
-      texts[1] and 1 or 0,
-      texts[1] or texts[2] or false,
-      not until_ms and 0 or until_ms >= FOR_EVER and -1 or until_ms - now,
+      own_definition and 1 or 0,
+      own_definition or general_definition or false,
+      ms_until(limits.paused_until(slot) or now),
       limits.count_held(slot),
       tostring(limits.units_spent(slot)),
       read_or_nil('ZCARD', key('limit-waiting:', slot)) or 0,
-      limit and limit.rate > 0 and (limits.free_starts(slot, limit, STARTS_SHOWN)) or -1,
-      room > 0 and 0 or later >= FOR_EVER and -1 or math.max(0, later - now),
+      free_starts,
+      room > 0 and 0 or ms_until(later),
     }
   end
 
   local function older(entry, other)
-    local moment, others = ready_ms_of(entry), ready_ms_of(other)
+    local moment = ready_ms_of(entry)
+    local others = ready_ms_of(other)
     return moment < others or moment == others and entry < other
   end
 
   -- Puts an entry near the head of its ready list, behind those that are older.
   local function push_by_age(task, entry)
-    local AHEAD_MAX, list = 100, ready_list_of(task)
+    local AHEAD_MAX = 100
+    local list = ready_list_of(task)
     local key_of_list = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
     local head = redis.call('LINDEX', key_of_list, 0)
     if not head or older(entry, head) then return push_ready(task.queue, list, { entry }, true) end
@@ -357,26 +388,37 @@ local function get_limits()
 
   limits.push_by_age = push_by_age
 
+  -- Moves the best waiting tasks of a slot to their ready lists. Returns how many entries it has
+  -- taken, and how many of them were ready tasks.
   local function move_back(slot, amount)
-    local popped, found = read_or_nil('ZPOPMIN', key('limit-waiting:', slot), amount) or {}, 0
+    local popped = read_or_nil('ZPOPMIN', key('limit-waiting:', slot), amount) or {}
+    local moved = 0
     for i = #popped - 1, 1, -2 do -- the best one last, so that it finds its place quickly
-      local task = load_record(string.sub(popped[i], 1, 22))
+      local task = load_record(string.sub(popped[i], 1, LENGTH.ID))
       if task and task.state == STATE.READY then
         push_by_age(task, popped[i])
         change_counter(task.queue, 'invited', 1)
         if (limits.get(slot) or {}).is_shared then limits.shared().invite(slot, task.id) end
-        found = found + 1
+        moved = moved + 1
       end
     end
     spend_work(WORK.PER_TRANSITION * #popped / 2)
-    return #popped / 2, found
+    return #popped / 2, moved
   end
 
   function limits.shared()
     if limits.shared_module then return limits.shared_module end
     --- @include limits/lib/shared_limits
-    limits.shared_module = shared
-    return shared
+    limits.shared_module = make_shared_limits(limits, {
+      key = key,
+      read_or_nil = read_or_nil,
+      move_back = move_back,
+      clean_up_if_empty = clean_up_if_empty,
+      waiting_rank = waiting_rank,
+      WAKE_MAX = WAKE_MAX,
+      LATE_MS = LATE_MS,
+    })
+    return limits.shared_module
   end
 
   -- Puts waiting tasks that may run now back into their ready lists, the best ones first.
@@ -386,43 +428,47 @@ local function get_limits()
     end
     local best = read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0)
     if not best or not best[1] then return end
-    local first = load_record(string.sub(best[1], 1, 22))
+    local first = load_record(string.sub(best[1], 1, LENGTH.ID))
     local room, later = limits.free_places(slot, first)
     limits.first_waiting = limits.first_waiting or first
     while room > 0 do
-      local popped, found =
+      local popped, moved =
         move_back(slot, math.min(room, math.max(1, math.floor(work_left / WORK.PER_TRANSITION))))
-      room = popped == 0 and 0 or room - found
+      room = popped == 0 and 0 or room - moved
       if room > 0 and work_left <= 0 then
-        room, later = 0, now
+        room = 0
+        later = now
       end
     end
     if not clean_up_if_empty(slot) then limits.wake_at(slot, later) end
   end
 
-  -- A longer pause stays.
+  -- Lets nothing start in a slot until a time. A longer pause stays.
   function limits.pause(slot, until_ms)
     redis.pcall('ZADD', KEYS[1] .. 'pauses', 'GT', string.format('%.0f', until_ms), slot)
-    pauses, any_pause = {}, nil
+    pauses = {}
+    any_pause = nil
     limits.wake_at(slot, until_ms)
   end
 
   function limits.resume(slot)
     redis.pcall('ZREM', KEYS[1] .. 'pauses', slot)
-    pauses, any_pause = {}, nil
+    pauses = {}
+    any_pause = nil
     if not clean_up_if_empty(slot) then limits.wake(slot) end
   end
 
-  -- The due member l<slot> was reached.
+  -- DUE.LIMIT_ROOM was reached.
   function limits.handle_due(slot)
     redis.pcall('ZREMRANGEBYSCORE', KEYS[1] .. 'pauses', '-inf', now)
     limits.wake(slot)
   end
 
-  -- extra: units to book. Negative ones give back what was charged at started_ms, but only within the same period.
+  -- extra: units to book. Negative ones give back what was charged at started_ms, but only within
+  -- the same period.
   function limits.correct_spent(slot, extra, started_ms)
     local limit = limits.get(slot)
-    if not limit or limit.budget == 0 then return end
+    if not limit or limit.quota == 0 then return end
     if limit.is_remote then
       return send_to_shard(
         0,
@@ -432,25 +478,25 @@ local function get_limits()
         string.format('%.0f', started_ms)
       )
     end
-    local same = math.floor(now / limit.budget_ms) == math.floor(started_ms / limit.budget_ms)
-    if extra > 0 or same then limits.spend(slot, limit, extra) end
-    if extra < 0 and same then limits.wake(slot) end
+    local is_same_period = math.floor(now / limit.quota_ms)
+      == math.floor(started_ms / limit.quota_ms)
+    if extra > 0 or is_same_period then limits.spend(slot, limit, extra) end
+    if extra < 0 and is_same_period then limits.wake(slot) end
   end
 
-  local function has_budget(task)
+  local function has_quota(task)
     for _, slot in ipairs(limits.slots_of(task)) do
-      if (limits.get(slot) or { budget = 0 }).budget > 0 then return true end
+      if (limits.get(slot) or { quota = 0 }).quota > 0 then return true end
     end
     return false
   end
 
-  -- Books what a run has spent so far. The first report of a task replaces the declared cost that it has paid.
-  -- The caller writes the record.
+  -- Books what a run has spent so far. The first report of a task replaces the declared cost that
+  -- it has paid. The caller writes the record.
   function limits.book(task, fence, total)
-    if not has_budget(task) then return end
-    local units, refund =
-      raise_total(task, fence, total),
-      has_flag(task, FLAG.PAID_LIMITS) and limits.cost_of(task) or 0
+    if not has_quota(task) then return end
+    local units = raise_total(task, fence, total)
+    local refund = has_flag(task, FLAG.PAID_LIMITS) and limits.cost_of(task) or 0
     local paid_ms = refund > 0 and (budget_field(task, 'paid') or tonumber(task.since))
     add_flag(task, FLAG.REPORTED_SPENDING)
     for _, slot in ipairs(limits.slots_of(task)) do
@@ -459,25 +505,28 @@ local function get_limits()
     end
   end
 
-  -- A run ends, and the next one does not pay again: notes the period to which a later report gives the cost back.
+  -- A run ends, and the next one does not pay again: notes the period to which a later report gives
+  -- the cost back.
   function limits.keep_paid(task)
     if
       not has_flag(task, FLAG.PAID_LIMITS)
       or has_flag(task, FLAG.REPORTED_SPENDING)
-      or not has_budget(task)
+      or not has_quota(task)
     then
       return
     end
     if not budget_field(task, 'paid') then set_budget_field(task, 'paid', tonumber(task.since)) end
   end
 
-  -- Releases the slots of a claim that has ended. keep_paid: the task will run again at no further cost.
+  -- Releases the slots of a claim that has ended. keep_paid: the task will run again at no further
+  -- cost.
   function limits.release(task, keep_paid)
     local held = has_flag(task, FLAG.HOLDS_SLOTS)
     if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
-    remove_flag(task, keep_paid and 'h' or '[hg]')
+    remove_flag(task, FLAG.HOLDS_SLOTS)
+    if not keep_paid then remove_flag(task, FLAG.PAID_LIMITS) end
     if not held then return end
     if not limits.is_shard_0 then
       send_to_shard(0, 'release', task.id, string.format('%.0f', now_us))
@@ -488,8 +537,8 @@ local function get_limits()
     end
   end
 
-  -- A ready task keeps the slots of its last run for a minute. A worker is woken to learn of that moment,
-  -- because those that serve the task may be gone.
+  -- A ready task keeps the slots of its last run for a minute. A worker is woken to learn of that
+  -- moment, because those that serve the task may be gone.
   function limits.keep_for_a_minute(task)
     local KEPT_MS = 60000
     redis.call(
@@ -501,7 +550,7 @@ local function get_limits()
     add_markers(task.queue, '*', 1)
   end
 
-  -- The due member h<id> was reached and nobody has started the task: it will need slots again.
+  -- DUE.KEPT_SLOTS was reached and nobody has started the task: it will need slots again.
   function limits.stop_keeping(task)
     if task.state ~= STATE.READY or not has_flag(task, FLAG.HOLDS_SLOTS) then return end
     limits.release(task, true)
@@ -530,10 +579,11 @@ local function get_limits()
     return limits.known
   end
 
-  -- Returns the next due moment, including those that this call has set for waiting tasks. busy: the caller has
-  -- other work until then, so another worker must be woken to learn of it.
+  -- Returns the next due moment, including those that this call has set for waiting tasks. busy:
+  -- the caller has other work until then, so another worker must be woken to learn of it.
   function limits.next_due(next_due, busy)
-    local next_wake_ms, first_waiting = limits.next_wake_ms, limits.first_waiting
+    local next_wake_ms = limits.next_wake_ms
+    local first_waiting = limits.first_waiting
     if not next_wake_ms then return next_due end
     if busy and first_waiting then
       wake_workers(first_waiting.queue, ready_list_of(first_waiting), 1)

@@ -1,343 +1,370 @@
 --[[
 limits/lib/shared_limits: lets all shards count against the same limits, whose state is on shard 0.
 
-On another shard a claim does not start a limited task, but returns a request:
-"<id> <ticket> <rank> <flags> <queue> <name>[ <option>]...". The ticket is the time in microseconds. The worker passes
-it to shards/grant_permits, and the verdict to shards/claim_permitted. So limits are charged when a worker is about to
-start the task. Everything else goes through shards/lib/outbox; see `handlers`.
+On another shard a claim does not start a limited task, but returns a request: "<id> <ticket> <rank>
+<flags> <queue> <name>[ <option>]...". The ticket is the time in microseconds. The worker passes it
+to shards/grant_permits, and the decision to shards/claim_permitted. So limits are charged when a
+worker is about to start the task. Everything else goes through shards/lib/outbox; see `handlers`.
 
-A refused task waits on its own shard, and those behind it wait without asking. Shard 0 so knows the first tasks of
-each shard. When there is room it invites the first by rank: it reserves their places for a second. Nothing that is lost
-blocks a limit: waiting tasks ask again, and shard 0 checks back on each permit that holds slots (due member g<id>).
+A refused task waits on its own shard, and those behind it wait without asking. Shard 0 so knows the
+first tasks of each shard. When there is room it invites the first by rank: it reserves their places
+for a second. Nothing that is lost blocks a limit: waiting tasks ask again, and shard 0 checks back
+on each permit that holds slots (DUE.PERMIT_CHECK).
 
   On shard 0
-  STRING permit:<id>          the request that was granted; flag x: the task is being cancelled
+  STRING permit:<id>          the request that was granted; FLAG.CANCEL_REQUESTED: the task is being
+                              cancelled
   ZSET limit-remote:<slot>    ids of refused tasks, best first
   STRING holders-checked:<id> one of the holders that a task has just checked, see `checks_holders`
   On other shards
   STRING permit-request:<id>  "<ticket> <entry> <the slot that it waited for, or ->"
-  ZSET limit-waiting:~asking  entries of tasks whose request is on its way, scored by when it counts as lost
+  ZSET limit-waiting:~asking  entries of tasks whose request is on its way, scored by when it counts
+                              as lost
   STRING limit-refused:<slot> exists while tasks wait without asking
   On all
   ZSET limit-invited:<slot>   ids of tasks whose turn it is, scored by when that ends
 
 limits/lib/limit_state includes this, and makes it on first use.
 ]]
-local INVITED_MS, ASK_AGAIN_MS, CHECK_MS, KEPT_MS = 1000, 5000, 10000, 60000
-local ASKING = '~asking'
-local handlers = {}
-local shared = { handlers = handlers, requests = {} }
+-- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+local function make_shared_limits(limits, internals)
+  local key = internals.key
+  local read_or_nil = internals.read_or_nil
+  local move_back = internals.move_back
+  local clean_up_if_empty = internals.clean_up_if_empty
+  local waiting_rank = internals.waiting_rank
+  local WAKE_MAX = internals.WAKE_MAX
+  local LATE_MS = internals.LATE_MS
 
-local function whole(number)
-  return string.format('%.0f', number)
-end
+  local INVITED_MS = 1000
+  local ASK_AGAIN_MS = 5000
+  local CHECK_MS = 10000
+  local KEPT_MS = 60000
+  local ASKING = '~asking'
+  local handlers = {}
+  local shared = { handlers = handlers, requests = {} }
 
--- Invitations
-
-function shared.invite(slot, id)
-  redis.call('ZADD', key('limit-invited:', slot), whole(now + INVITED_MS), id)
-  redis.call('PEXPIRE', key('limit-invited:', slot), ASK_AGAIN_MS)
-end
-
-local function is_invited(slot, id)
-  return read_or_nil('ZSCORE', key('limit-invited:', slot), id) ~= nil
-end
-
--- Returns how many places are kept for others than the task `id`; none if it is invited itself.
-function shared.places_kept(slot, id)
-  redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now)
-  return id and is_invited(slot, id) and 0 or redis.call('ZCARD', key('limit-invited:', slot))
-end
-
--- Returns a slot that had invited the task, or nil.
-function shared.end_invitations(task)
-  local found = nil
-  for _, slot in ipairs(limits.slots_of(task)) do
-    if read_or_nil('ZREM', key('limit-invited:', slot), task.id) == 1 then found = slot end
+  local function integer_text(number)
+    return string.format('%.0f', number)
   end
-  return found
-end
 
--- Shard 0
+  -- Invitations
 
--- Returns a request as a task, with all that limits read of one.
-function shared.parse_request(text)
-  local id, ticket, rank, flags, queue, name, options =
-    string.match(text, '^(%w+) (%d+) (%S+) (%S+) (%S+) (%S+)(.*)$')
-  return id
-    and #id == 22
-    and {
-      id = id,
-      ticket = ticket,
-      rank = rank,
-      flags = flags,
-      queue = queue,
-      name = name,
-      options = options,
-      is_remote = true,
-    }
-end
+  function shared.invite(slot, id)
+    redis.call('ZADD', key('limit-invited:', slot), integer_text(now + INVITED_MS), id)
+    redis.call('PEXPIRE', key('limit-invited:', slot), ASK_AGAIN_MS)
+  end
 
-local function format_request(task, options)
-  return table.concat({ task.id, task.ticket, task.rank, task.flags, task.queue, task.name }, ' ')
-    .. options
-end
+  local function is_invited(slot, id)
+    return read_or_nil('ZSCORE', key('limit-invited:', slot), id) ~= nil
+  end
 
-function shared.load_permit(id)
-  return shared.parse_request(read_or_nil('GET', key('permit:', id)) or '')
-end
+  -- Returns how many places are kept for others than the task `id`; none if it is invited itself.
+  function shared.places_kept(slot, id)
+    redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now)
+    return id and is_invited(slot, id) and 0 or redis.call('ZCARD', key('limit-invited:', slot))
+  end
 
-local function check_later(id)
-  redis.call('ZADD', KEYS[1] .. 'due', whole(now + CHECK_MS), DUE.PERMIT_CHECK .. id)
-end
+  -- Returns a slot that had invited the task, or nil.
+  function shared.end_invitations(task)
+    local chosen_slot = nil
+    for _, slot in ipairs(limits.slots_of(task)) do
+      if read_or_nil('ZREM', key('limit-invited:', slot), task.id) == 1 then chosen_slot = slot end
+    end
+    return chosen_slot
+  end
 
-function shared.save_permit(task)
-  redis.call('SET', key('permit:', task.id), format_request(task, task.options))
-  if has_flag(task, FLAG.HOLDS_SLOTS) then return check_later(task.id) end
-  redis.call('PEXPIRE', key('permit:', task.id), ASK_AGAIN_MS) -- only for a call that is repeated
-end
+  -- Shard 0
 
-function shared.release_permit(permit)
-  redis.call('DEL', key('permit:', permit.id))
-  redis.call('ZREM', KEYS[1] .. 'due', DUE.PERMIT_CHECK .. permit.id)
-  limits.release(permit)
-end
+  -- Returns a request as a task, with all that limits read of one.
+  function shared.parse_request(text)
+    local id, ticket, rank, flags, queue, name, options =
+      string.match(text, '^(%w+) (%d+) (%S+) (%S+) (%S+) (%S+)(.*)$')
+    return id
+      and #id == LENGTH.ID
+      and {
+        id = id,
+        ticket = ticket,
+        rank = rank,
+        flags = flags,
+        queue = queue,
+        name = name,
+        options = options,
+        is_remote = true,
+      }
+  end
 
--- The due member g<id> was reached.
-function shared.check_permit(id)
-  local permit = shared.load_permit(id)
-  if not permit then return end
-  send_to_shard(id, 'check-permit', id, permit.ticket)
-  check_later(id)
-end
+  local function format_request(task, options)
+    return table.concat({ task.id, task.ticket, task.rank, task.flags, task.queue, task.name }, ' ')
+      .. options
+  end
 
-function shared.add_remote(slot, task, wake_ms)
-  redis.call('ZADD', key('limit-remote:', slot), task.rank, task.id)
-  redis.call('PEXPIRE', key('limit-remote:', slot), KEPT_MS)
-  limits.wake_at(slot, wake_ms)
-end
+  function shared.load_permit(id)
+    return shared.parse_request(read_or_nil('GET', key('permit:', id)) or '')
+  end
 
--- Wakes a worker to learn of a time that this call has set: shard 0 may have no tasks for it.
-function shared.announce_wake_time(task)
-  if limits.next_wake_ms then add_markers(task.queue, '*', 1) end
-end
+  local function check_later(id)
+    redis.call('ZADD', KEYS[1] .. 'due', integer_text(now + CHECK_MS), DUE.PERMIT_CHECK .. id)
+  end
 
-local function invite_best(slot)
-  local best = (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0) or {})[1]
-  local first = best and load_record(string.sub(best, 1, 22))
-  local room, later = limits.free_places(slot, first)
-  limits.first_waiting = limits.first_waiting or first
-  for _ = 1, room - shared.places_kept(slot) do
-    local own = read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {}
-    local remote = read_or_nil('ZRANGE', key('limit-remote:', slot), 0, 0, 'WITHSCORES') or {}
-    if remote[1] and (not own[1] or tonumber(remote[2]) < tonumber(own[2])) then
-      redis.call('ZREM', key('limit-remote:', slot), remote[1])
-      shared.invite(slot, remote[1])
-      send_to_shard(remote[1], 'invite', remote[1], slot)
-    elseif move_back(slot, 1) == 0 then
-      break
+  function shared.save_permit(task)
+    redis.call('SET', key('permit:', task.id), format_request(task, task.options))
+    if has_flag(task, FLAG.HOLDS_SLOTS) then return check_later(task.id) end
+    redis.call('PEXPIRE', key('permit:', task.id), ASK_AGAIN_MS) -- only for a call that is repeated
+  end
+
+  function shared.release_permit(permit)
+    redis.call('DEL', key('permit:', permit.id))
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.PERMIT_CHECK .. permit.id)
+    limits.release(permit)
+  end
+
+  -- DUE.PERMIT_CHECK was reached.
+  function shared.check_permit(id)
+    local permit = shared.load_permit(id)
+    if not permit then return end
+    send_to_shard(id, 'check-permit', id, permit.ticket)
+    check_later(id)
+  end
+
+  function shared.add_remote(slot, task, wake_ms)
+    redis.call('ZADD', key('limit-remote:', slot), task.rank, task.id)
+    redis.call('PEXPIRE', key('limit-remote:', slot), KEPT_MS)
+    limits.wake_at(slot, wake_ms)
+  end
+
+  -- Wakes a worker to learn of a time that this call has set: shard 0 may have no tasks for it.
+  function shared.announce_wake_time(task)
+    if limits.next_wake_ms then add_markers(task.queue, '*', 1) end
+  end
+
+  local function invite_best(slot)
+    local best = (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0) or {})[1]
+    local first = best and load_record(string.sub(best, 1, LENGTH.ID))
+    local room, later = limits.free_places(slot, first)
+    limits.first_waiting = limits.first_waiting or first
+    for _ = 1, room - shared.places_kept(slot) do
+      local own = read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {}
+      local remote = read_or_nil('ZRANGE', key('limit-remote:', slot), 0, 0, 'WITHSCORES') or {}
+      if remote[1] and (not own[1] or tonumber(remote[2]) < tonumber(own[2])) then
+        redis.call('ZREM', key('limit-remote:', slot), remote[1])
+        shared.invite(slot, remote[1])
+        send_to_shard(remote[1], 'invite', remote[1], slot)
+      elseif move_back(slot, 1) == 0 then
+        break
+      end
+    end
+    local is_empty = clean_up_if_empty(slot)
+      and redis.call('EXISTS', key('limit-remote:', slot)) == 0
+    if not is_empty then limits.wake_at(slot, math.max(later, now + 1)) end
+  end
+
+  -- A policy must not cancel a task for a holder that has ended, but whose release is still in an
+  -- outbox. So the task first waits for an answer from each shard with a holder, which comes after
+  -- such releases. Returns whether it has to wait.
+  function shared.checks_holders(task, slot)
+    local HOLDERS_MAX = 100
+    local seen = {}
+    local holders = {}
+    local checked = read_or_nil('GET', key('holders-checked:', task.id))
+    if checked and redis.call('ZSCORE', key('slots:', slot), checked) then return false end
+    for _, id in ipairs(redis.call('ZREVRANGE', key('slots:', slot), 0, HOLDERS_MAX - 1)) do
+      local shard = string.sub(id, 10, 11)
+      if not seen[shard] and shared.load_permit(id) then
+        seen[shard] = true
+        holders[#holders + 1] = id
+      end
+    end
+    if holders[1] then handlers['holder-checked'](task.id, slot, holders[1], unpack(holders)) end
+    return holders[1] ~= nil
+  end
+
+  handlers['check-holder'] = function(...)
+    send_to_shard(0, 'holder-checked', ...)
+  end
+
+  handlers['holder-checked'] = function(id, slot, newest, next_holder, ...)
+    if next_holder then return send_to_shard(next_holder, 'check-holder', id, slot, newest, ...) end
+    redis.call('SET', key('holders-checked:', id), newest, 'PX', ASK_AGAIN_MS)
+    if is_on_other_shard(id) then return send_to_shard(id, 'invite', id, slot) end
+    if (load_record(id) or {}).state == STATE.READY then handlers.invite(id, slot) end
+  end
+
+  -- before: only a permit with a lower ticket is meant, not that of the task's next run.
+  function handlers.release(id, before)
+    local permit = shared.load_permit(id)
+    if not permit or tonumber(permit.ticket) >= tonumber(before) then return end
+    shared.release_permit(permit)
+    shared.announce_wake_time(permit)
+  end
+
+  function handlers.withdraw(id, slot)
+    redis.call('ZREM', key('limit-remote:', slot), id)
+    if redis.call('ZREM', key('limit-invited:', slot), id) == 1 then limits.wake(slot) end
+  end
+
+  function handlers.spend(slot, extra, started_ms)
+    limits.correct_spent(slot, tonumber(extra), tonumber(started_ms))
+  end
+
+  -- Each shard has all pauses; shard 0 passes one on, as it knows the others.
+  function shared.spread_pause(slot, until_ms)
+    if not limits.is_shard_0 then return send_to_shard(0, 'pause', slot, integer_text(until_ms)) end
+    for shard = 1, (tonumber(read_or_nil('HGET', KEYS[1] .. 'meta', 'shards') or 1) or 1) - 1 do
+      send_to_shard(shard, 'pause', slot, integer_text(until_ms))
     end
   end
-  local is_empty = clean_up_if_empty(slot) and redis.call('EXISTS', key('limit-remote:', slot)) == 0
-  if not is_empty then limits.wake_at(slot, math.max(later, now + 1)) end
-end
 
--- A policy must not cancel a task for a holder that has ended, but whose release is still in an outbox. So the task first
--- waits for an answer from each shard with a holder, which comes after such releases. Returns whether it has to wait.
-function shared.checks_holders(task, slot)
-  local HOLDERS_MAX, seen, holders = 100, {}, {}
-  local checked = read_or_nil('GET', key('holders-checked:', task.id))
-  if checked and redis.call('ZSCORE', key('slots:', slot), checked) then return false end
-  for _, id in ipairs(redis.call('ZREVRANGE', key('slots:', slot), 0, HOLDERS_MAX - 1)) do
-    local shard = string.sub(id, 10, 11)
-    if not seen[shard] and shared.load_permit(id) then
-      seen[shard], holders[#holders + 1] = true, id
+  function handlers.pause(slot, until_ms)
+    limits.pause(slot, tonumber(until_ms))
+    if limits.is_shard_0 then shared.spread_pause(slot, tonumber(until_ms)) end
+  end
+
+  -- Other shards
+
+  -- Returns the slots for which a task needs a permit.
+  function shared.permit_slots(task)
+    local slots = {}
+    for _, slot in ipairs(has_flag(task, FLAG.HOLDS_SLOTS) and {} or limits.slots_of(task)) do
+      local limit = limits.get(slot)
+      if
+        limit
+        and limit.is_remote
+        and (limit.concurrency > 0 or not has_flag(task, FLAG.PAID_LIMITS))
+      then
+        slots[#slots + 1] = slot
+      end
+    end
+    return slots
+  end
+
+  -- Returns one of the slots that has just refused a better task, and when to ask again; nil when
+  -- the task should ask.
+  function shared.known_refusal(task, entry, slots)
+    local chosen_slot = nil
+    for _, slot in ipairs(slots) do
+      if is_invited(slot, task.id) then return nil end
+      local best = not chosen_slot
+        and redis.call('EXISTS', key('limit-refused:', slot)) == 1
+        and (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {})[2]
+      if best and tonumber(best) <= tonumber(waiting_rank(task, entry)) then chosen_slot = slot end
+    end
+    return chosen_slot, now + ASK_AGAIN_MS
+  end
+
+  function shared.add_request(task, entry)
+    local options = ''
+    for _, letter in ipairs({ OPTION.TENANT, OPTION.LIMITS, OPTION.COST }) do
+      if option(task, letter) then
+        options = options .. ' ' .. letter .. '=' .. option(task, letter)
+      end
+    end
+    task.ticket = integer_text(now_us)
+    task.rank = waiting_rank(task, entry)
+    shared.requests[#shared.requests + 1] = format_request(task, options)
+    local waited_for = shared.end_invitations(task) or '-'
+    redis.call(
+      'SET',
+      key('permit-request:', task.id),
+      task.ticket .. ' ' .. entry .. ' ' .. waited_for,
+      'PX',
+      ASK_AGAIN_MS
+    )
+    redis.call('ZADD', key('limit-waiting:', ASKING), integer_text(now + ASK_AGAIN_MS), entry)
+    redis.call('SADD', KEYS[1] .. 'limits-with-waiting', ASKING)
+    limits.wake_at(ASKING, now + ASK_AGAIN_MS)
+  end
+
+  -- Returns the task, its entry and the slot that it waited for; nil when this request is not open
+  -- any more.
+  function shared.end_request(id, ticket)
+    local open, entry, waited_for =
+      string.match(read_or_nil('GET', key('permit-request:', id)) or '', '^(%d+) (%S+) (.+)')
+    if open ~= ticket then return nil end
+    redis.call('DEL', key('permit-request:', id))
+    if redis.call('ZREM', key('limit-waiting:', ASKING), entry) == 0 then return nil end
+    clean_up_if_empty(ASKING)
+    local task = load_record(id)
+    if task and task.state == STATE.READY then return task, entry, waited_for end
+    return nil
+  end
+
+  local function let_next_ask(slot, amount)
+    redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now - ASK_AGAIN_MS)
+    redis.call('DEL', key('limit-refused:', slot))
+    if move_back(slot, amount) > 0 and not clean_up_if_empty(slot) then
+      limits.wake_at(slot, now + LATE_MS)
     end
   end
-  if holders[1] then handlers['holder-checked'](task.id, slot, holders[1], unpack(holders)) end
-  return holders[1] ~= nil
-end
 
-handlers['check-holder'] = function(...)
-  send_to_shard(0, 'holder-checked', ...)
-end
-
-handlers['holder-checked'] = function(id, slot, newest, next_holder, ...)
-  if next_holder then return send_to_shard(next_holder, 'check-holder', id, slot, newest, ...) end
-  redis.call('SET', key('holders-checked:', id), newest, 'PX', ASK_AGAIN_MS)
-  if is_on_other_shard(id) then return send_to_shard(id, 'invite', id, slot) end
-  if (load_record(id) or {}).state == STATE.READY then handlers.invite(id, slot) end
-end
-
--- before: only a permit with a lower ticket is meant, not that of the task's next run.
-function handlers.release(id, before)
-  local permit = shared.load_permit(id)
-  if not permit or tonumber(permit.ticket) >= tonumber(before) then return end
-  shared.release_permit(permit)
-  shared.announce_wake_time(permit)
-end
-
-function handlers.withdraw(id, slot)
-  redis.call('ZREM', key('limit-remote:', slot), id)
-  if redis.call('ZREM', key('limit-invited:', slot), id) == 1 then limits.wake(slot) end
-end
-
-function handlers.spend(slot, extra, started_ms)
-  limits.correct_spent(slot, tonumber(extra), tonumber(started_ms))
-end
-
--- Each shard has all pauses; shard 0 passes one on, as it knows the others.
-function shared.spread_pause(slot, until_ms)
-  if not limits.is_shard_0 then return send_to_shard(0, 'pause', slot, whole(until_ms)) end
-  for shard = 1, (tonumber(read_or_nil('HGET', KEYS[1] .. 'meta', 'shards') or 1) or 1) - 1 do
-    send_to_shard(shard, 'pause', slot, whole(until_ms))
+  -- Two more ask for each task that starts, so a shard soon uses all the room that there is.
+  function shared.start(task, flags)
+    for _, slot in ipairs(shared.permit_slots(task)) do
+      let_next_ask(slot, 2)
+    end
+    for flag in string.gmatch(flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']') do
+      add_flag(task, flag)
+    end
   end
-end
 
-function handlers.pause(slot, until_ms)
-  limits.pause(slot, tonumber(until_ms))
-  if limits.is_shard_0 then shared.spread_pause(slot, tonumber(until_ms)) end
-end
-
--- Other shards
-
--- Returns the slots for which a task needs a permit.
-function shared.permit_slots(task)
-  local slots = {}
-  for _, slot in ipairs(has_flag(task, FLAG.HOLDS_SLOTS) and {} or limits.slots_of(task)) do
+  function shared.wait(task, entry, slot, waited_for)
+    if slot == '-' then slot = shared.permit_slots(task)[1] end
+    -- an invitation may be faster than the decision
+    if not slot or is_invited(slot, task.id) then return limits.push_by_age(task, entry) end
+    if waited_for ~= slot and waited_for ~= '-' then let_next_ask(waited_for, 1) end
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.LIMIT_ROOM .. slot)
+    limits.add_waiting(slot, { task, entry }, now + ASK_AGAIN_MS, waited_for == slot)
     local limit = limits.get(slot)
+    -- a policy has to see every task, and what is left of a quota may do for a cheaper one
+    if limit and limit.policy == LIMIT_POLICY.QUEUE and limit.quota == 0 then
+      redis.call('SET', key('limit-refused:', slot), 1, 'PX', ASK_AGAIN_MS)
+    end
+  end
+
+  local function retry_lost_requests()
+    local lost = redis.call('ZCOUNT', key('limit-waiting:', ASKING), '-inf', now)
+    if lost > 0 then move_back(ASKING, math.min(lost, WAKE_MAX)) end
+    if not clean_up_if_empty(ASKING) then
+      limits.wake_at(ASKING, lost > WAKE_MAX and now or now + LATE_MS)
+    end
+  end
+
+  function handlers.invite(id, slot)
+    local task = load_record(id)
+    if not task or task.state ~= STATE.READY then
+      send_to_shard(0, 'withdraw', id, slot)
+      return let_next_ask(slot, 1)
+    end
+    shared.invite(slot, id)
+    redis.call('DEL', key('limit-refused:', slot))
+    for _, entry in ipairs({ limits.entries_of(task) }) do
+      if read_or_nil('ZREM', key('limit-waiting:', slot), entry) == 1 then
+        limits.push_by_age(task, entry)
+        change_counter(task.queue, 'invited', 1)
+      end
+    end
+    if not clean_up_if_empty(slot) then limits.wake_at(slot, now + LATE_MS) end
+  end
+
+  handlers['check-permit'] = function(id, ticket)
+    local task = load_record(id)
     if
-      limit
-      and limit.is_remote
-      and (limit.concurrency > 0 or not has_flag(task, FLAG.PAID_LIMITS))
+      task and has_flag(task, FLAG.HOLDS_SLOTS)
+      or redis.call('EXISTS', key('permit-request:', id)) == 1
     then
-      slots[#slots + 1] = slot
+      return
     end
+    send_to_shard(0, 'release', id, integer_text(ticket + 1))
   end
-  return slots
-end
 
--- Returns one of the slots that has just refused a better task, and when to ask again; nil when the task should ask.
-function shared.known_refusal(task, entry, slots)
-  local found = nil
-  for _, slot in ipairs(slots) do
-    if is_invited(slot, task.id) then return nil end
-    local best = not found
-      and redis.call('EXISTS', key('limit-refused:', slot)) == 1
-      and (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {})[2]
-    if best and tonumber(best) <= tonumber(waiting_rank(task, entry)) then found = slot end
+  -- As limits.wake, for a shared limit.
+  function shared.wake(slot)
+    if slot == ASKING then return retry_lost_requests() end
+    if limits.is_shard_0 then return invite_best(slot) end
+    local until_ms = limits.paused_until(slot)
+    if until_ms then return limits.wake_at(slot, until_ms) end
+    let_next_ask(slot, 8)
   end
-  return found, now + ASK_AGAIN_MS
-end
 
-function shared.add_request(task, entry)
-  local options = ''
-  for _, letter in ipairs({ 'T', 'l', 'C' }) do
-    if option(task, letter) then
-      options = options .. ' ' .. letter .. '=' .. option(task, letter)
-    end
-  end
-  task.ticket, task.rank = whole(now_us), waiting_rank(task, entry)
-  shared.requests[#shared.requests + 1] = format_request(task, options)
-  local waited_for = shared.end_invitations(task) or '-'
-  redis.call(
-    'SET',
-    key('permit-request:', task.id),
-    task.ticket .. ' ' .. entry .. ' ' .. waited_for,
-    'PX',
-    ASK_AGAIN_MS
-  )
-  redis.call('ZADD', key('limit-waiting:', ASKING), whole(now + ASK_AGAIN_MS), entry)
-  redis.call('SADD', KEYS[1] .. 'limits-with-waiting', ASKING)
-  limits.wake_at(ASKING, now + ASK_AGAIN_MS)
-end
-
--- Returns the task, its entry and the slot that it waited for; nil when this request is not open any more.
-function shared.end_request(id, ticket)
-  local open, entry, waited_for =
-    string.match(read_or_nil('GET', key('permit-request:', id)) or '', '^(%d+) (%S+) (.+)')
-  if open ~= ticket then return nil end
-  redis.call('DEL', key('permit-request:', id))
-  if redis.call('ZREM', key('limit-waiting:', ASKING), entry) == 0 then return nil end
-  clean_up_if_empty(ASKING)
-  local task = load_record(id)
-  if task and task.state == STATE.READY then return task, entry, waited_for end
-  return nil
-end
-
-local function let_next_ask(slot, amount)
-  redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now - ASK_AGAIN_MS)
-  redis.call('DEL', key('limit-refused:', slot))
-  if move_back(slot, amount) > 0 and not clean_up_if_empty(slot) then
-    limits.wake_at(slot, now + LATE_MS)
-  end
-end
-
--- Two more ask for each task that starts, so a shard soon uses all the room that there is.
-function shared.start(task, flags)
-  for _, slot in ipairs(shared.permit_slots(task)) do
-    let_next_ask(slot, 2)
-  end
-  for flag in string.gmatch(flags, '[hg]') do
-    add_flag(task, flag)
-  end
-end
-
-function shared.wait(task, entry, slot, waited_for)
-  if slot == '-' then slot = shared.permit_slots(task)[1] end
-  -- an invitation may be faster than the verdict
-  if not slot or is_invited(slot, task.id) then return push_by_age(task, entry) end
-  if waited_for ~= slot and waited_for ~= '-' then let_next_ask(waited_for, 1) end
-  redis.call('ZREM', KEYS[1] .. 'due', DUE.LIMIT_ROOM .. slot)
-  limits.add_waiting(slot, { task, entry }, now + ASK_AGAIN_MS, waited_for == slot)
-  local limit = limits.get(slot)
-  -- a policy has to see every task, and what is left of a budget may do for a cheaper one
-  if limit and limit.policy == 'q' and limit.budget == 0 then
-    redis.call('SET', key('limit-refused:', slot), 1, 'PX', ASK_AGAIN_MS)
-  end
-end
-
-local function retry_lost_requests()
-  local lost = redis.call('ZCOUNT', key('limit-waiting:', ASKING), '-inf', now)
-  if lost > 0 then move_back(ASKING, math.min(lost, WAKE_MAX)) end
-  if not clean_up_if_empty(ASKING) then
-    limits.wake_at(ASKING, lost > WAKE_MAX and now or now + LATE_MS)
-  end
-end
-
-function handlers.invite(id, slot)
-  local task = load_record(id)
-  if not task or task.state ~= STATE.READY then
-    send_to_shard(0, 'withdraw', id, slot)
-    return let_next_ask(slot, 1)
-  end
-  shared.invite(slot, id)
-  redis.call('DEL', key('limit-refused:', slot))
-  for _, entry in ipairs({ limits.entries_of(task) }) do
-    if read_or_nil('ZREM', key('limit-waiting:', slot), entry) == 1 then
-      push_by_age(task, entry)
-      change_counter(task.queue, 'invited', 1)
-    end
-  end
-  if not clean_up_if_empty(slot) then limits.wake_at(slot, now + LATE_MS) end
-end
-
-handlers['check-permit'] = function(id, ticket)
-  local task = load_record(id)
-  if
-    task and has_flag(task, FLAG.HOLDS_SLOTS)
-    or redis.call('EXISTS', key('permit-request:', id)) == 1
-  then
-    return
-  end
-  send_to_shard(0, 'release', id, whole(ticket + 1))
-end
-
--- As limits.wake, for a shared limit.
-function shared.wake(slot)
-  if slot == ASKING then return retry_lost_requests() end
-  if limits.is_shard_0 then return invite_best(slot) end
-  local until_ms = limits.paused_until(slot)
-  if until_ms then return limits.wake_at(slot, until_ms) end
-  let_next_ask(slot, 8)
+  return shared
 end

@@ -2,22 +2,31 @@
 plan_runs/lib/plan_runs: which task or flow, its run, was started for an item of a plan.
 
   HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
-                           <id>        -> "" until it has ended, see store_plan_outcome of tasks/lib/finalize_task
+                           <id>        -> "" until it has ended, see store_plan_outcome of
+                                       tasks/lib/finalize_task
   ZSET plan-starts:<plan>  items, by a number that grows with each start
-  STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item was removed; expires
+  STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item
+    was removed; expires
 
-An incarnation is the id of an edit that added the item. It tells the item from an earlier or later one with its id.
+An incarnation is the id of an edit that added the item. It tells the item from an earlier or later
+one with its id.
 
-A run is on the shard of its plan, so one script makes both it and its entry. Entries live as long as the plan: they
-prevent a second start and give the outcome after the run's own record has expired.
+A run is on the shard of its plan, so one script makes both it and its entry. Entries live as long
+as the plan: they prevent a second start and give the outcome after the run's own record has
+expired.
 ]]
-local runs_key, starts_key =
-  KEYS[1] .. 'plan-runs:' .. ARGV[1], KEYS[1] .. 'plan-starts:' .. ARGV[1]
+local function runs_key(plan)
+  return KEYS[1] .. 'plan-runs:' .. plan
+end
+
+local function starts_key(plan)
+  return KEYS[1] .. 'plan-starts:' .. plan
+end
 
 -- Returns the id of the item's run and its whole entry, or nil.
-local function run_of(item)
-  local entry = redis.call('HGET', runs_key, 'item:' .. item)
-  if entry then return string.sub(entry, 1, 22), entry end
+local function run_of(plan, item)
+  local entry = redis.call('HGET', runs_key(plan), 'item:' .. item)
+  if entry then return string.sub(entry, 1, LENGTH.ID), entry end
 end
 
 local function is_unfinished(id)
@@ -25,30 +34,37 @@ local function is_unfinished(id)
   local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
   return state == 'running'
     or state == 'retrying'
-    or type(letter) == 'string' and string.find(letter, '[wdqrp]') ~= nil
+    or type(letter) == 'string' and string.find(letter, '[' .. STATES.UNFINISHED .. ']') ~= nil
 end
 
---- The key names the item, since one edit can add several.
+-- The key names the item, since one edit can add several.
 local function removed_key(item, entry)
   return KEYS[1] .. 'plan-item-removed:' .. string.match(entry, '%S*$') .. ':' .. item
 end
 
--- Returns the reply to a start that must not make a run, else nil. replaces: "" or the id of a run that has ended.
-local function refuse_start(item, replaces, entry)
-  if redis.call('EXISTS', KEYS[1] .. 'plan:' .. ARGV[1]) == 0 then return { 'no-plan' } end
+-- Returns the reply to a start that must not make a run, else nil. replaces: "" or the id of a run
+-- that has ended.
+local function refuse_start(plan, item, replaces, entry)
+  if redis.call('EXISTS', KEYS[1] .. 'plan:' .. plan) == 0 then return { 'no-plan' } end
   if redis.call('EXISTS', removed_key(item, entry)) == 1 then return { 'no-item' } end
-  local id = run_of(item)
+  local id = run_of(plan, item)
   if id and (replaces == '' or id ~= replaces or is_unfinished(id)) then
     return { 'started', id }
   end
-  redis.call('ZCARD', starts_key) -- a key of another type fails here, before anything is written
+  -- a key of another type fails here, before anything is written
+  redis.call('ZCARD', starts_key(plan))
 end
 
-local function store_run(item, entry, now_ms)
-  local old = run_of(item)
-  redis.call('HSET', runs_key, 'item:' .. item, entry, string.sub(entry, 1, 22), '')
-  if old then redis.call('HDEL', runs_key, old) end
+local function store_run(plan, item, entry, now_ms)
+  local old = run_of(plan, item)
+  redis.call('HSET', runs_key(plan), 'item:' .. item, entry, string.sub(entry, 1, LENGTH.ID), '')
+  if old then redis.call('HDEL', runs_key(plan), old) end
   -- from the clock, so that it also grows after a failover that lost the last starts
-  local last = tonumber(redis.call('ZRANGE', starts_key, -1, -1, 'WITHSCORES')[2] or 0) or 0
-  redis.call('ZADD', starts_key, string.format('%.0f', math.max(now_ms * 1000, last + 1)), item)
+  local last = tonumber(redis.call('ZRANGE', starts_key(plan), -1, -1, 'WITHSCORES')[2] or 0) or 0
+  redis.call(
+    'ZADD',
+    starts_key(plan),
+    string.format('%.0f', math.max(now_ms * 1000, last + 1)),
+    item
+  )
 end

@@ -1,5 +1,5 @@
 --[[
-shards/lib/backlog_share: stores how much of a queue's bounds a shard may fill, see shards/backlog_share.
+shards/lib/backlog_share: stores a shard's share of a queue's bounds, see shards/backlog_share.
 ]]
 -- Returns how much of the bounds this shard may fill; nil when it is the only shard.
 local function get_share(name)
@@ -7,7 +7,10 @@ local function get_share(name)
   if not text then return nil end
   local version, tasks, bytes, locked_until = string.match(text, '^(%d+) (%d+) (%d+) (%d+)$')
   if not version or #version > 14 then
-    version, tasks, bytes, locked_until = 0, 0, 0, 0
+    version = 0
+    tasks = 0
+    bytes = 0
+    locked_until = 0
   end
   return {
     version = version + 0,

@@ -1,16 +1,19 @@
 --[[
 shards/lib/outbox: a transactional outbox, by which a script causes changes on other shards.
 
-An entry is stored together with the change that causes it. Workers and supervisors pass it on with shards/read_outbox
-and shards/apply_outbox, so it takes effect once and in order, whichever of them dies.
+An entry is stored together with the change that causes it. Workers and supervisors pass it on with
+shards/read_outbox and shards/apply_outbox, so it takes effect once and in order, whichever of them
+dies.
 
-  ZSET outbox:<shard>  entries as JSON, [number, kind, argument, ...], all text; scored by their number
+  ZSET outbox:<shard>  entries as JSON, [number, kind, argument, ...], all text; scored by their
+                       number
   SET outboxes         shards that have entries here
   ZSET outbox-markers  the same shards until a worker takes them; workers block on it
-  HASH outbox-numbers  sent: the last number that was given out; <shard>: the last one that was applied from there
+  HASH outbox-numbers  sent: the last number that was given out; <shard>: the last one that was
+                       applied from there
 
-A number is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. One that is
-decades ahead is damaged, and is ignored.
+A number is max(last + 1, now in microseconds), so it grows even when a failover lost the last one.
+One that is decades ahead is damaged, and is ignored.
 ]]
 -- to: the number of a shard, or the id of one of its tasks.
 local function send_to_shard(to, ...)

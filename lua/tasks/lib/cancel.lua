@@ -1,6 +1,10 @@
 --[[
-tasks/lib/cancel: cancels a task at once, or asks its worker to stop it; tasks/lib/retention cancels what it has spawned.
+tasks/lib/cancel: cancels a task at once, or asks its worker to stop it.
+
+tasks/lib/retention cancels what the task has spawned. This is a part of tasks/lib/finalize_task,
+which defines end_task and remove_from_backlog.
 ]]
+-- Tells the worker of a running task through its inbox. Heartbeats also read SET cancels.
 local function request_cancel(task, reason)
   local member = task.id .. '|' .. task.fence
   redis.call('SADD', KEYS[1] .. 'cancels', task.id)
@@ -10,11 +14,12 @@ local function request_cancel(task, reason)
   redis.call('PEXPIRE', key, 60000)
 end
 
--- task: read from its record. Returns what tasks/cancel_task returns; the caller writes counters and events.
+-- Cancels an unfinished task. Returns what tasks/cancel_task returns; the caller writes counters
+-- and events.
 local function cancel_task(task, reason)
   if task.state == STATE.RUNNING then
     if not has_flag(task, FLAG.CANCEL_REQUESTED) then
-      task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. 'x'
+      add_flag(task, FLAG.CANCEL_REQUESTED)
       redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
       add_event(task.id, 'cancelling', task, reason)
       if has_flag(task, FLAG.NEEDS_OTHERS) then get_retention().cancel_children(task) end

@@ -1,19 +1,23 @@
 --[[
 tasks/lib/checkpoints: stores what a task keeps from one run to the next.
 
-HASH checkpoint:<id>, which exists while the record has the flag s:
-  state     the handler's last checkpoint, JSON; more lines may have the calls and chunks before it, for the worker
+HASH checkpoint:<id>, which exists while the record has FLAG.HAS_CHECKPOINT:
+  state     the handler's last checkpoint, JSON; more lines may have the calls and chunks before it,
+            for the worker
   wait      what a suspended task waits for, see tasks/lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   watched   while edges from those tasks are added in pages: how many of them were looked at
   unwatch   after that wait: the ids, in a row, whose edges are still to be removed
   round     of a callback after a retry of its flow: a number that differs for each end
-  answer    once a wait for an approval or a signal has failed: how the last one ended, value or error
-  signals   JSON: by name, the number of the last kept signal that it has had, see tasks/lib/signal_queue
+  answer    once a wait for an approval or a signal has failed: how the last one ended, value or
+            error
+  signals   JSON: by name, the number of the last kept signal that it has had, see
+            tasks/lib/signal_queue
   o:<step>  the step has emitted, see tasks/emit
   emitters  how many of those fields there are; they do not count as waits
-  w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
+  w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is
+            repeated
 ]]
 local function has_checkpoint(task)
   return has_flag(task, FLAG.HAS_CHECKPOINT)

@@ -7,8 +7,9 @@ tasks that differ only in id and arguments. tasks/enqueue describes the argument
 The records are first collected in memory, and then written with one MSETNX. If that finds an
 existing task, as in a call that is repeated, they are collected again without those that exist.
 
-A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
-but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
+A shard that has only a share of a queue's bounds does not know whether the queue is full. It
+neither rejects nor sheds, but answers "-", until the caller has asked the other shards and passes
+reject-now or shed-now.
 ]]
 --- @include lib/event
 --- @include tasks/lib/ready_lists
@@ -75,7 +76,8 @@ local function find_existing(groups)
   return existing
 end
 
--- Returns how many more tasks and bytes a queue takes, less what this call has added; false: no limit.
+-- Returns how many more tasks and bytes a queue takes, less what this call has added; false: no
+-- limit.
 local function room_in(queue)
   local left = room_left[queue]
   if left ~= nil then return left end
@@ -96,7 +98,8 @@ local function room_in(queue)
   return left
 end
 
--- For unique keys whose newer request replaces arguments; made on first use, as limits/lib/limit_state is.
+-- For unique keys whose newer request replaces arguments; made on first use, as
+-- limits/lib/limit_state is.
 local replacements_module = nil
 
 local function get_replacements()
@@ -110,7 +113,8 @@ local function get_replacements()
     taken_keys[key] = id
   end
 
-  -- As find_unique_holder below, for modes in which the newer arguments count while the holder waits.
+  -- As find_unique_holder below, for modes in which the newer arguments count while the holder
+  -- waits.
   function replacements.find_holder(group, id, args, key, holder)
     local text = taken_keys[key] and STATE.READY or redis.call('MGET', KEYS[1] .. 't:' .. holder)[1]
     local state = text and string.sub(text, 1, 1)
@@ -144,7 +148,8 @@ local function get_replacements()
 
   -- Gives the holder of a unique key the arguments of a newer request.
   function replacements.replace_args(change)
-    local key, large = KEYS[1] .. 't:' .. change.holder, KEYS[1] .. 'p:' .. change.holder
+    local key = KEYS[1] .. 't:' .. change.holder
+    local large = KEYS[1] .. 'p:' .. change.holder
     local status, spec, body, outcome =
       string.match(redis.call('GET', key) or '', '^([^\n]+)\n([^\n]+)\n([^\n]*)(.*)$')
     if not status then return end
@@ -163,8 +168,10 @@ local function get_replacements()
       status .. '\n' .. spec .. '\n' .. (is_large and '@' or change.args) .. outcome
     )
     local queue, name = string.match(spec, '^([^ ]+) ([^ ]+)')
-    if state ~= 'w' then change_counter(queue, 'bytes', #change.args - old_bytes) end
-    if state == 'd' and change.group.mode == UNIQUE_MODE.DEBOUNCE then restart_delay(change) end
+    if state ~= STATE.WAITING then change_counter(queue, 'bytes', #change.args - old_bytes) end
+    if state == STATE.SCHEDULED and change.group.mode == UNIQUE_MODE.DEBOUNCE then
+      restart_delay(change)
+    end
     add_event(
       change.holder,
       'replaced',
@@ -279,10 +286,16 @@ end
 
 -- Collects all records and statuses anew. Returns the name of a queue that is full, or nil.
 local function collect_all(groups, existing)
-  records, large_args, room_left, reply, handled, new_args = {}, {}, {}, { 'ok' }, {}, {}
+  records = {}
+  large_args = {}
+  room_left = {}
+  reply = { 'ok' }
+  handled = {}
+  new_args = {}
   local full = nil
   for _, group in ipairs(groups) do
-    group.ids, group.bytes = {}, 0
+    group.ids = {}
+    group.bytes = 0
     for at = group.first, group.last, 2 do
       local status = collect_task(group, group.values[at], group.values[at + 1], existing)
       if status == ENQUEUED.NO_ROOM then full = group.queue end
@@ -308,7 +321,7 @@ local function set_timers(group)
   redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
-  if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then
+  if group.delay_ms > 0 and string.sub(first, -LENGTH.ID) == group.ids[1] then
     wake_workers(group.queue, group.list, 1, true)
   end
 end

@@ -1,9 +1,12 @@
 --[[
-tasks/lib/ended: tells those who wait that a task has ended, and lists the 10,000 latest that did not fail in LIST ended.
+tasks/lib/ended: tells those who wait that a task has ended, and lists ended tasks.
+
+LIST ended has the 10,000 latest that did not fail.
 ]]
 local MAILBOX_TTL_MS = '60000'
 
--- mailboxes: their names, separated by commas. A message is an id, "\n", and a task's record or JSON about a flow.
+-- mailboxes: their names, separated by commas. A message is an id, "\n", and a task's record or
+-- JSON about a flow.
 local function notify_mailboxes(mailboxes, messages)
   for mailbox in string.gmatch(mailboxes, '[^,]+') do
     local key = KEYS[1] .. 'mailbox:' .. mailbox
@@ -14,7 +17,8 @@ local function notify_mailboxes(mailboxes, messages)
 end
 
 local function write_ended_list(ids)
-  local key, length = KEYS[1] .. 'ended', 0
+  local key = KEYS[1] .. 'ended'
+  local length = 0
   for first = 1, #ids, 2000 do
     length = redis.pcall('LPUSH', key, unpack(ids, first, math.min(first + 1999, #ids)))
   end

@@ -5,8 +5,8 @@ end_task is the entry point. It frees the task's limit slots, unique key and tim
 record, and tells waiting clients, the schedule and the plan. Children and flows are only noted:
 the script must end with flush_changes() of flows/lib/propagate_completion, which tells them.
 
-The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it is
-requeued, purged, or pushed out by DEAD_MAX younger ones. Both stay longer while other tasks need
+The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it
+is requeued, purged, or pushed out by DEAD_MAX younger ones. Both stay longer while other tasks need
 them, see tasks/lib/retention.
 ]]
 --- @include lib/event
@@ -17,7 +17,6 @@ them, see tasks/lib/retention.
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/put_backs
 --- @include tasks/lib/retention
---- @include lib/sizes
 local ended_ids = {} -- for LIST ended, see tasks/lib/ended
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
@@ -27,8 +26,8 @@ local function take_ended_tasks()
   return tasks
 end
 
--- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see tasks/lib/outcome.
--- task: already in its new state.
+-- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see
+-- tasks/lib/outcome. The task is already in its new state.
 local function store_outcome(task, outcome)
   if not outcome or outcome == '' then return nil end
   if #outcome > LENGTH.INLINE_MAX then
@@ -56,7 +55,8 @@ local function store_outcome(task, outcome)
   return outcome
 end
 
--- Notes the end of a task in its schedule. A line of the field runs is "<slot_ms> <id> <state, - until it ended> <ms>".
+-- Notes the end of a task in its schedule. A line of the field runs is "<slot_ms> <id> <state, -
+-- until it ended> <ms>".
 local function update_schedule_run(task, name, state)
   local key = KEYS[1] .. 'schedule:' .. name
   local runs = redis.pcall('HGET', key, 'runs')
@@ -65,13 +65,14 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
--- Keeps "<state> <worker>" for the plan that started a task or flow, since records expire; see plan_runs/lib/plan_runs.
--- task: one that is just ending. The time of a successful run is history for forecasts.
+-- Keeps "<state> <worker>" for the plan that started a task or flow, since records expire; see
+-- plan_runs/lib/plan_runs. task: one that is just ending. The time of a successful run is history
+-- for forecasts.
 local function store_plan_outcome(plan, id, state, task)
   local key = plan and KEYS[1] .. 'plan-runs:' .. plan
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
   redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
-  if not task or state ~= 's' or task.state ~= STATE.RUNNING then return end
+  if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)
   redis.pcall(
     'HINCRBY',
@@ -113,8 +114,8 @@ local function add_dead_letter(task, text)
   end
 end
 
--- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. queue, name: known only
--- for a ready task; for the others the audit corrects the queue's counters.
+-- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. queue,
+-- name: known only for a ready task; for the others the audit corrects the queue's counters.
 local function add_unreadable_dead_letter(id, queue, name)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then return end
   if redis.call('ZADD', KEYS[1] .. 'dead', 'NX', now, id) == 0 then return end
@@ -217,8 +218,8 @@ local function reason_json(reason, message)
   return cjson.encode({ type = reason, message = message, reason = reason })
 end
 
--- Returns true when a task that would run again has ended instead, because it was cancelled or its total
--- timeout passed while it ran. message: for the record of a cancelled task.
+-- Returns true when a task that would run again has ended instead, because it was cancelled or its
+-- total timeout passed while it ran. message: for the record of a cancelled task.
 local function end_if_cancelled(task, message)
   if has_flag(task, FLAG.CANCEL_REQUESTED) then
     end_task(task, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')

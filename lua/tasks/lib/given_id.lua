@@ -1,10 +1,11 @@
 --[[
 tasks/lib/given_id: recognizes an id that the caller has chosen, and has enqueued before.
 
-The spec of such a task has the option I, a digest of its name and arguments. When its record goes, tasks/lib/retention keeps
-the digest for another day in STRING known-id:<id>.
+The spec of such a task has OPTION.CONTENT_DIGEST, a digest of its name and arguments. When its
+record goes, tasks/lib/retention keeps the digest for another day in STRING known-id:<id>.
 ]]
--- Returns nil for an id that is new, else whether it was enqueued with this name and these arguments.
+-- Returns nil for an id that is new, else whether it was enqueued with this name and these
+-- arguments.
 local function is_same_request(id, digest, spec, args)
   local record, known =
     unpack(redis.call('MGET', KEYS[1] .. 't:' .. id, KEYS[1] .. 'known-id:' .. id))
@@ -13,7 +14,7 @@ local function is_same_request(id, digest, spec, args)
     return nil
   end
   local first_spec, first_args = string.match(record, '^[^\n]*\n([^\n]*)\n([^\n]*)')
-  known = string.match(first_spec or '', ' I=(%x+)')
+  known = string.match(first_spec or '', ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
   if known then return known == digest end
   -- coordq has chosen this id, so there is no digest
   if first_args == '@' then first_args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] end

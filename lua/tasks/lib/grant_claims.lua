@@ -1,10 +1,12 @@
 --[[
 tasks/lib/grant_claims: gives the best ready tasks to one claimant, each with a lease and a fence.
 
-choose_tasks takes tasks from their ready lists, and grant_claims then starts them. A list whose name ends with "~" stands for the lists of several tenants, see tasks/lib/tenant_fairness.
+choose_tasks takes tasks from their ready lists, and grant_claims then starts them. A list whose
+name ends with "~" stands for the lists of several tenants, see tasks/lib/tenant_fairness.
 
-A grant ends with the task whose record and arguments bring it to 256 KiB, or that uses up `checks_left`
-of limits/lib/limit_admission: about 48 tasks of different tenants or with one limit, or 16 with both and a key each.
+A grant ends with the task whose record and arguments bring it to 256 KiB, or that uses up
+`checks_left` of limits/lib/limit_admission: about 48 tasks of different tenants or with one limit,
+or 16 with both and a key each.
 ]]
 --- @include tasks/lib/cancel
 --- @include tasks/lib/lease
@@ -14,7 +16,8 @@ local SUSPECT_CRASHES = 2
 -- Returns the text of a record with its arguments in place, if they are stored in p:<id>.
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
-  local args = redis.call('MGET', KEYS[1] .. 'p:' .. task.id)[1] or '@' -- without them it must not run
+  -- without them it must not run
+  local args = redis.call('MGET', KEYS[1] .. 'p:' .. task.id)[1] or '@'
   return string.sub(text, 1, #text - (#task.text - task.args_start) - 1) .. args
 end
 
@@ -22,7 +25,8 @@ end
 local function with_time_left(task, text)
   local total_ms = task.options ~= '' and option(task, OPTION.TOTAL_TIMEOUT)
   if not total_ms then return text end
-  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id) -- must not fail, like next_fence
+  -- must not fail, like next_fence
+  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)
   ends = type(ends) ~= 'table' and ends and tonumber(ends)
   return text .. '\n' .. (ends and string.format('%.0f', math.max(0, ends - now)) or total_ms)
 end
@@ -42,8 +46,8 @@ local function count_starts(starts)
   end
 end
 
--- Marks a suspect as waiting for its turn, see tasks/lib/release_claim. Agents outside workers and the children that run jobs of
--- RQ (option K) start what they claim at once.
+-- Marks a suspect as waiting for its turn, see tasks/lib/release_claim. Agents outside workers and
+-- the children that run jobs of RQ (OPTION.MAX_CRASHES) start what they claim at once.
 local function mark_suspect(task, holder)
   local worker = string.match(holder, '^([^/]+)/')
   local takes_turns = worker
@@ -56,7 +60,8 @@ local function mark_suspect(task, holder)
   end
 end
 
--- Starts ready tasks that have left their lists. Returns {id, record, ...}, and for how many ms the one in the middle was ready.
+-- Starts ready tasks that have left their lists. Returns {id, record, ...}, and for how many ms the
+-- one in the middle was ready.
 local function grant_claims(tasks, claimant, nonce, lease_ms)
   if #tasks == 0 then return {} end
   local middle = tasks[math.ceil(#tasks / 2)]
@@ -73,8 +78,12 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     change_counter(task.queue, 'started', 1)
     local ready_ms = task.since == '0' and ready_ms_of(task.id) or tonumber(task.since)
     if ready_ms < now then all_waited_ms = all_waited_ms + now - ready_ms end
-    task.state, task.version, task.attempt = 'r', task.version + 1, task.attempt + 1
-    task.fence, task.since, task.worker = string.format('%d', first + i - 1), now, worker
+    task.state = STATE.RUNNING
+    task.version = task.version + 1
+    task.attempt = task.attempt + 1
+    task.fence = string.format('%d', first + i - 1)
+    task.since = now
+    task.worker = worker
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)
     records[2 * i - 1], records[2 * i] = KEYS[1] .. 't:' .. task.id, text
@@ -83,7 +92,8 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     if task.options ~= '' then note_start(task, starts) end
     add_event(task.id, 'running', task, worker)
   end
-  change_counter(middle.queue, 'waited_ms', all_waited_ms) -- only for the history, which adds up all queues
+  -- only for the history, which adds up all queues
+  change_counter(middle.queue, 'waited_ms', all_waited_ms)
   count_starts(starts)
   redis.call('MSET', unpack(records))
   write_leases(members, first, claimant, nonce, lease_ms)
@@ -96,7 +106,7 @@ local function find_previous_grant(claimant, nonce)
   if not members then return nil end
   local reply = {}
   for member in string.gmatch(members, '[^ ]+') do
-    local id = string.sub(member, 1, 22)
+    local id = string.sub(member, 1, LENGTH.ID)
     local task = load_record(id)
     if task and redis.call('ZSCORE', KEYS[1] .. 'lease', member) then
       reply[#reply + 1] = id
@@ -118,7 +128,8 @@ end
 local limits_exist = false -- whether tasks have to pass limits/lib/limit_admission
 local bytes_left = LENGTH.PAGE
 
--- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a worker for them.
+-- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a
+-- worker for them.
 local function return_entries(queue, list, entries, first, texts, owners)
   local rest = {}
   for i = #entries, first, -1 do
@@ -129,7 +140,7 @@ local function return_entries(queue, list, entries, first, texts, owners)
     elseif texts[i] and parse_record(texts[i]) then
       push_ready(queue, ready_list_of(parse_record(texts[i])), { entries[i] }, true)
     else
-      add_unreadable_dead_letter(string.sub(entries[i], 1, 22), queue, route_of(list))
+      add_unreadable_dead_letter(string.sub(entries[i], 1, LENGTH.ID), queue, route_of(list))
     end
   end
   if #rest > 0 then return push_ready(queue, list, rest, true) end
@@ -199,14 +210,19 @@ local function serves(served, list)
       and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
 end
 
--- Returns the lists of a long index that the caller serves, best first. It reads all lists or looks up the caller's
--- routes, whichever is less, so the work does not grow with the routes of others. Also returns how much that was.
+-- Returns the lists of a long index that the caller serves, best first. It reads all lists or looks
+-- up the caller's routes, whichever is less, so the work does not grow with the routes of others.
+-- Also returns how much that was.
 local function search_index(key, served)
-  local LISTS_PER_ROUTE, matching, ranks, size = 8, {}, {}, redis.call('ZCARD', key)
+  local LISTS_PER_ROUTE = 8
+  local matching = {}
+  local ranks = {}
+  local size = redis.call('ZCARD', key)
   if not served_routes then
     served_routes = {}
     for route in string.gmatch(served, '[^ ]+') do
-      served_routes[route], served_count = true, served_count + 1
+      served_routes[route] = true
+      served_count = served_count + 1
     end
   end
   if size <= LISTS_PER_ROUTE * served_count then
@@ -229,7 +245,8 @@ local function search_index(key, served)
     }
     for i, rank in ipairs(redis.call('ZMSCORE', key, unpack(names))) do
       if rank then
-        matching[#matching + 1], ranks[names[i]] = names[i], tonumber(rank)
+        matching[#matching + 1] = names[i]
+        ranks[names[i]] = tonumber(rank)
       end
     end
   end
@@ -239,9 +256,11 @@ local function search_index(key, served)
   return matching, LISTS_PER_ROUTE * served_count
 end
 
--- Returns the best lists of a queue that the caller serves, `enough` of them if there are so many, and how many names it has read.
+-- Returns the best lists of a queue that the caller serves, `enough` of them if there are so many,
+-- and how many names it has read.
 local function served_lists(queue, served, enough)
-  local key, matching = KEYS[1] .. 'ready-index:' .. queue, {}
+  local key = KEYS[1] .. 'ready-index:' .. queue
+  local matching = {}
   local lists = redis.call('ZRANGE', key, '0', '31')
   for _, list in ipairs(lists) do
     if serves(served, list) then matching[#matching + 1] = list end
@@ -253,7 +272,8 @@ local function served_lists(queue, served, enough)
   return all, 2 * lookups
 end
 
--- Returns the best list of a queue that the caller may take from, whether it serves another one, and how many names it has read.
+-- Returns the best list of a queue that the caller may take from, whether it serves another one,
+-- and how many names it has read.
 local function best_list(queue, served, preference)
   local lists, lookups = served_lists(queue, served, preference and math.huge or 2)
   for i, list in ipairs(lists) do
@@ -261,8 +281,9 @@ local function best_list(queue, served, preference)
   end
 end
 
--- Adds a marker for the best lists that still have something for a caller like this one: the marker that woke the
--- caller may have been for a task that it had no room for. Those whom it wakes do the same.
+-- Adds a marker for the best lists that still have something for a caller like this one: the marker
+-- that woke the caller may have been for a task that it had no room for. Those whom it wakes do the
+-- same.
 local function wake_others(queues, served)
   local left = 32
   for name in string.gmatch(queues, '[^ ]+') do
@@ -344,8 +365,8 @@ local function read_rare_keys(reroute_key)
   return false, preference_count == 1, count > preference_count
 end
 
--- Takes the best tasks from their lists; the parameters are those of tasks/claim. Returns the tasks,
--- `more` as in tasks/claim, and `next_due` or an earlier time at which to ask again.
+-- Takes the best tasks from their lists; the parameters are those of tasks/claim. Returns the
+-- tasks, `more` as in tasks/claim, and `next_due` or an earlier time at which to ask again.
 local function choose_tasks(queues, served, want, claimant, next_due)
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   local is_read_only, has_preference

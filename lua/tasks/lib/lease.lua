@@ -1,9 +1,9 @@
 --[[
 tasks/lib/lease: stores the leases and fences of a grant.
 
-A fence is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. STRING
-claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply was lost asks again
-and gets the same tasks.
+A fence is max(last + 1, now in microseconds), so it grows even when a failover lost the last one.
+STRING claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply
+was lost asks again and gets the same tasks.
 ]]
 local function next_fence()
   -- must not fail, whatever the key holds: the tasks may have left their ready lists already
@@ -14,8 +14,11 @@ end
 
 -- members: "id|fence", with fences that count up from `first`.
 local function write_leases(members, first, claimant, nonce, lease_ms)
-  local key, expiry, leases = KEYS[1] .. 'lease', string.format('%d', now + lease_ms), {}
-  -- Redis keeps a small ZSET as a list that it searches for each member. A long member makes it a skip list for good.
+  local key = KEYS[1] .. 'lease'
+  local expiry = string.format('%d', now + lease_ms)
+  local leases = {}
+  -- Redis keeps a small ZSET as a list that it searches for each member. A long member makes it a
+  -- skip list for good.
   local long_member = #members >= 8 and string.rep('-', 65)
   if long_member then redis.call('ZADD', key, expiry, long_member) end
   for i, member in ipairs(members) do
@@ -33,7 +36,8 @@ local function write_leases(members, first, claimant, nonce, lease_ms)
   )
 end
 
--- Returns the members that the claimant was given under this nonce before, separated by spaces; or nil.
+-- Returns the members that the claimant was given under this nonce before, separated by spaces; or
+-- nil.
 local function get_last_grant(claimant, nonce)
   local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
   return last and string.sub(last, 1, #nonce + 1) == nonce .. ' ' and string.sub(last, #nonce + 2)

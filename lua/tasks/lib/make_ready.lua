@@ -1,13 +1,14 @@
 --[[
 tasks/lib/make_ready: makes one task ready again, after a delay, a retry, a release or a requeue.
 
-Its entry carries the moment, so that its age counts from now and not from its creation. At the head of its
-list it keeps its age instead, because it was there before.
+Its entry carries the moment, so that its age counts from now and not from its creation. At the head
+of its list it keeps its age instead, because it was there before.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/ready_lists
 local function encode_ms(ms)
-  local DIGITS, text = '0123456789abcdefghijklmnopqrstuv', ''
+  local DIGITS = '0123456789abcdefghijklmnopqrstuv'
+  local text = ''
   for _ = 1, 9 do
     local digit = ms % 32
     text = string.sub(DIGITS, digit + 1, digit + 1) .. text
@@ -19,7 +20,8 @@ end
 -- Returns the ready list of a task within its queue: priority, route and tenant.
 local function ready_list_of(task)
   if task.options == '' then return '2' .. task.name end
-  local requirement, tenant = option(task, OPTION.REQUIREMENT), option(task, OPTION.TENANT)
+  local requirement = option(task, OPTION.REQUIREMENT)
+  local tenant = option(task, OPTION.TENANT)
   return (option(task, OPTION.PRIORITY) or '2')
     .. task.name
     .. (requirement and '@' .. requirement or '')

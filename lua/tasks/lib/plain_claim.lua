@@ -1,13 +1,14 @@
 --[[
 tasks/lib/plain_claim: claims new plain tasks, if all that the claimant could take are in one list.
 
-This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua/README.md.
-A `request` has the arguments of tasks/claim by name. tasks/lib/record describes the text of a record.
+This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua/README.md. A
+`request` has the arguments of tasks/claim by name. tasks/lib/record describes the text of a record.
 ]]
 --- @include lib/event
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/lease
--- Returns queue, name and options of a spec line, unless it has an option that a claim or a success has to act on.
+-- Returns queue, name and options of a spec line, unless it has an option that a claim or a success
+-- has to act on.
 local function read_plain_spec(spec)
   local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
   local OTHER_OPTION = ' [^'
@@ -27,9 +28,12 @@ local function read_plain_spec(spec)
   end
 end
 
--- Returns the only list that the claimant may take from, and its queue; false if there is none, nil if there may be more.
+-- Returns the only list that the claimant may take from, and its queue; false if there is none, nil
+-- if there may be more.
 local function find_only_list(queues, served)
-  local LISTS_MAX, only, only_queue = 8, false, nil
+  local LISTS_MAX = 8
+  local only = false
+  local only_queue
   for queue in string.gmatch(queues, '[^ ]+') do
     local lists = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, '0', '7')
     if #lists == LISTS_MAX then return nil end
@@ -37,7 +41,8 @@ local function find_only_list(queues, served)
       if string.sub(list, -1) == '~' then return nil end -- tenants take turns in this list
       if string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true) then
         if only then return nil end
-        only, only_queue = list, queue
+        only = list
+        only_queue = queue
       end
     end
   end

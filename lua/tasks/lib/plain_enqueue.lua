@@ -27,7 +27,7 @@ local function report_plain(queue, name, id, bytes)
   local is_first_task = redis.pcall('HINCRBY', counters, 'enqueued', '1') == 1
   if is_first_task then redis.pcall('SADD', KEYS[1] .. 'queues', queue) end
   local event = 'ready ' .. queue .. ' ' .. name .. ' \n' .. id
-  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', 'e', event)
+  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', ENTRY_FIELD.EVENTS, event)
 end
 
 -- Returns true if it has created the task. Otherwise nothing has changed.

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/plain_finish: stores the results of plain tasks that have all succeeded in their first run.
+tasks/lib/plain_finish: stores the results of plain tasks that succeeded in their first run.
 
 This is the short path of tasks/finish, see "Plain tasks" in lua/README.md.
 

@@ -1,9 +1,10 @@
 --[[
-tasks/lib/put_backs: counts how often in a row a task was claimed and put back without using an attempt.
+tasks/lib/put_backs: counts how often in a row a task was put back without using an attempt.
 
-No limit ends such a loop, because each round may be right: a deploy, a snooze, an outage of the blob store. But
-`coordq why` has to show it. HASH put-backs:<id> has the fields count and reason, and exists while the task has the flag q.
-The count is reset when a run uses an attempt or is suspended, and when the task ends.
+No limit ends such a loop, because each round may be right: a deploy, a snooze, an outage of the
+blob store. But `coordq why` has to show it. HASH put-backs:<id> has the fields count and reason,
+and exists while the task has FLAG.WAS_PUT_BACK. The count is reset when a run uses an attempt or is
+suspended, and when the task ends.
 ]]
 -- Call it before the record is written. reason: completes "It was put back, because ...".
 local function count_put_back(task, reason)

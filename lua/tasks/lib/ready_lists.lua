@@ -1,33 +1,39 @@
 --[[
 tasks/lib/ready_lists: keeps ready tasks in lists that claims take from.
 
-A queue has one LIST for each priority and route: ready:<queue>:<priority><route>. An entry is the task's id,
-followed by the moment when it became ready (9 characters of base32hex) if that was not when it was created.
-ZSET ready-index:<queue> ranks the lists by their first entries, so a claim finds the best task without
-looking at the others. The rank is that moment minus a head start for urgent priorities: a low task is
-overtaken for a while, but not for ever. In a strict queue the priority alone decides. A list may hold entries
-of tasks that have moved on (cancelled, claimed by id): the state in the record decides.
+A queue has one LIST for each priority and route: ready:<queue>:<priority><route>. An entry is the
+task's id, followed by the moment when it became ready (9 characters of base32hex) if that was not
+when it was created. ZSET ready-index:<queue> ranks the lists by their first entries, so a claim
+finds the best task without looking at the others. The rank is that moment minus a head start for
+urgent priorities: a low task is overtaken for a while, but not for ever. In a strict queue the
+priority alone decides. A list may hold entries of tasks that have moved on (cancelled, claimed by
+id): the state in the record decides.
 
-A tenant's tasks are in a list of their own, <priority><route>~<tenant>. All tenants of a priority and route
-share one entry of the index, <priority><route>~: see tasks/lib/tenant_fairness.
+A tenant's tasks are in a list of their own, <priority><route>~<tenant>. All tenants of a priority
+and route share one entry of the index, <priority><route>~: see tasks/lib/tenant_fairness.
 
-Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, one for each worker to wake.
-Workers with too many queues or routes for that read the events instead, and STREAM wakeups for markers that come
-without an event. It exists only while there is such a worker.
+Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, one for each worker
+to wake. Workers with too many queues or routes for that read the events instead, and STREAM wakeups
+for markers that come without an event. It exists only while there is such a worker.
 ]]
 --- @include tasks/lib/queue
+-- Returns when an entry became ready: the time after its id, or else the time in its id.
 local function ready_ms_of(entry)
-  return tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or 0
+  local offset = #entry > LENGTH.ID and LENGTH.ID or 0
+  return tonumber(string.sub(entry, offset + 1, offset + LENGTH.TIME), 32) or 0
 end
 
+-- Returns the score in the index of a list that begins with this entry. The lowest is the best.
 local function ready_rank(entry, list, strict)
-  local moment, priority = ready_ms_of(entry), string.sub(list, 1, 1)
-  if strict then return string.format('%d', tonumber(priority) * 35184372088832 + moment) end
-  local head_start_ms = priority == '0' and 3600000
-    or priority == '1' and 600000
-    or priority == '3' and -600000
-    or 0
-  return string.format('%d', moment - head_start_ms)
+  local moment = ready_ms_of(entry)
+  local priority = string.sub(list, 1, 1)
+  -- No moment reaches 2^45, so in a strict queue it only decides within a priority.
+  if strict then return string.format('%d', tonumber(priority) * 2 ^ 45 + moment) end
+  local head_start_minutes = 0
+  if priority == '0' then head_start_minutes = 60 end -- critical
+  if priority == '1' then head_start_minutes = 10 end -- high
+  if priority == '3' then head_start_minutes = -10 end -- low
+  return string.format('%d', moment - head_start_minutes * 60000)
 end
 
 -- Ranks a list in the index by its first entry, or removes it if it has none.
@@ -44,6 +50,7 @@ local function route_of(list)
   return string.sub(list, 2, cut and cut - 1)
 end
 
+-- Wakes `amount` workers of a route. `has_event` says that an event wakes those who read events.
 local function add_markers(queue, route, amount, has_event)
   local markers = {}
   for i = 1, amount do
@@ -59,7 +66,7 @@ local function add_markers(queue, route, amount, has_event)
     '~',
     '1000',
     '*',
-    'e',
+    ENTRY_FIELD.EVENTS,
     'wakeup ' .. queue .. ' - \n'
   )
 end
@@ -69,21 +76,21 @@ local function wake_workers(queue, list, entries, has_event)
   add_markers(queue, route_of(list), math.min(entries, MARKERS_MAX), has_event)
 end
 
+-- Adds entries to a ready list, updates the index, and wakes workers.
 local function push_ready(queue, list, entries, at_head)
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   local length = redis.call(at_head and 'LPUSH' or 'RPUSH', key, unpack(entries))
-  if at_head or length == #entries then
+  local was_empty = length == #entries
+  if at_head or was_empty then
     local cut = string.find(list, '~', 1, true)
     if not cut then
       rank_list(queue, list, at_head and entries[#entries] or entries[1])
-    elseif length == #entries then
+    elseif was_empty then
       get_fairness().add_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
     else
       get_fairness().update_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
     end
   end
   -- a list that held tasks before has its marker, or a worker took that and is about to claim
-  if at_head or length == #entries or #entries > 1 then
-    wake_workers(queue, list, #entries, not at_head)
-  end
+  if at_head or was_empty or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
 end

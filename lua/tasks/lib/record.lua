@@ -4,30 +4,37 @@ tasks/lib/record: reads and writes the text of a task's record.
 A record is one string of three or four lines:
 
   status   <state><version> <fence> <attempt> <crashes> <since_ms> <worker> <mailbox> <flags>
-           a new record may have the first word only; state is w waiting, d scheduled, q ready, r running,
-           p suspended, s succeeded, f failed, c cancelled; '-' means none
-  spec     <queue> <name>[ <k>=<value>]...   never changes
+           A new record may have only the first word. See STATE and FLAG; '-' means none.
+  spec     <queue> <name>[ <OPTION>=<value>]...   never changes
   args     a JSON object, or '@' when it is stored in p:<id>
-  outcome  JSON: the result, or the last error; missing until there is one; begins with '@' when it is stored in
-           o:<id>, see tasks/lib/outcome
+  outcome  JSON: the result, or the last error; missing until there is one; begins with '@' when it
+           is stored in o:<id>, see tasks/lib/outcome
 
-It is one string and not a hash, because MGET and MSET then read and write a whole batch in two commands,
-and because it takes half the memory. Flags: x cancel requested, k total timeout passed,
-s checkpoint:<id> exists, t it has steps, h holds limit slots, g has paid its limits;
-i has reported its spending, w budget:<id> exists, f it has output or readers of it; l see tasks/lib/release_claim;
-q see tasks/lib/put_backs; a b j m n o u v z y: see flows/lib/propagate_completion; c d e p r: see tasks/lib/retention.
+It is one string and not a hash, because MGET and MSET then read and write a whole batch in two
+commands, and because it takes half the memory.
+
+A "task" in these scripts is the table that parse_record returns. Changing its fields stores
+nothing: the caller writes format_record(task) to STRING t:<id>.
 ]]
+-- Returns the fields of a record, or nil if coordq has not written this text.
 local function parse_record(text)
   -- each repetition ends at a separator that it cannot match, so no text makes this slow
-  local state, version, status_end = string.match(text, '^([qrsdwpfc])(%d+)()\n')
-  local fence, attempt, crashes, since, worker, mailbox, flags = '0', 0, 0, '0', '-', '-', '-'
+  local state, version, status_end = string.match(text, '^([' .. STATES.ALL .. '])(%d+)()\n')
+  local fence = '0'
+  local attempt = 0
+  local crashes = 0
+  local since = '0'
+  local worker = '-'
+  local mailbox = '-'
+  local flags = '-'
   if not state then
     state, version, fence, attempt, crashes, since, worker, mailbox, flags, status_end =
       string.match(
         text,
-        '^([qrsdwpfc])(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n'
+        '^([' .. STATES.ALL .. '])(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n'
       )
-    if not state or attempt + crashes + since > 2 ^ 53 then return nil end -- such numbers cannot be written back
+    -- such numbers cannot be written back
+    if not state or attempt + crashes + since > 2 ^ 53 then return nil end
   end
   if #version > 15 then return nil end
   local queue, name, options, args_start =
@@ -52,8 +59,9 @@ local function parse_record(text)
   }
 end
 
--- Returns the record of `id`, or nil when there is none or the key holds something else. MGET and not GET,
--- because GET raises an error at a key of another type, which would stop the script half-way.
+-- Returns the record of `id`, or nil when there is none or the key holds something else. MGET and
+-- not GET, because GET raises an error at a key of another type, which would stop the script
+-- half-way.
 local function load_record(id)
   local text = redis.call('MGET', KEYS[1] .. 't:' .. id)[1]
   local task = text and parse_record(text)
@@ -61,6 +69,7 @@ local function load_record(id)
   return task
 end
 
+-- Returns the position in `task.text` at which the line of arguments ends.
 local function args_end(task)
   local newline = string.find(task.text, '\n', task.args_start, true)
   return newline and newline - 1 or #task.text
@@ -109,25 +118,34 @@ local function add_flag(task, letter)
   end
 end
 
--- letter: one, or several in brackets. Returns whether it had the flag.
+-- Returns whether the task had the flag. `letter` may also be several flags in brackets.
 local function remove_flag(task, letter)
   local rest, amount = string.gsub(task.flags, letter, '')
-  task.flags = rest == '' and '-' or rest
+  task.flags = rest == '' and FLAG.NONE or rest
   return amount > 0
 end
 
--- Returns the value of an option, or nil. One that scripts cannot compute with counts as missing: an error would stop
--- a script half-way, with the other tasks of its batch.
+-- Returns the value of an option, or nil. One that scripts cannot compute with counts as missing:
+-- an error would stop a script half-way, with the other tasks of its batch.
 local function option(task, letter)
   if task.options == '' then return nil end
   local _, stop = string.find(task.options, ' ' .. letter .. '=', 1, true)
   local value = stop and string.match(task.options, '^[^ ]+', stop + 1)
   if not value then return nil end
-  if string.find('txdDyOK', letter, 1, true) then
+  local WHOLE_NUMBERS = OPTION.RESULT_TTL
+    .. OPTION.QUEUE_TIMEOUT
+    .. OPTION.TOTAL_TIMEOUT
+    .. OPTION.DELAY_AFTER_PARENTS
+    .. OPTION.RUN_TIMEOUT
+    .. OPTION.SIGNAL_OCCURRENCE
+    .. OPTION.MAX_CRASHES
+  if string.find(WHOLE_NUMBERS, letter, 1, true) then
     return #value <= 13 and string.match(value, '^%d+$') or nil
   end
-  if letter == 'C' then return math.abs(tonumber(value) or math.huge) < 2 ^ 53 and value or nil end
-  if letter == 'p' then return string.match(value, '^[0-3]$') end
+  if letter == OPTION.COST then
+    return math.abs(tonumber(value) or math.huge) < 2 ^ 53 and value or nil
+  end
+  if letter == OPTION.PRIORITY then return string.match(value, '^[0-3]$') end
   return value
 end
 

@@ -1,13 +1,14 @@
 --[[
-tasks/lib/release_claim: ends a claim without an outcome and puts the task back at the head of its ready list.
+tasks/lib/release_claim: ends a claim without an outcome, and makes its task the next to run.
 
-No attempt is spent, because the handler did not fail. If the worker crashed, that is counted, and after
-CRASHES_MAX crashes (or option K) the task becomes a dead letter ("poison"): a task that kills workers must not kill them all.
-When a whole worker dies, nobody can tell which of its tasks was the cause. So a worker runs its suspects, the tasks that
-were in two crashes, one at a time. A suspect has the flag l from its claim until tasks/start_suspect says that its turn
-has come, and a crash in that time is not counted.
-After a crash or an expired lease it keeps its limit slots for a minute, and what it paid, so that no limit delays
-its recovery. The record's fence becomes 0, so a finish with the old fence is stale and not a duplicate.
+No attempt is spent, because the handler did not fail. If the worker crashed, that is counted, and
+after CRASHES_MAX crashes (or OPTION.MAX_CRASHES) the task becomes a dead letter ("poison"): a task
+that kills workers must not kill them all. When a whole worker dies, nobody can tell which of its
+tasks was the cause. So a worker runs its suspects, the tasks that were in two crashes, one at a
+time. A suspect has FLAG.WAITING_SUSPECT from its claim until tasks/start_suspect says that its turn
+has come, and a crash in that time is not counted. After a crash or an expired lease it keeps its
+limit slots for a minute, and what it paid, so that no limit delays its recovery. The record's fence
+becomes 0, so a finish with the old fence is stale and not a duplicate.
 ]]
 local CRASHES_MAX = 3
 local REASON_BY_EVENT = {
@@ -16,7 +17,7 @@ local REASON_BY_EVENT = {
   ['lease-expired'] = 'its lease has expired',
 }
 
--- task: read from its record, in state r, already removed from lease. what: the event's name.
+-- task: read from its record, in STATE.RUNNING, already removed from lease. what: the event's name.
 local function release_claim(task, what, crashed)
   local transitions = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
@@ -24,7 +25,8 @@ local function release_claim(task, what, crashed)
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
   if crashed and not was_waiting then task.crashes = task.crashes + 1 end
-  local fence, worker = task.fence, task.worker
+  local fence = task.fence
+  local worker = task.worker
   if has_flag(task, FLAG.PAID_LIMITS) then get_limits().keep_paid(task) end
   if what == 'released' and has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
     get_limits().release(task, true)
@@ -40,7 +42,10 @@ local function release_claim(task, what, crashed)
     )
   else
     count_put_back(task, REASON_BY_EVENT[what])
-    task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
+    task.state = STATE.READY
+    task.version = task.version + 1
+    task.since = now
+    task.worker = '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
     if has_flag(task, FLAG.HOLDS_SLOTS) then get_limits().keep_for_a_minute(task) end

@@ -1,18 +1,21 @@
 --[[
-tasks/lib/reroute: passes a task to workers with another version of the code, which may be able to read its arguments.
+tasks/lib/reroute: passes a task whose arguments a worker cannot read to workers with other code.
 
-The task is scheduled, and also a member of ZSET reroute:<code version>, with the same score as in ZSET due.
-Claimants of that version take it from there at once. If none does, it becomes ready for all when it is due. So the
-ZSET is only a hint: a member whose scores differ is out of date, and the key expires.
+The task is scheduled, and also a member of ZSET reroute:<code version>, with the same score as in
+ZSET due. Claimants of that version take it from there at once. If none does, it becomes ready for
+all when it is due. So the ZSET is only a hint: a member whose scores differ is out of date, and the
+key expires.
 ]]
 local reroute = {}
 
 -- task: just scheduled, for delay_ms. body: its error, which names the version.
 function reroute.offer(task, delay_ms, body)
-  local KEPT_MS, MARKERS_MAX = 60000, 8
+  local KEPT_MS = 60000
+  local MARKERS_MAX = 8
   local code_version = string.match(body, '"rerouted_to":"(%x+)"')
   if not code_version then return end
-  local key, route = KEYS[1] .. 'reroute:' .. code_version, '#' .. code_version
+  local key = KEYS[1] .. 'reroute:' .. code_version
+  local route = '#' .. code_version
   -- an outcome must not depend on what somebody has stored at this key
   if type(redis.pcall('ZADD', key, string.format('%.0f', now + delay_ms), task.id)) ~= 'number' then
     return
@@ -22,9 +25,11 @@ function reroute.offer(task, delay_ms, body)
   redis.call('PEXPIRE', KEYS[1] .. 'marker:' .. task.queue .. ':' .. route, delay_ms + KEPT_MS)
 end
 
--- Makes up to `amount` tasks ready, without a list. Returns them, whether the key may hold more, and the bytes left.
+-- Makes up to `amount` tasks ready, without a list. Returns them, whether the key may hold more,
+-- and the bytes left.
 function reroute.take(key, amount, bytes_left)
-  local offers, tasks = redis.pcall('ZRANGE', key, 0, amount - 1, 'WITHSCORES'), {}
+  local offers = redis.pcall('ZRANGE', key, 0, amount - 1, 'WITHSCORES')
+  local tasks = {}
   for i = 1, #offers, 2 do
     if bytes_left <= 0 then break end
     local id = offers[i]
@@ -33,7 +38,9 @@ function reroute.take(key, amount, bytes_left)
       and load_record(id)
     if task and task.state == STATE.SCHEDULED and not get_queue_settings(task.queue).paused then
       bytes_left = bytes_left - task_bytes(task)
-      task.state, task.version, task.since = 'q', task.version + 1, now
+      task.state = STATE.READY
+      task.version = task.version + 1
+      task.since = now
       redis.call('ZREM', KEYS[1] .. 'due', id)
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
       change_counter(task.queue, 'scheduled', -1)

@@ -1,47 +1,51 @@
 --[[
-tasks/lib/retention: decides whether the record of a task may go, deletes it, and cancels descendants.
+tasks/lib/retention: decides when the record of a task goes, and cancels descendants.
 
-Nothing else deletes a record or lets it expire, except tasks/lib/plain_finish, whose tasks nothing needs;
-`needed_by` decides. A task needs the tasks that it has spawned or
-waited for as long as it can run again, because each run asks for them again.
+Nothing else deletes a record or lets it expire, except tasks/lib/plain_finish, whose tasks nothing
+needs; `needed_by` decides. A task needs the tasks that it has spawned or waited for as long as it
+can run again, because each run asks for them again.
 
   LIST needs:<id>      the tasks that it needs
-  ZSET needed-by:<id>  the tasks that need it; score 0 for the one that spawned it, 2 for those that only count against
-                       its budget, 1 for others
-  HASH spawned:<id>    see tasks/lib/spawn; while its children are being cancelled, cancel_at and cancel_until are
-                       positions in needs:<id>
+  ZSET needed-by:<id>  the tasks that need it, scored with NEEDED_AS
+  HASH spawned:<id>    see tasks/lib/spawn; while its children are being cancelled, cancel_at and
+                       cancel_until are positions in needs:<id>
 
-Flags of a record: r needed-by:<id> exists; d it has spawned, waited or published; p it was purged, and is deleted as
-soon as it is not needed; c it was cancelled with the task that spawned it; e it was purged or has expired, and has
-released what it needed: others may still read its outcome, but it cannot be requeued.
+The flags NEEDED_BY_OTHERS, NEEDS_OTHERS, PURGED, CANCELLED_WITH_PARENT and RELEASED_NEEDS belong
+here.
 
-`review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-unsaved records any more: as far as lib/work allows, and the due member s<id> continues.
+`review(id)` notes that something has changed for a task. `propagate_completions()` does the rest,
+when no caller has unsaved records any more: as far as lib/work allows, and DUE.RETENTION continues.
 
-A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox keep them in step.
+A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox
+keep them in step.
 ]]
 --- @include shards/lib/outbox
 --- @include lib/work
 local retention_module = nil
 
--- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.
+-- Returns how long the record of an ended task is kept. `text` is that record.
 local function result_ttl_ms(task, text)
-  local least_s = task.mailbox ~= '-' and string.find(text, '\n@%d') and 60 or 5
-  local has_steps = has_flag(task, FLAG.HAS_STEPS)
-  return 1000
-    * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or has_steps and 86400 or 600))
+  -- A finish that is repeated after a lost reply must still find the record.
+  local least_s = 5
+  -- A large result that somebody waits for must last as long as the message in the mailbox.
+  if task.mailbox ~= '-' and string.find(text, '\n@%d') then least_s = 60 end
+  local default_s = has_flag(task, FLAG.HAS_STEPS) and 86400 or 600
+  return 1000 * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or default_s))
 end
 
 -- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
 local function on_task_keys(id, command, ...)
-  for _, kind in ipairs({ 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
+  local KINDS = { 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }
+  for _, kind in ipairs(KINDS) do
     redis.call(command, KEYS[1] .. kind .. id, ...)
   end
 end
 
--- Keeps an id that the caller has chosen for a day after its record, which goes in `ttl_ms`. See tasks/lib/given_id.
+-- Keeps an id that the caller has chosen for a day after its record, which goes in `ttl_ms`. See
+-- tasks/lib/given_id.
 local function remember_given_id(task, ttl_ms)
-  local KNOWN_ID_MS, digest = 86400000, option(task, OPTION.CONTENT_DIGEST)
+  local KNOWN_ID_MS = 86400000
+  local digest = option(task, OPTION.CONTENT_DIGEST)
   if digest then
     redis.call(
       'SET',
@@ -75,14 +79,15 @@ end
 
 local function get_retention()
   if retention_module then return retention_module end
-  local retention, to_review = { pending = false }, {}
+  local retention = { pending = false }
+  local to_review = {}
   retention_module = retention
 
   local function key(kind, id)
     return KEYS[1] .. kind .. id
   end
   local function has_ended(task)
-    return string.find('sfc', task.state, 1, true) ~= nil
+    return string.find(STATES.ENDED, task.state, 1, true) ~= nil
   end
   local function expires_at(task)
     return tonumber(task.since) + result_ttl_ms(task, task.text)
@@ -109,39 +114,56 @@ local function get_retention()
     return type(state) == 'string' and state ~= 'swept' and state or nil
   end
 
-  -- Returns nil when the record may go. Otherwise what needs it, in words, and whether that is unfinished; if not, it
-  -- has ended and can be retried.
+  -- Returns the id of a task that needs this one, or nil, and whether that task is unfinished.
+  local function find_needing_task(id)
+    local holders = redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES')
+    for at = 1, #holders, 2 do
+      -- Those that only spend its budget never count as unfinished. Otherwise a task and its
+      -- descendant on another shard would keep each other from being purged.
+      if tonumber(holders[at + 1]) == NEEDED_AS.BUDGET_OWNER then break end
+      local holder_id = holders[at]
+      local holder = load_record(holder_id)
+      if holder and not has_ended(holder) then return holder_id, true end
+      if not holder and is_on_other_shard(holder_id) then return holder_id, true end
+    end
+    return holders[1], false
+  end
+
+  -- Returns nil when the record may go. Otherwise what needs it, in words, and whether that is
+  -- unfinished; if not, it has ended and can be retried.
   local function needed_by(task)
-    local id, state = task.id, flow_state(task)
+    local id = task.id
+    local state = flow_state(task)
     if state == 'running' or state == 'retrying' then
       return 'flow ' .. option(task, OPTION.FLOW), true
     end
-    if string.find('dqrp', task.state, 1, true) or is_cancelling(id) then
+    if
+      string.find(
+        STATE.SCHEDULED .. STATE.READY .. STATE.RUNNING .. STATE.SUSPENDED,
+        task.state,
+        1,
+        true
+      ) or is_cancelling(id)
+    then
       return 'task ' .. id, true
     end
     if redis.pcall('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
       return 'the dependents of ' .. id, true
     end
-    local holders = has_flag(task, FLAG.NEEDED_BY_OTHERS)
-        and redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES')
-      or {}
-    for at = 1, #holders, 2 do
-      -- its budget keeps only the record; or it and a descendant on another shard would keep each other from a purge
-      if tonumber(holders[at + 1]) == 2 then break end
-      local holder, other = holders[at], load_record(holders[at])
-      if other and not has_ended(other) or not other and is_on_other_shard(holder) then
-        return 'task ' .. holder, true
-      end
+    if has_flag(task, FLAG.NEEDED_BY_OTHERS) then
+      local holder_id, is_unfinished = find_needing_task(id)
+      if holder_id then return 'task ' .. holder_id, is_unfinished end
     end
-    return holders[1] and 'task ' .. holders[1] or state and 'flow ' .. option(task, OPTION.FLOW),
-      false
+    return state and 'flow ' .. option(task, OPTION.FLOW), false
   end
 
   function retention.review(id)
-    to_review[#to_review + 1], retention.pending = id, true
+    to_review[#to_review + 1] = id
+    retention.pending = true
   end
 
-  -- task: its record, if that can be read. Only the steps of a flow that never started are deleted while they wait.
+  -- task: its record, if that can be read. Only the tasks of a flow that never started are deleted
+  -- while they wait.
   local function delete_record(id, task)
     if task and task.state == STATE.WAITING then change_counter(task.queue, 'waiting', -1) end
     redis.call('ZREM', KEYS[1] .. 'dead', id)
@@ -166,48 +188,59 @@ local function get_retention()
     if task then remember_given_id(task, 0) end
   end
 
-  -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a dead letter.
-  -- how.keep_listed: unless something unfinished needs it; then that is returned.
-  -- how.left_flow: the flow that its spec names does not count, as for a task that was staged and never added.
+  -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a
+  -- dead letter. how.keep_listed: unless something unfinished needs it; then that is returned.
+  -- how.left_flow: the flow that its spec names does not count, as for a task that was staged and
+  -- never added.
   function retention.delete(id, how)
-    local task, holder, unfinished = load_record(id), nil, false
+    local task = load_record(id)
+    local holder
+    local unfinished = false
     if task then
       task.left_flow = how and how.left_flow
       holder, unfinished = needed_by(task)
     end
     if redis.call('EXISTS', key('needs:', id)) == 1 then retention.review(id) end
     if not holder then return delete_record(id, task) end
-    write_flag(task, 'p')
+    write_flag(task, FLAG.PURGED)
     if how and how.keep_listed and unfinished then return holder end
     redis.call('ZREM', KEYS[1] .. 'dead', id)
   end
 
-  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is cancelled with it.
-  -- for_budget: the holder only counts against its budget.
+  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is
+  -- cancelled with it. for_budget: the holder only counts against its budget.
   function retention.need(holder, id, is_child, for_budget)
-    local score = is_child and 0 or for_budget and 2 or 1
-    write_flag(holder, 'd')
+    local score = NEEDED_AS.OTHER
+    if is_child then
+      score = NEEDED_AS.CHILD
+    elseif for_budget then
+      score = NEEDED_AS.BUDGET_OWNER
+    end
+    write_flag(holder, FLAG.NEEDS_OTHERS)
     if id and is_on_other_shard(id) then
       if redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 1 then
         redis.call('RPUSH', key('needs:', holder.id), id)
       end
       return send_to_shard(id, 'keep', id, holder.id, tostring(score))
     end
-    for _ = 1, 100 do
+    local FALLBACKS_MAX = 100
+    for _ = 1, FALLBACKS_MAX do
       local task = id and id ~= holder.id and load_record(id)
       if not task or redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 0 then
         return
       end
       redis.call('RPUSH', key('needs:', holder.id), id)
-      write_flag(task, 'r')
+      write_flag(task, FLAG.NEEDED_BY_OTHERS)
       if has_ended(task) then persist(id) end
       id = option(task, OPTION.FALLBACK)
     end
   end
 
-  -- Begins to cancel what a task has spawned. A flow that is cancelled does that itself, for all its tasks.
+  -- Begins to cancel what a task has spawned. A flow that is cancelled does that itself, for all
+  -- its tasks.
   function retention.cancel_children(task)
-    local flow, amount = option(task, OPTION.FLOW), redis.pcall('LLEN', key('needs:', task.id))
+    local flow = option(task, OPTION.FLOW)
+    local amount = redis.pcall('LLEN', key('needs:', task.id))
     if
       type(amount) ~= 'number'
       or flow and redis.pcall('HEXISTS', key('flow:', flow), 'cancel') == 1
@@ -221,7 +254,8 @@ local function get_retention()
   end
 
   local function cancel_child(parent, id, cancel)
-    if tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id) or 1) ~= 0 then return end
+    local needed_as = tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id))
+    if needed_as ~= NEEDED_AS.CHILD then return end
     if is_on_other_shard(id) then return send_to_shard(id, 'cancel-child', id, parent.id) end
     local child = load_record(id)
     if not child then return end
@@ -232,17 +266,20 @@ local function get_retention()
         'task ' .. parent.id .. ', which spawned it, or an ancestor was cancelled'
       )
     end
-    if has_flag(child, FLAG.PARENT_FAILED) then write_flag(child, 'c') end -- it waited for a child that an earlier page has cancelled
+    -- it waited for a child that an earlier page has cancelled
+    if has_flag(child, FLAG.PARENT_FAILED) then write_flag(child, FLAG.CANCELLED_WITH_PARENT) end
     if has_flag(child, FLAG.NEEDS_OTHERS) then retention.cancel_children(child) end
   end
 
   retention.cancel_child = cancel_child
 
-  -- Cancels a page of children. Returns whether none is left. A parent that was retried since keeps the rest.
+  -- Cancels a page of children. Returns whether none is left. A parent that was retried since keeps
+  -- the rest.
   local function cancel_page(task, cancel)
     local place = redis.pcall('HMGET', key('spawned:', task.id), 'cancel_at', 'cancel_until')
     if not place[2] then return true end
-    local first, stop = tonumber(place[1] or 0) or 0, tonumber(place[2]) or 0
+    local first = tonumber(place[1] or 0) or 0
+    local stop = tonumber(place[2]) or 0
     if has_ended(task) or has_flag(task, FLAG.CANCEL_REQUESTED) then
       local last = math.min(stop, first + math.floor(work_left / WORK.PER_TRANSITION) + 1)
       for _, id in ipairs(redis.pcall('LRANGE', key('needs:', task.id), first, last - 1)) do
@@ -258,7 +295,8 @@ local function get_retention()
 
   -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
   local function release_page(holder)
-    local size = math.max(1, math.floor(work_left / WORK.PER_TRANSITION / 2)) -- the other half is for their reviews
+    -- the other half is for their reviews
+    local size = math.max(1, math.floor(work_left / WORK.PER_TRANSITION / 2))
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then
@@ -271,13 +309,17 @@ local function get_retention()
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
   end
 
-  -- Whether an ended task still needs others: it can be retried, or a cancel of its parent has to find them. Being needed
-  -- is not enough, or two tasks that have waited for each other would stay for ever.
+  -- Whether an ended task still needs others: it can be retried, or a cancel of its parent has to
+  -- find them. Being needed is not enough, or two tasks that have waited for each other would stay
+  -- for ever.
   local function still_needs_others(task)
-    if redis.pcall('ZCOUNT', key('needed-by:', task.id), 0, 0) == 1 then return true end
+    local parents =
+      redis.pcall('ZCOUNT', key('needed-by:', task.id), NEEDED_AS.CHILD, NEEDED_AS.CHILD)
+    if parents == 1 then return true end
     if task.state == STATE.SUCCEEDED then return false end
     if flow_state(task) then return true end
-    if redis.call('ZSCORE', KEYS[1] .. 'dead', task.id) and needed_by(task) then return true end -- a purge has kept it
+    -- a purge has kept it
+    if redis.call('ZSCORE', KEYS[1] .. 'dead', task.id) and needed_by(task) then return true end
     if has_flag(task, FLAG.PURGED) or task.state == STATE.CANCELLED and expires_at(task) <= now then
       return false
     end
@@ -290,6 +332,16 @@ local function get_retention()
       )
     end
     return true
+  end
+
+  -- Keeps the record of an ended task while it is needed. Otherwise it is deleted or will expire.
+  local function set_lifetime(task)
+    if needed_by(task) then return persist(task.id) end
+    if has_flag(task, FLAG.PURGED) then return delete_record(task.id, task) end
+    if task.state == STATE.FAILED then return end -- a dead letter does not expire
+    local left_ms = expires_at(task) - now
+    if left_ms <= 0 then return delete_record(task.id, task) end
+    write_expiring_record(task, format_record(task), left_ms)
   end
 
   -- Returns whether all is done for this task.
@@ -307,18 +359,10 @@ local function get_retention()
     if has_flag(task, FLAG.NEEDS_OTHERS) then
       redis.call('ZREM', KEYS[1] .. 'due', DUE.RETENTION .. id)
       if still_needs_others(task) then return true end
-      if task.state ~= STATE.SUCCEEDED then write_flag(task, 'e') end
+      if task.state ~= STATE.SUCCEEDED then write_flag(task, FLAG.RELEASED_NEEDS) end
       if not release_page(id) then return false end
     end
-    if needed_by(task) then
-      persist(id)
-    elseif
-      has_flag(task, FLAG.PURGED) or task.state ~= STATE.FAILED and expires_at(task) <= now
-    then
-      delete_record(id, task)
-    elseif task.state ~= STATE.FAILED then
-      write_expiring_record(task, format_record(task), expires_at(task) - now)
-    end
+    set_lifetime(task)
     return true
   end
 
@@ -331,8 +375,10 @@ local function get_retention()
 
   -- Reviews the tasks that were noted. cancel: cancel_task of tasks/lib/cancel.
   function retention.run(cancel)
-    local ids, wake = to_review, true
-    to_review, retention.pending = {}, false
+    local ids = to_review
+    local wake = true
+    to_review = {}
+    retention.pending = false
     for _, id in ipairs(ids) do
       spend_work(WORK.PER_TRANSITION)
       if work_left < 0 or not review_task(id, cancel) then

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/shed: makes room in a full queue by shedding less urgent tasks, see tasks/enqueue_shedding.
+tasks/lib/shed: sheds less urgent tasks from a full queue, see tasks/enqueue_shedding.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/ready_index
@@ -20,21 +20,29 @@ end
 -- Of tenants the one with the most tasks loses some of them, among the first hundred.
 local function list_to_shed_from(queue, list)
   if string.sub(list, -1) ~= '~' then return list end
-  local longest, most = nil, -1
-  for _, tenant in ipairs(redis.call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, 99)) do
+  local longest
+  local most = -1
+  local tenants = redis.call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, 99)
+  for _, tenant in ipairs(tenants) do
     local length = redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant)
     if length > most then
-      longest, most = list .. tenant, length
+      longest = list .. tenant
+      most = length
     end
     sheds_left = sheds_left - 0.03
   end
   return longest
 end
 
--- Returns, for each priority, some ready lists and some ids of tasks that wait for a limit. The last ones go first.
+-- Returns, for each priority, some ready lists and some ids of tasks that wait for a limit. The
+-- last ones go first.
 local function read_sample(queue)
-  local FIRST, LAST, WAITING_MAX, key = 50, 150, 100, KEYS[1] .. 'ready-index:' .. queue
-  local sample, size = {}, redis.call('ZCARD', key)
+  local FIRST = 50
+  local LAST = 150
+  local WAITING_MAX = 100
+  local key = KEYS[1] .. 'ready-index:' .. queue
+  local sample = {}
+  local size = redis.call('ZCARD', key)
   for priority = 0, 3 do
     sample[tostring(priority)] = { lists = {}, waiting = {} }
   end
@@ -48,17 +56,15 @@ local function read_sample(queue)
       and redis.pcall('SRANDMEMBER', KEYS[1] .. 'limits-with-waiting', WAITING_MAX)
     or {}
   for _, slot in ipairs(slots) do
-    for _, entry in
-      ipairs(
-        redis.pcall(
-          'ZRANGE',
-          KEYS[1] .. 'limit-waiting:' .. slot,
-          -math.floor(WAITING_MAX / #slots),
-          -1
-        )
-      )
-    do
-      local task = load_record(string.sub(entry, 1, 22))
+    local newest = redis.pcall(
+      'ZRANGE',
+      KEYS[1] .. 'limit-waiting:' .. slot,
+      -math.floor(WAITING_MAX / #slots),
+      -1
+    )
+
+    for _, entry in ipairs(newest) do
+      local task = load_record(string.sub(entry, 1, LENGTH.ID))
       local level = task
         and task.state == STATE.READY
         and task.queue == queue
@@ -72,7 +78,8 @@ local function read_sample(queue)
   return sample
 end
 
--- Looks at the last entry of one priority of a sample. Returns the bytes of its task, if that was shed.
+-- Looks at the last entry of one priority of a sample. Returns the bytes of its task, if that was
+-- shed.
 local function shed_last(queue, level)
   local id = table.remove(level.waiting)
   local list = not id and list_to_shed_from(queue, level.lists[#level.lists])
@@ -81,7 +88,7 @@ local function shed_last(queue, level)
   if not id and not update_ready_index(queue, level.lists[#level.lists]) then
     table.remove(level.lists)
   end
-  local task = entry and load_record(string.sub(entry, 1, 22))
+  local task = entry and load_record(string.sub(entry, 1, LENGTH.ID))
   sheds_left = sheds_left - 0.2
   if not task or task.state ~= STATE.READY then return nil end
   local size = task_bytes(task)
@@ -95,7 +102,8 @@ local function shed_last(queue, level)
   return size
 end
 
--- Returns the bytes that were freed; false when no task is less urgent; nil when that takes another call.
+-- Returns the bytes that were freed; false when no task is less urgent; nil when that takes another
+-- call.
 local function shed_less_urgent(group)
   if sheds_left <= 0 then return nil end
   local sample = shed_samples[group.queue] or read_sample(group.queue)
@@ -107,7 +115,8 @@ local function shed_less_urgent(group)
       local size = shed_last(group.queue, level)
       if size or sheds_left <= 0 then return size end
     end
-    if level.is_used and sample.is_partial then return nil end -- the next sample may have more of this priority
+    -- the next sample may have more of this priority
+    if level.is_used and sample.is_partial then return nil end
   end
   return false
 end

@@ -1,10 +1,13 @@
 --[[
-tasks/lib/signal_queue: keeps signals for tasks that wait later, and gives each task each of them once, oldest first.
+tasks/lib/signal_queue: keeps signals for tasks that wait later.
 
-ZSET signal:<name> has the numbers of the kept signals, as members and as scores; a number is the time of sending in
-microseconds. STRING signal-value:<name>:<number> has the value, and expires. A handler's position is in its
-checkpoint. Steps of a flow that wait for one signal after each other have theirs in flow:<id>, field
-"signal <name> <occurrence>"; the occurrence is option O of the step.
+Each task gets each of them once, the oldest first.
+
+ZSET signal:<name> has the numbers of the kept signals, as members and as scores; a number is the
+time of sending in microseconds. STRING signal-value:<name>:<number> has the value, and expires. A
+handler's position is in its checkpoint. Nodes of a flow that wait for one signal after each other
+have theirs in flow:<id>, field "signal <name> <occurrence>"; the occurrence is
+OPTION.SIGNAL_OCCURRENCE of the node.
 ]]
 local function signal_value_key(name, number)
   return KEYS[1] .. 'signal-value:' .. name .. ':' .. number
@@ -12,7 +15,8 @@ end
 
 -- Returns false, and keeps nothing, when too many of that name are kept already.
 local function keep_signal(name, value, keep_ms)
-  local KEPT_MAX, key = 1000, KEYS[1] .. 'signal:' .. name
+  local KEPT_MAX = 1000
+  local key = KEYS[1] .. 'signal:' .. name
   local last = tonumber(redis.call('ZRANGE', key, -1, -1)[1] or 0) or 0
   if redis.call('ZCARD', key) >= KEPT_MAX then
     for _, number in ipairs(redis.call('ZRANGE', key, 0, KEPT_MAX - 1)) do
@@ -42,11 +46,12 @@ local function next_signal(name, position)
   end
 end
 
-local function take_signal_for_step(task, name)
-  local SKIPPED_MAX = 100 -- steps in a row that have had no kept signal
-  local key, field =
-    KEYS[1] .. 'flow:' .. (option(task, OPTION.FLOW) or ''), 'signal ' .. name .. ' '
-  local occurrence, position = tonumber(option(task, OPTION.SIGNAL_OCCURRENCE) or 1), nil
+local function take_signal_for_node(task, name)
+  local SKIPPED_MAX = 100 -- nodes in a row that have had no kept signal
+  local key = KEYS[1] .. 'flow:' .. (option(task, OPTION.FLOW) or '')
+  local field = 'signal ' .. name .. ' '
+  local occurrence = tonumber(option(task, OPTION.SIGNAL_OCCURRENCE) or 1)
+  local position
   for before = occurrence - 1, math.max(1, occurrence - SKIPPED_MAX), -1 do
     position = position or redis.pcall('HGET', key, field .. before)
   end
@@ -57,12 +62,13 @@ local function take_signal_for_step(task, name)
   return value
 end
 
--- Returns the value of the next kept signal for a wait, as JSON, or nil. The caller writes the record.
+-- Returns the value of the next kept signal for a wait, as JSON, or nil. The caller writes the
+-- record.
 local function take_signal(task, wait)
-  if wait.is_step then return take_signal_for_step(task, wait.name) end
+  if wait.is_step then return take_signal_for_node(task, wait.name) end
   local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
-  local fine, positions = pcall(cjson.decode, stored or '{}')
-  if not fine or type(positions) ~= 'table' then positions = {} end
+  local success, positions = pcall(cjson.decode, stored or '{}')
+  if not success or type(positions) ~= 'table' then positions = {} end
   local value, number = next_signal(wait.name, positions[wait.name])
   if not value then return nil end
   positions[wait.name] = number

@@ -1,19 +1,24 @@
 --[[
-tasks/lib/suspend: lets a task wait for tasks, an approval, a signal or a time without holding a slot.
+tasks/lib/suspend: lets a task wait for tasks, an approval, a signal or a time, without a worker.
 
-A handler's wait is JSON in checkpoint:<id>, field wait: {"kind":"tasks|approval|signal|time","key":<text>,
-"ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of the task; by default
-it is the key. An approval also has "request":<text>, which a person's answer may name, and "proposal":<JSON as text>.
-The result goes to the field w:<id>, and the handler is run again from its start. A
-step of a flow that only waits has no handler: its option w says for what (a, or s:<signal>, percent-encoded), and
-the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
+A handler's wait is JSON in checkpoint:<id>, field wait:
+{"kind":"tasks|approval|signal|time","key":<text>,
+"ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of
+the task; by default it is the key. An approval also has "request":<text>, which a person's answer
+may name, and "proposal":<JSON as text>. The result goes to the field w:<id>, and the handler is run
+again from its start. A node of a flow that only waits has no handler: its OPTION.WAITS_FOR says for
+what (see WAITS_FOR), and the result ends it; if nothing comes within its OPTION.RUN_TIMEOUT, it
+fails. What resumes a suspended task:
 
-  tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
-            For those of other shards see shards/lib/remote_waits. Many edges are added and removed in pages, which the
-            due member w<id> continues: see the fields watched and unwatch in tasks/lib/checkpoints
+  tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts
+            them. For those of other shards see shards/lib/remote_waits. Many edges are added and
+            removed in pages, which the DUE.WAIT_EDGES continues: see the fields watched and unwatch
+            in tasks/lib/checkpoints
   approval  tasks/resolve_approval; ZSET approvals lists the task, see tasks/list_approvals
-  signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or tasks/lib/signal_queue
-  time      due member z<id>, which is also the timeout of the other waits; the field until says when
+  signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or
+            tasks/lib/signal_queue
+  time      DUE.WAIT_TIMEOUT, which is also the timeout of the other waits; the field until says
+            when
 
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
@@ -24,16 +29,21 @@ Nearly every script includes this and few calls need it, so it is made on first 
 local function make_waits()
   --- @include flows/lib/cycle
   --- @include tasks/lib/signal_queue
+  --- @include shards/lib/remote_waits
   local WAITS_MAX = 1000
-  local NO_EDGE = string.rep('0', 22) .. 'ai'
+  local NO_EDGE = string.rep('0', LENGTH.ID) .. EDGE_ON.ALWAYS .. EDGE_POLICY.IGNORE
   local NOTHING_CAME = '{"value":null}'
   local waits = {
     NO_EDGE = NO_EDGE,
     find_path = find_path,
     keep_signal = keep_signal,
     take_signal = take_signal,
+    continue_long_search = continue_long_search,
+    add_remote = add_remote,
+    take_remote = take_remote,
+    check_remote = check_remote,
+    probe_sender = probe_sender,
   }
-  --- @include shards/lib/remote_waits
 
   -- Counts a wait that would close a cycle, and returns the error of its task.
   function waits.cycle_error(path)
@@ -50,24 +60,27 @@ local function make_waits()
 
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
-    local fine, wait = pcall(cjson.decode, text)
+    local success, wait = pcall(cjson.decode, text)
     spend_work(WORK.PER_TRANSITION * math.floor(#text / 8192))
-    if not fine or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
+    if not success or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
     if type(wait.id) ~= 'string' then wait.id = wait.key end
     if wait.kind == 'approval' or wait.kind == 'time' then return wait end
     if wait.kind == 'signal' then return type(wait.name) == 'string' and wait or nil end
     if wait.kind ~= 'tasks' or type(wait.ids) ~= 'table' then return nil end
     for _, id in ipairs(wait.ids) do
-      if type(id) ~= 'string' or #id ~= 22 then return nil end
+      if type(id) ~= 'string' or #id ~= LENGTH.ID then return nil end
     end
     return wait
   end
 
-  -- Returns what a suspended task waits for, with `is_step` for a step without a handler; nil when unknown.
+  -- Returns what a suspended task waits for, with `is_step` for a node without a handler; nil when
+  -- unknown.
   function waits.get(task)
     local condition = option(task, OPTION.WAITS_FOR)
-    if condition == 'a' then return { kind = 'approval', key = '', is_step = true } end
-    if condition and string.sub(condition, 1, 2) == 's:' then
+    if condition == WAITS_FOR.APPROVAL then
+      return { kind = 'approval', key = '', is_step = true }
+    end
+    if condition and string.sub(condition, 1, 2) == WAITS_FOR.SIGNAL .. ':' then
       local name = string.gsub(string.sub(condition, 3), '%%(%x%x)', function(code)
         return string.char(tonumber(code, 16))
       end)
@@ -76,7 +89,8 @@ local function make_waits()
     return read_wait(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') or '')
   end
 
-  -- The edge is overwritten and not taken out, because flows/lib/propagate_completion may be in the middle of the list.
+  -- The edge is overwritten and not taken out, because flows/lib/propagate_completion may be in the
+  -- middle of the list.
   function waits.remove_edge(parent, edge)
     local at = redis.call('LPOS', KEYS[1] .. 'children:' .. parent, edge, 'RANK', -1)
     if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent, at, NO_EDGE) end
@@ -85,8 +99,8 @@ local function make_waits()
   -- Whether the present wait of a handler names another task.
   function waits.is_waiting_for(id, other_id)
     local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    -- Only the list of ids counts, since a key or the name of a signal may also be an id. Such a text cannot imitate
-    -- the list, because its quotes are escaped.
+    -- Only the list of ids counts, since a key or the name of a signal may also be an id. Such a
+    -- text cannot imitate the list, because its quotes are escaped.
     local list_start = wait and string.find(wait, '"ids":', 1, true)
     if not list_start then return false end
     local list_end = string.find(wait, ']', list_start, true) or 0
@@ -106,8 +120,8 @@ local function make_waits()
     add_markers(task.queue, '*', 1)
   end
 
-  -- Ends a wait for tasks, if one is given, and removes a page of the edges that are left, or all. Returns whether that
-  -- were the last.
+  -- Ends a wait for tasks, if one is given, and removes a page of the edges that are left, or all.
+  -- Returns whether that were the last.
   local function unwatch(task, wait, all)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     local watched, ids = unpack(redis.call('HMGET', key, 'watched', 'unwatch'))
@@ -115,18 +129,18 @@ local function make_waits()
       ids = table.concat(wait.ids, '', 1, math.min(#wait.ids, tonumber(watched) or #wait.ids))
     end
     if not ids then return true end
-    local rest = all and 0 or #ids - 22 * page_size(math.ceil(#ids / 22))
-    for at = rest + 1, #ids, 22 do
-      local id = string.sub(ids, at, at + 21)
+    local rest = all and 0 or #ids - LENGTH.ID * page_size(math.ceil(#ids / LENGTH.ID))
+    for at = rest + 1, #ids, LENGTH.ID do
+      local id = string.sub(ids, at, at + LENGTH.ID - 1)
       if not is_on_other_shard(id) then
-        waits.remove_edge(id, task.id .. 'aw')
+        waits.remove_edge(id, task.id .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME)
       elseif waits.take_remote(id, task.id) then
         send_to_shard(id, 'unwatch', id, task.id)
       end
     end
     if rest > 0 then
       redis.call('HSET', key, 'unwatch', string.sub(ids, 1, rest))
-      return continue_later(task, 'w')
+      return continue_later(task, DUE.WAIT_EDGES)
     end
     redis.call('HDEL', key, 'unwatch')
     redis.call('ZREM', KEYS[1] .. 'due', DUE.WAIT_EDGES .. task.id)
@@ -155,16 +169,16 @@ local function make_waits()
   function waits.resume(task, wait, outcome)
     waits.remove(task, true)
     if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
-    local answer = wait
-      and (wait.kind == 'approval' or wait.kind == 'signal')
-      and string.sub(outcome, 3, 7)
-    if
-      answer == 'error'
-      or answer and redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1
-    then
-      save_checkpoint(task, 'answer', answer)
+    if wait and (wait.kind == 'approval' or wait.kind == 'signal') then
+      local answer = string.sub(outcome, 3, 7) -- the first key of the JSON: value or error
+      local has_ever_failed = answer == 'error'
+        or redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1
+      if has_ever_failed then save_checkpoint(task, 'answer', answer) end
     end
-    task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
+    task.state = STATE.READY
+    task.version = task.version + 1
+    task.since = now
+    task.worker = '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
     add_event(task.id, 'resumed', task, wait and wait.kind or '')
@@ -172,7 +186,10 @@ local function make_waits()
 
   local function write_suspended(task, wait)
     change_counter(task.queue, 'suspended', 1)
-    task.state, task.version, task.since, task.worker = 'p', task.version + 1, now, '-'
+    task.state = STATE.SUSPENDED
+    task.version = task.version + 1
+    task.since = now
+    task.worker = '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     if not option(task, OPTION.FLOW) then redis.call('ZADD', KEYS[1] .. 'waiting', now, task.id) end
     if wait.kind == 'approval' then redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id) end
@@ -180,6 +197,7 @@ local function make_waits()
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))
   end
 
+  -- Returns the tasks that have not ended, each once. Those of other shards count as unfinished.
   local function unfinished_of(ids)
     local tasks, seen = {}, {}
     for at, text in ipairs(load_texts(ids)) do
@@ -188,7 +206,7 @@ local function make_waits()
         task = { state = '?', is_remote = true }
       end
       seen[ids[at]] = true
-      if task and not string.find('sfc', task.state, 1, true) then
+      if task and not string.find(STATES.ENDED, task.state, 1, true) then
         task.id = ids[at]
         tasks[#tasks + 1] = task
       end
@@ -196,7 +214,7 @@ local function make_waits()
     return tasks
   end
 
-  -- Adds an edge; flag m tells flows/lib/propagate_completion that there are children.
+  -- Adds an edge; FLAG.HAS_CHILDREN tells flows/lib/propagate_completion that there are children.
   function waits.add_child(parent, edge)
     redis.call('RPUSH', KEYS[1] .. 'children:' .. parent.id, edge)
     if has_flag(parent, FLAG.HAS_CHILDREN) then return end
@@ -204,57 +222,70 @@ local function make_waits()
     redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent))
   end
 
-  -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one more open task.
-  -- Returns "came" when all have ended, "waits", or "dependency-cycle" and the path.
-  local function wait_for_tasks(task, wait, watched)
-    local key, last = KEYS[1] .. 'checkpoint:' .. task.id, watched + page_size(#wait.ids - watched)
-    local open, waiting, targets = unfinished_of({ unpack(wait.ids, watched + 1, last) }), false, {}
-    local earlier = watched > 0
-        and math.max(0, (tonumber(redis.call('HGET', key, 'open')) or 0) - 1)
-      or 0
-    local amount = earlier + #open + (last < #wait.ids and 1 or 0)
-    if amount == 0 then return 'came' end
-    for _, other in ipairs(open) do
+  -- Returns the path of the cycle that would close if the task waited for `others`, or nil.
+  local function cycle_through(task, others)
+    local targets = {}
+    local is_any_blocked = false
+    for _, other in ipairs(others) do
+      if other.id == task.id then return { task.id, task.id } end
       targets[other.id] = true
-      waiting = waiting or string.find('wp', other.state, 1, true) or other.id == task.id
+      if string.find(STATES.BLOCKED, other.state, 1, true) then is_any_blocked = true end
     end
-    local path = waiting
-      and (
-        targets[task.id] and { task.id, task.id }
-        or find_path(task.id, targets, nil, waits.probe_sender(''))
-      )
+    if not is_any_blocked then return nil end
+    return find_path(task.id, targets, nil, waits.probe_sender(''))
+  end
+
+  -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one
+  -- more open task. Returns "came" when all have ended, "waits", or "dependency-cycle" and the
+  -- path.
+  local function wait_for_tasks(task, wait, watched)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
+    local last = watched + page_size(#wait.ids - watched)
+    local has_more_pages = last < #wait.ids
+    local unfinished = unfinished_of({ unpack(wait.ids, watched + 1, last) })
+    local open = #unfinished
+    if has_more_pages then open = open + 1 end
+    if watched > 0 then
+      local open_before = tonumber(redis.call('HGET', key, 'open')) or 0
+      open = open + math.max(0, open_before - 1) -- one of these stood for this page
+    end
+    if open == 0 then return 'came' end
+    local path = cycle_through(task, unfinished)
     if path then return 'dependency-cycle', path end
-    for _, other in ipairs(open) do
-      local edge = task.id .. 'aw'
+
+    local edge = task.id .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME
+    for _, other in ipairs(unfinished) do
       if other.is_remote then
         waits.add_remote(other.id, edge)
       else
         waits.add_child(other, edge)
       end
     end
-    save_checkpoint(task, 'open', amount)
-    if last < #wait.ids then
+    save_checkpoint(task, 'open', open)
+    if has_more_pages then
       save_checkpoint(task, 'watched', last)
+      continue_later(task, DUE.WAIT_EDGES)
     else
       redis.call('HDEL', key, 'watched')
     end
-    if last < #wait.ids then continue_later(task, 'w') end
     return 'waits'
   end
 
-  -- The due member w<id> was reached. Returns the path if the next edges would close a cycle.
+  -- DUE.WAIT_EDGES was reached. Returns the path if the next edges would close a cycle.
   function waits.next_page(task)
     local watched = task.state == STATE.SUSPENDED
       and tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched'))
     local wait = watched and waits.get(task)
-    if task.state ~= STATE.SUSPENDED then unwatch(task) end -- the due member of a timeout continues by itself
+    -- the due member of a timeout continues by itself
+    if task.state ~= STATE.SUSPENDED then unwatch(task) end
     if not wait or wait.kind ~= 'tasks' then return nil end
-    local verdict, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
-    if verdict == 'came' then waits.task_ended(task) end
+    local status, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
+    if status == 'came' then waits.task_ended(task) end
     return path
   end
 
-  -- Returns the value of a signal that came earlier and was kept, as JSON; otherwise the task is registered.
+  -- Returns the value of a signal that came earlier and was kept, as JSON; otherwise the task is
+  -- registered.
   local function find_or_await_signal(task, wait)
     local value = take_signal(task, wait)
     if value then return value end
@@ -269,15 +300,16 @@ local function make_waits()
   -- Suspends a task whose claim has ended. timeout_ms: 0 for none; for kind time how long to wait.
   -- Returns "ok", or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
   function waits.suspend(task, timeout_ms, body)
-    local wait, key = read_wait(body), KEYS[1] .. 'checkpoint:' .. task.id
+    local wait = read_wait(body)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
     local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
     if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
     local outcome = nil
     unwatch(task, nil, true) -- it may have been requeued just after it was cancelled
     if wait.kind == 'tasks' then
-      local verdict, path = wait_for_tasks(task, wait, 0)
-      if path then return verdict, path end
-      outcome = verdict == 'came' and NOTHING_CAME
+      local status, path = wait_for_tasks(task, wait, 0)
+      if path then return status, path end
+      outcome = status == 'came' and NOTHING_CAME
     elseif wait.kind == 'signal' then
       local value = find_or_await_signal(task, wait)
       outcome = value and '{"value":' .. value .. '}'
@@ -298,7 +330,7 @@ local function make_waits()
     return 'ok'
   end
 
-  -- Starts a step that only waits. Returns the result, as JSON, if that has come already.
+  -- Starts a node that only waits. Returns the result, as JSON, if that has come already.
   function waits.begin_step(task)
     local wait = waits.get(task)
     local value = wait.kind == 'signal' and find_or_await_signal(task, wait)
@@ -331,7 +363,7 @@ local function make_waits()
     local wait = waits.get(task)
     -- it stays suspended while it has edges, which would look like a cycle with its next wait
     if wait and wait.kind == 'tasks' and not unwatch(task, wait) then
-      return continue_later(task, 'z')
+      return continue_later(task, DUE.WAIT_TIMEOUT)
     end
     waits.resume(task, wait, wait and wait.kind == 'time' and NOTHING_CAME or '{"error":"timeout"}')
   end

@@ -1,24 +1,27 @@
 --[[
 tasks/lib/tenant_fairness: lets tenants take turns at a ready list, by stride scheduling.
 
-ZSET fair:<queue>:<priority><route>~ holds the tenants that have tasks there, scored by their pass. The lowest
-is next, and each turn adds the tenant's stride, 1 / weight. A tenant that comes (back) starts one stride behind
-the first, so it gains nothing by its absence and nothing has to be stored for it meanwhile. HASH tenants
-holds the weight of every known tenant, HASH weights:<queue> those for one queue only. The index ranks the
-shared list like the list of the tenant that is next.
+ZSET fair:<queue>:<priority><route>~ holds the tenants that have tasks there, scored by their pass.
+The lowest is next, and each turn adds the tenant's stride, 1 / weight. A tenant that comes (back)
+starts one stride behind the first, so it gains nothing by its absence and nothing has to be stored
+for it meanwhile. HASH tenants holds the weight of every known tenant, HASH weights:<queue> those
+for one queue only. The index ranks the shared list like the list of the tenant that is next.
 
-A call that takes n tasks reads the first n tenants once, and takes all tasks of one tenant in one command: the
-order is the same as by n calls for one task each. A turn that brings no task, because the entry was stale or a
-limit holds the task back, counts during the call, so that others get theirs. Then it is given back, up to
-OWED_MAX turns behind the others.
+A call that takes n tasks reads the first n tenants once, and takes all tasks of one tenant in one
+command: the order is the same as by n calls for one task each. A turn that brings no task, because
+the entry was stale or a limit holds the task back, counts during the call, so that others get
+theirs. Then it is given back, up to OWED_MAX turns behind the others.
 
-In a queue with the setting unfair nobody takes turns: the pass of a tenant is the moment of its first task, so
-the oldest task is next. tasks/set_queue_options writes all passes anew when that changes.
+In a queue with the setting unfair nobody takes turns: the pass of a tenant is the moment of its
+first task, so the oldest task is next. tasks/set_queue_options writes all passes anew when that
+changes.
 
 Nearly every script includes this and few calls have a tenant, so it is made on first use.
 ]]
 local function make_fairness()
-  local WEIGHT_MIN, WEIGHT_MAX, OWED_MAX = 0.001, 1000, 16
+  local WEIGHT_MIN = 0.001
+  local WEIGHT_MAX = 1000
+  local OWED_MAX = 16
   local fairness, strides, has_weights, unused = {}, {}, {}, {}
 
   -- Returns what a turn costs. weight: as stored, which may be missing or invalid.
@@ -37,8 +40,8 @@ local function make_fairness()
 
   -- Returns the stored weights of some tenants at a queue: its own ones, else the general ones.
   function fairness.weights_at(queue, tenants)
-    local weights, queue_key =
-      redis.call('HMGET', KEYS[1] .. 'tenants', unpack(tenants)), queue_weights_key(queue)
+    local weights = redis.call('HMGET', KEYS[1] .. 'tenants', unpack(tenants))
+    local queue_key = queue_weights_key(queue)
     for i, weight in ipairs(queue_key and redis.call('HMGET', queue_key, unpack(tenants)) or {}) do
       weights[i] = weight or weights[i]
     end
@@ -49,8 +52,8 @@ local function make_fairness()
     local known = strides[queue] or {}
     strides[queue] = known
     if not known[tenant] then
-      local weight, queue_key =
-        redis.call('HGET', KEYS[1] .. 'tenants', tenant), queue_weights_key(queue)
+      local weight = redis.call('HGET', KEYS[1] .. 'tenants', tenant)
+      local queue_key = queue_weights_key(queue)
       if not weight then redis.call('HSET', KEYS[1] .. 'tenants', tenant, '1') end
       known[tenant] =
         fairness.stride_for(queue_key and redis.call('HGET', queue_key, tenant) or weight)
@@ -123,12 +126,14 @@ local function make_fairness()
 
   -- Restores the order of a heap whose first entry was changed or replaced.
   local function sift_down(heap)
-    local moved, at = heap[1], 1
+    local moved = heap[1]
+    local at = 1
     while true do
       local child = 2 * at
       if child < #heap and comes_before(heap[child + 1], heap[child]) then child = child + 1 end
       if child > #heap or comes_before(moved, heap[child]) then break end
-      heap[at], at = heap[child], child
+      heap[at] = heap[child]
+      at = child
     end
     heap[at] = moved
   end
@@ -159,19 +164,21 @@ local function make_fairness()
     return KEYS[1] .. 'ready:' .. entry.queue .. ':' .. entry.fair_list .. entry.tenant
   end
 
-  -- Gives `amount` turns to tenants. Returns the tenant of each turn, in order, and all that were looked at.
+  -- Gives `amount` turns to tenants. Returns the tenant of each turn, in order, and all that were
+  -- looked at.
   local function assign_turns(heap, amount)
     local turns, seen = {}, {}
     while #turns < amount and heap[1] do
       local first = heap[1]
       if not first.length then
-        first.length, first.stride =
-          redis.call('LLEN', ready_list_key(first)), stride_of(first.queue, first.tenant)
+        first.length = redis.call('LLEN', ready_list_key(first))
+        first.stride = stride_of(first.queue, first.tenant)
         seen[#seen + 1] = first
       end
       if first.turns < first.length then
         turns[#turns + 1] = first
-        first.turns, first.pass = first.turns + 1, first.pass + first.stride
+        first.turns = first.turns + 1
+        first.pass = first.pass + first.stride
       end
       if first.turns == first.length then
         heap[1] = heap[#heap]
@@ -184,16 +191,19 @@ local function make_fairness()
 
   -- Takes the tasks of all turns, and writes the new passes.
   local function pop_assigned(queue, fair_list, seen)
-    local key, updates, emptied = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, {}, {}
+    local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
+    local updates = {}
+    local emptied = {}
     for _, entry in ipairs(seen) do
       if entry.turns > 0 then
-        entry.taken, entry.next = redis.call('LPOP', ready_list_key(entry), entry.turns), 0
+        entry.taken = redis.call('LPOP', ready_list_key(entry), entry.turns)
+        entry.next = 0
       end
       if entry.turns == entry.length then
         emptied[#emptied + 1] = entry.tenant
       else
-        updates[#updates + 1], updates[#updates + 2] =
-          fairness.format_pass(entry.pass), entry.tenant
+        updates[#updates + 1] = fairness.format_pass(entry.pass)
+        updates[#updates + 1] = entry.tenant
       end
     end
     if #emptied > 0 then redis.call('ZREM', key, unpack(emptied)) end
@@ -202,7 +212,8 @@ local function make_fairness()
 
   -- Returns up to `amount` entries, the oldest first, for queues without turns.
   local function take_oldest(queue, fair_list, amount)
-    local key, entries = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, {}
+    local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
+    local entries = {}
     while #entries < amount do
       local tenant = redis.call('ZRANGE', key, 0, 0)[1]
       if not tenant then break end
@@ -216,8 +227,8 @@ local function make_fairness()
     return entries
   end
 
-  -- Returns up to `amount` entries of a shared list, and the tenant of each; without tenants where nobody
-  -- takes turns.
+  -- Returns up to `amount` entries of a shared list, and the tenant of each; without tenants where
+  -- nobody takes turns.
   function fairness.take_turns(queue, fair_list, amount)
     if get_queue_settings(queue).unfair then return take_oldest(queue, fair_list, amount) end
     local entries, owners = {}, {}
@@ -228,7 +239,8 @@ local function make_fairness()
       pop_assigned(queue, fair_list, seen)
       for _, entry in ipairs(turns) do
         entry.next = entry.next + 1
-        entries[#entries + 1], owners[#owners + 1] = entry.taken[entry.next], entry
+        entries[#entries + 1] = entry.taken[entry.next]
+        owners[#owners + 1] = entry
       end
     end
     fairness.update_index(queue, fair_list)
@@ -252,7 +264,8 @@ local function make_fairness()
     if owner.unused == 1 then unused[#unused + 1] = owner end
   end
 
-  -- To be called at the end: turns without a task cost nothing, but nobody saves up more than OWED_MAX.
+  -- To be called at the end: turns without a task cost nothing, but nobody saves up more than
+  -- OWED_MAX.
   function fairness.return_unused_turns()
     for _, entry in ipairs(unused) do
       local key = KEYS[1] .. 'fair:' .. entry.queue .. ':' .. entry.fair_list
