@@ -124,58 +124,63 @@ class Summary:
         return self.documented / self.documentable if self.documentable else 1.0
 
 
-_COUNTERS: Final = [one.name for one in fields(Summary) if one.type == "int"]
+_COUNTERS: Final = [column.name for column in fields(Summary) if column.type == "int"]
 
 
 def summarize(files: Iterable[FileMetrics], functions: Iterable[ComplexFunction] = ()) -> Summary:
     """Add up the metrics of files and of their complex functions."""
-    found = list(functions)
-    return merge([*map(_single, files), Summary(complex_functions=len(found), top_functions=found)])
+    analyzed = list(functions)
+    return merge(
+        [
+            *map(_summary_of_file, files),
+            Summary(complex_functions=len(analyzed), top_functions=analyzed),
+        ]
+    )
 
 
 def merge(summaries: Iterable[Summary]) -> Summary:
     """Add up summaries. The result is as small as each of them."""
     parts = list(summaries)
-    files = chain.from_iterable(one.top_files for one in parts)
-    functions = chain.from_iterable(one.top_functions for one in parts)
+    files = chain.from_iterable(part.top_files for part in parts)
+    functions = chain.from_iterable(part.top_functions for part in parts)
     imports: Counter[str] = Counter()
-    for one in parts:
-        imports.update(one.imports)
+    for part in parts:
+        imports.update(part.imports)
     return Summary(
-        **{name: sum(getattr(one, name) for one in parts) for name in _COUNTERS},
+        **{name: sum(getattr(part, name) for part in parts) for name in _COUNTERS},
         top_files=sorted(files, key=_file_rank, reverse=True)[:LISTED_MAX],
         top_functions=sorted(functions, key=_function_rank, reverse=True)[:LISTED_MAX],
         imports=dict(imports.most_common(IMPORTS_MAX)),
     )
 
 
-def _file_rank(one: RankedFile) -> tuple[int, float, str]:
-    return one.complexity_max, one.complexity_mean, one.path
+def _file_rank(file: RankedFile) -> tuple[int, float, str]:
+    return file.complexity_max, file.complexity_mean, file.path
 
 
-def _function_rank(one: ComplexFunction) -> tuple[int, int, str, int]:
-    return one.complexity, one.depth, one.path, one.line
+def _function_rank(function: ComplexFunction) -> tuple[int, int, str, int]:
+    return function.complexity, function.depth, function.path, function.line
 
 
-def _single(one: FileMetrics) -> Summary:
+def _summary_of_file(file: FileMetrics) -> Summary:
     ranked = RankedFile(
-        path=one.path,
-        code_lines=one.code_lines,
-        functions=one.functions,
-        complexity_mean=round(one.complexity_mean, 2),
-        complexity_max=one.complexity_max,
-        most_complex=one.most_complex.name if one.most_complex else "",
+        path=file.path,
+        code_lines=file.code_lines,
+        functions=file.functions,
+        complexity_mean=round(file.complexity_mean, 2),
+        complexity_max=file.complexity_max,
+        most_complex=file.most_complex.name if file.most_complex else "",
     )
     return Summary(
         files=1,
-        lines=one.lines,
-        code_lines=one.code_lines,
-        functions=one.functions,
-        classes=one.classes,
-        complexity_sum=one.complexity_sum,
-        documented=one.documented,
-        documentable=one.documentable,
-        unparsed=not one.parsed,
-        top_files=[ranked] if one.functions else [],
-        imports=dict.fromkeys(one.imports, 1),
+        lines=file.lines,
+        code_lines=file.code_lines,
+        functions=file.functions,
+        classes=file.classes,
+        complexity_sum=file.complexity_sum,
+        documented=file.documented,
+        documentable=file.documentable,
+        unparsed=0 if file.parsed else 1,
+        top_files=[ranked] if file.functions else [],
+        imports=dict.fromkeys(file.imports, 1),
     )

@@ -86,7 +86,19 @@ def audit_text(path: str) -> FileMetrics:
     """Count the lines of a regular file of up to 32 MiB, for files that `audit_file` rejects."""
     lines = _read_bytes(Path(path), TEXT_MAX).splitlines()
     not_blank = sum(bool(line.strip()) for line in lines)
-    return FileMetrics(path, len(lines), not_blank, 0, 0, 0, None, [], 0, 0, parsed=False)
+    return FileMetrics(
+        path=path,
+        lines=len(lines),
+        code_lines=not_blank,
+        functions=0,
+        classes=0,
+        complexity_sum=0,
+        most_complex=None,
+        imports=[],
+        documented=0,
+        documentable=0,
+        parsed=False,
+    )
 
 
 @agent.task(timeout=120, max_attempts=3, result_ttl=3600)
@@ -98,9 +110,9 @@ def audit_summary(
 
     Files without metrics, such as dead letters, are counted as `missing`.
     """
-    measured = [one for one in files if one is not None]
-    found = chain.from_iterable(one for one in functions or () if one is not None)
-    return replace(summarize(measured, found), missing=len(files) - len(measured))
+    measured = [file for file in files if file is not None]
+    analyzed = chain.from_iterable(of_file for of_file in functions or () if of_file is not None)
+    return replace(summarize(measured, analyzed), missing=len(files) - len(measured))
 
 
 @agent.task(timeout=60, max_attempts=3, result_ttl=3600)
@@ -113,7 +125,7 @@ def audit_report(summaries: list[Summary]) -> Summary:
 
 
 def _read_bytes(path: Path, limit: int) -> bytes:
-    """The content of a regular file of at most `limit` bytes. Raises Reject."""
+    """Returns the content of a regular file of at most `limit` bytes. Raises Reject."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             raise Reject(f"{path} is not a regular file")
@@ -130,7 +142,7 @@ def _read_bytes(path: Path, limit: int) -> bytes:
 
 
 def _read(path: Path) -> str:
-    """The text of a file, decoded as Python does it. Raises Reject."""
+    """Returns the text of a file, decoded as Python does it. Raises Reject."""
     data = _read_bytes(path, FILE_MAX)
     try:
         encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
@@ -142,21 +154,26 @@ def _read(path: Path) -> str:
 
 
 def measure(path: str, source: str) -> FileMetrics:
-    """The metrics of the text of a file. Raises Reject if it cannot be parsed."""
+    """Returns the metrics of the text of a file. Raises Reject if it cannot be parsed."""
     tree = _parse(path, source)
     nodes = list(ast.walk(tree))
     functions = [
-        FunctionMetrics(name, one.lineno, complexity(one)) for name, one in _functions(tree)
+        FunctionMetrics(name, node.lineno, complexity(node)) for name, node in _functions(tree)
     ]
     documented, documentable = _documentation(tree, nodes)
+    lines = source.count("\n")
+    if source and not source.endswith("\n"):
+        lines += 1
     return FileMetrics(
         path=path,
-        lines=source.count("\n") + (not source.endswith("\n") and bool(source)),
+        lines=lines,
         code_lines=_code_lines(source, nodes),
         functions=len(functions),
         classes=sum(isinstance(node, ast.ClassDef) for node in nodes),
-        complexity_sum=sum(one.complexity for one in functions),
-        most_complex=max(functions, key=lambda one: (one.complexity, -one.line), default=None),
+        complexity_sum=sum(function.complexity for function in functions),
+        most_complex=max(
+            functions, key=lambda function: (function.complexity, -function.line), default=None
+        ),
         imports=sorted(set(_imports(nodes))),
         documented=documented,
         documentable=documentable,
@@ -184,7 +201,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def _functions(tree: ast.Module) -> Iterator[tuple[str, Function]]:
-    """All functions with their dotted names, including nested ones.
+    """Yields all functions with their dotted names, including nested ones.
 
     It does not use recursion, because generated files can have very deep nesting.
     """
@@ -201,7 +218,7 @@ def _functions(tree: ast.Module) -> Iterator[tuple[str, Function]]:
 
 
 def complexity(function: Function) -> int:
-    """The cyclomatic complexity by McCabe: one, plus one for each branch.
+    """Returns the cyclomatic complexity by McCabe: one, plus one for each branch.
 
     Branches are `if`, `elif`, conditional expressions, `for`, `while`, `except`, each `for` and
     `if` of a comprehension, each `and` and `or`, and each `case` that may not match. Nested
@@ -239,13 +256,17 @@ _BLOCKS: Final = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.With, ast.AsyncW
 
 
 def complex_functions(path: str, source: str) -> list[ComplexFunction]:
-    """The details of all functions with at least the complexity COMPLEX."""
-    found = ((name, one, complexity(one)) for name, one in _functions(_parse(path, source)))
-    return [
-        ComplexFunction(path, name, one.lineno, value, _length(one), _depth(one), _parameters(one))
-        for name, one, value in found
-        if value >= COMPLEX
-    ]
+    """Returns the details of all functions with at least the complexity COMPLEX."""
+    details = []
+    for name, node in _functions(_parse(path, source)):
+        score = complexity(node)
+        if score >= COMPLEX:
+            details.append(
+                ComplexFunction(
+                    path, name, node.lineno, score, _length(node), _depth(node), _parameters(node)
+                )
+            )
+    return details
 
 
 def _length(function: Function) -> int:
@@ -253,31 +274,32 @@ def _length(function: Function) -> int:
 
 
 def _depth(function: Function) -> int:
-    """The highest number of nested blocks. An `elif` counts as the same level."""
+    """Returns the highest number of nested blocks. An `elif` counts as the same level."""
     deepest = 0
-    stack: list[tuple[ast.AST, int]] = [(one, 0) for one in function.body]
+    stack: list[tuple[ast.AST, int]] = [(node, 0) for node in function.body]
     while stack:
         node, depth = stack.pop()
-        depth += isinstance(node, _BLOCKS)
+        if isinstance(node, _BLOCKS):
+            depth += 1
         deepest = max(deepest, depth)
         or_else = node.orelse[:1] if isinstance(node, ast.If) else []
         for child in ast.iter_child_nodes(node):
             is_elif = or_else == [child] and isinstance(child, ast.If)
-            stack.append((child, depth - is_elif))
+            stack.append((child, depth - 1 if is_elif else depth))
     return deepest
 
 
 def _parameters(function: Function) -> int:
     args = function.args
     named = (*args.posonlyargs, *args.args, *args.kwonlyargs)
-    return len(named) + sum(one is not None for one in (args.vararg, args.kwarg))
+    return len(named) + sum(starred is not None for starred in (args.vararg, args.kwarg))
 
 
 # -- lines and names -------------------------------------------------------------------------------
 
 
 def _code_lines(source: str, nodes: Iterable[ast.AST]) -> int:
-    """The number of lines without blank lines, comments and docstrings.
+    """Returns the number of lines without blank lines, comments and docstrings.
 
     A line that starts with `#` is not a comment inside a multi-line string.
     """
@@ -315,6 +337,5 @@ def _documentation(tree: ast.Module, nodes: Iterable[ast.AST]) -> tuple[int, int
         if isinstance(node, ast.ClassDef | Function) and not node.name.startswith("_")
     ]
     documentable = [tree, *public]
-    return sum(ast.get_docstring(node, clean=False) is not None for node in documentable), len(
-        documentable
-    )
+    documented = sum(ast.get_docstring(node, clean=False) is not None for node in documentable)
+    return documented, len(documentable)

@@ -114,7 +114,7 @@ _NOT_PUBLIC: Final = (  # although `is_global` is true in some versions of Pytho
 
 
 def _destination(text: str) -> IPv4Address | IPv6Address:
-    """An IP address, or the IPv4 address that it stands for."""
+    """Returns an IP address, or the IPv4 address that it stands for."""
     address = ip_address(text)
     if any(address in network for network in _IPV4_IN_IPV6):
         return IPv4Address(address.packed[-4:])
@@ -122,7 +122,7 @@ def _destination(text: str) -> IPv4Address | IPv6Address:
 
 
 def is_public(text: str) -> bool:
-    """Whether an IP address belongs to the public internet."""
+    """Returns whether an IP address belongs to the public internet."""
     address = _destination(text)
     if address.version == 6 and address not in _IPV6_GLOBAL:
         return False
@@ -151,10 +151,10 @@ class _CheckedBackend:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(timeout):
-                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError as error:
             raise ConnectError(f"{host} cannot be resolved: {error!r}") from error
-        addresses = list(dict.fromkeys(str(one[4][0]) for one in found))
+        addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in resolved))
         if not all(self._permits(host, address) for address in addresses):
             raise Reject(
                 f"{host} has a private address: to allow it, add it to COORDQ_HTTP_PRIVATE"
@@ -218,7 +218,7 @@ class HTTPClient:
     hosts: OrderedDict[str, Host] = field(default_factory=OrderedDict)
 
     def host(self, name: str) -> Host:
-        """The limits of a host."""
+        """Returns the limits of a host."""
         known = self.hosts.setdefault(name, Host(asyncio.Semaphore(self.per_host)))
         self.hosts.move_to_end(name)
         if len(self.hosts) > HOSTS_MAX:
@@ -238,12 +238,15 @@ def _matches(entry: str, host: str) -> bool:
 
 
 def _without_login(url: object) -> str:
-    """An address for an error message. In an invalid one, a password may contain any character."""
+    """Returns an address for an error message.
+
+    In an invalid one, a password may contain any character.
+    """
     return re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", str(url))
 
 
 def requested_pause(status: int, headers: Mapping[str, str]) -> float | None:
-    """The pause in seconds that a response requests by its headers; None without one.
+    """Returns the pause in seconds that a response requests by its headers; None without one.
 
     Retry-After, in seconds or as a date, only counts for the status 429 and 503. A used-up rate
     limit always counts.
@@ -257,7 +260,7 @@ def requested_pause(status: int, headers: Mapping[str, str]) -> float | None:
 
 
 def _seconds(text: str) -> float | None:
-    """The value of Retry-After as seconds from now; None if it is missing or invalid."""
+    """Returns the value of Retry-After as seconds from now; None if it is missing or invalid."""
     try:
         return _bounded(float(text))
     except ValueError:
@@ -321,7 +324,7 @@ async def fetch(
 ) -> FetchResult:
     """Fetch a page. The top of this file explains the effect of each status.
 
-    timeout_s: for each wait for the server. max_bytes: the maximum size of the body.
+    `timeout_s` limits each wait for the server, and `max_bytes` the size of the body.
     """
     if client is None:
         raise Reject("this worker has no httpx: install it with pip install 'coordq[http]'")
@@ -411,7 +414,10 @@ def _check_status(host: Host, response: httpx.Response) -> None:
 
 
 async def _read_body(response: httpx.Response, max_bytes: int) -> bytes:
-    """The whole body, decompressed. Raises Reject as soon as it is larger than `max_bytes`."""
+    """Returns the whole body, decompressed.
+
+    Raises Reject as soon as it is larger than `max_bytes`.
+    """
     # httpx expands each part at once: by a factor of 1,000 for gzip, by millions for these.
     encoding = response.headers.get("content-encoding", "").strip().lower()
     if "," in encoding or encoding in {"br", "zstd"}:
@@ -442,7 +448,10 @@ def _result(response: httpx.Response, body: bytes, elapsed_s: float) -> FetchRes
 
 
 def _text(response: httpx.Response, body: bytes) -> str | None:
-    """The body as text; None if its content type is not text. Replaces invalid characters."""
+    """Returns the body as text; None if its content type is not text.
+
+    Replaces invalid characters.
+    """
     kind = response.headers.get("content-type", "").partition(";")[0].strip().lower()
     if not (kind.startswith("text/") or kind.endswith(_TEXTUAL)):
         return None

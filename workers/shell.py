@@ -114,7 +114,8 @@ def _matches(entry: Sequence[str], command: Sequence[str]) -> bool:
     patterns = entry[1:]
     arguments = command[1:]
     if patterns and patterns[-1] == "**":
-        patterns, arguments = patterns[:-1], arguments[: len(patterns) - 1]
+        patterns = patterns[:-1]
+        arguments = arguments[: len(patterns)]
     return len(patterns) == len(arguments) and all(
         _PLAIN_ARGUMENT.fullmatch(argument) if pattern == "*" else argument == pattern
         for pattern, argument in zip(patterns, arguments, strict=True)
@@ -122,7 +123,7 @@ def _matches(entry: Sequence[str], command: Sequence[str]) -> bool:
 
 
 def _allowed_folder(cwd: str, folders: Sequence[Path]) -> str:
-    """The real path of `cwd`. Raises Reject unless it is in or below one of `folders`."""
+    """Returns the real path of `cwd`. Raises Reject unless it is in or below one of `folders`."""
     with suppress(ValueError):  # not a path
         real = Path(os.path.realpath(cwd))
         if any(map(real.is_relative_to, folders)):
@@ -130,8 +131,8 @@ def _allowed_folder(cwd: str, folders: Sequence[Path]) -> str:
     raise Reject(f"the folder {cwd[:200]!r} is not allowed here: add it to COORDQ_SHELL_FOLDERS")
 
 
-def _listed(given: Iterable[str] | None, setting: str) -> list[str]:
-    entries = os.environ.get(setting, "").split(",") if given is None else given
+def _listed(configured: Iterable[str] | None, setting: str) -> list[str]:
+    entries = os.environ.get(setting, "").split(",") if configured is None else configured
     if isinstance(entries, str):  # its characters would be the entries, "/" among them
         raise TypeError(f"give a list, such as [{entries!r}]")
     return list(filter(None, map(str.strip, entries)))
@@ -146,12 +147,14 @@ def shell_agent(
 ) -> Agent:
     """Create an agent with one task that runs the commands in `allow`.
 
-    name: of the agent and the task. folders: in and below which a task may choose its `cwd`.
-    pass_env: names of further environment variables for commands. The defaults of the three lists
-    are COORDQ_SHELL_ALLOW, COORDQ_SHELL_FOLDERS and COORDQ_SHELL_ENV when the worker starts.
+    Args:
+        allow: The allowed commands. By default, COORDQ_SHELL_ALLOW.
+        name: The name of the agent and of its task.
+        folders: A task may choose its `cwd` in and below these. By default, COORDQ_SHELL_FOLDERS.
+        pass_env: Further environment variables that commands get. By default, COORDQ_SHELL_ENV.
     """
     allow_list = AllowList(_listed(allow, "COORDQ_SHELL_ALLOW"))
-    roots = [Path(one).resolve() for one in _listed(folders, "COORDQ_SHELL_FOLDERS")]
+    roots = [Path(folder).resolve() for folder in _listed(folders, "COORDQ_SHELL_FOLDERS")]
     variables = _listed(pass_env, "COORDQ_SHELL_ENV")
     agent = Agent(name, role="shell", capabilities={"shell"})
 
@@ -215,11 +218,11 @@ async def _start(
 
 
 def _program(name: str) -> str:
-    """The absolute path of a program, so that `cwd` does not decide what `./build` is."""
-    found = shutil.which(name)
-    if found is None:
+    """Returns the absolute path of a program, so that `cwd` does not decide what `./build` is."""
+    path = shutil.which(name)
+    if path is None:
         raise Reject(f"{name!r} cannot be started: there is no such executable file")
-    return str(Path(found).absolute())
+    return str(Path(path).absolute())
 
 
 def _environment(pass_env: Iterable[str] = ()) -> dict[str, str]:
@@ -269,21 +272,23 @@ class _Output(asyncio.SubprocessProtocol):
         self.lines = 0
         self.exited = asyncio.Event()
         self.ended = asyncio.Event()
-        self._open = {1: b"", 2: b""}
+        self._partial_lines = {1: b"", 2: b""}
         self._tail: deque[str] = deque(maxlen=TAIL_LINES)
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         """Handle data from stdout (1) or stderr (2)."""
-        *whole, rest = (self._open[fd] + data).split(b"\n")
+        *whole, rest = (self._partial_lines[fd] + data).split(b"\n")
         for line in whole:
             self._line(line, fd)
-        self._open[fd] = rest[: 4 * LINE_MAX]  # limits the memory for a line without an end
+        self._partial_lines[fd] = rest[
+            : 4 * LINE_MAX
+        ]  # limits the memory for a line without an end
 
     def pipe_connection_lost(self, fd: int, _error: Exception | None) -> None:
         """Handle the last line of a pipe, which may have no newline."""
-        if rest := self._open.pop(fd, b""):
+        if rest := self._partial_lines.pop(fd, b""):
             self._line(rest, fd)
-        if not self._open:
+        if not self._partial_lines:
             self.ended.set()
 
     def process_exited(self) -> None:
@@ -300,11 +305,11 @@ class _Output(asyncio.SubprocessProtocol):
             self.ctx.log(f"... more than {LOGGED_MAX} lines; the rest is not logged")
 
     def tail(self) -> str:
-        """The last lines of stdout and stderr."""
+        """Returns the last lines of stdout and stderr."""
         return "\n".join(self._tail)
 
     def last_lines(self) -> str:
-        """The last three lines for an error message."""
+        """Returns the last three lines for an error message."""
         lines = [line for line in self._tail if line.strip()][-3:]
         return ": " + " | ".join(line[:300] for line in lines) if lines else ""
 

@@ -49,7 +49,7 @@ leaders."""
 _NONE_NEEDED: Final = {
     "two-agents": "one or two agents coordinate through the queue and its messages",
     "one-machine": "on one machine the one Redis orders all decisions; voters would fail with it",
-    "fixed-sequence": "a fixed sequence of steps leaves nothing to decide: submit it as a flow",
+    "fixed-sequence": "a fixed sequence of tasks leaves nothing to decide: submit it as a flow",
     "static-group": "members and roles that never change need no election: use a fleet file",
 }
 _PARTITIONED: Final = (
@@ -127,9 +127,16 @@ def advise_consensus(
     check_requirements(needs)
     if faults == "byzantine":
         return _byzantine(needs)
-    simple = (agents < VOTERS_MIN, one_machine, fixed_sequence, static_group)
-    if any(simple) and (not tolerate or consistency == "eventual"):
-        return _none(needs, list(_NONE_NEEDED)[simple.index(True)])
+    is_simple = {
+        "two-agents": agents < VOTERS_MIN,
+        "one-machine": one_machine,
+        "fixed-sequence": fixed_sequence,
+        "static-group": static_group,
+    }
+    wants_voters = tolerate and consistency != "eventual"
+    for rule, applies in is_simple.items():
+        if applies and not wants_voters:
+            return _none(needs, rule)
     if consistency == "eventual":
         return _gossip(needs)
     if consistency == "mixed":
@@ -138,7 +145,7 @@ def advise_consensus(
 
 
 def _strong(needs: ConsensusRequirements) -> ConsensusAdvice:
-    """The strategy for one order of decisions, by the number of agents."""
+    """Returns the strategy for one order of decisions, by the number of agents."""
     if needs.independent and needs.agents >= 2 * _voters_needed(needs):
         return _hierarchical(
             needs, "independent-groups", "groups may decide alone, so no decision needs all agents"
@@ -153,7 +160,7 @@ def _strong(needs: ConsensusRequirements) -> ConsensusAdvice:
 
 
 def _voters_needed(needs: ConsensusRequirements) -> int:
-    """How many voters are needed to tolerate the crashes."""
+    """Returns how many voters are needed to tolerate the crashes."""
     return max(VOTERS_MIN, 2 * (needs.tolerate or 1) + 1)
 
 
@@ -161,7 +168,7 @@ def _voters_needed(needs: ConsensusRequirements) -> int:
 
 
 def voter_count(agents: int, tolerate: int | None) -> int:
-    """How many servers vote in a majority decision: odd, 3 to 7, by default 5.
+    """Returns how many servers vote in a majority decision: odd, 3 to 7, by default 5.
 
     An even number would wait for one more vote, and tolerate no more crashes. Up to 7 agents get
     a voter on the machine of each.
@@ -173,11 +180,14 @@ def voter_count(agents: int, tolerate: int | None) -> int:
     return max(VOTERS_MIN, agents if agents % 2 else agents - 1)
 
 
-def replica_count(agents: int, tolerate: int | None) -> int:
-    """How many judges vote although some may lie: 3f+1."""
-    most = (min(agents, BYZANTINE_MAX) - 1) // 3
-    usual = most if agents <= BYZANTINE_MAX else 3
-    faulty = usual if tolerate is None else max(1, tolerate)
+def judge_count(agents: int, tolerate: int | None) -> int:
+    """Returns how many judges vote although some may lie: 3f+1."""
+    if tolerate is not None:
+        faulty = max(1, tolerate)
+    elif agents <= BYZANTINE_MAX:
+        faulty = (agents - 1) // 3
+    else:
+        faulty = 3  # a committee of ten
     return 3 * faulty + 1
 
 
@@ -197,7 +207,7 @@ def _advice(
 
 
 def _majority(needs: ConsensusRequirements, *, group_size: int = 0) -> dict[str, Any]:
-    """The sizes of a group that decides by majority."""
+    """Returns the sizes of a group that decides by majority."""
     voters = voter_count(group_size or needs.agents, needs.tolerate)
     return {
         "voters": voters,
@@ -262,16 +272,16 @@ def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
 
 
 def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
-    replicas = replica_count(needs.agents, needs.tolerate)
-    faulty = (replicas - 1) // 3
-    wide = needs.agents > BYZANTINE_MAX
-    reasons = [f"agents may lie: {replicas} judges outvote {faulty}, by 3f+1, with signed votes"]
+    judges = judge_count(needs.agents, needs.tolerate)
+    faulty = (judges - 1) // 3
+    is_committee = needs.agents > BYZANTINE_MAX
+    reasons = [f"agents may lie: {judges} judges outvote {faulty}, by 3f+1, with signed votes"]
     limitations = [
         f"More than {faulty} liars among the judges, or stolen keys, break it.",
         "It goes on only while messages arrive in time; it stays right when they do not.",
         "It does not make answers right: agents that are wrong in the same way agree.",
     ]
-    if wide:
+    if is_committee:
         reasons.append(
             f"beyond {BYZANTINE_MAX} agents all votes would be too many: the others hear of a "
             "verdict by gossip, and check its certificate"
@@ -281,14 +291,15 @@ def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
         reasons.append("eventual consistency is not enough: without a vote nobody can detect a lie")
     return _advice(
         needs,
-        "hybrid" if wide else "byzantine",
-        "byzantine-committee" if wide else "byzantine",
-        voters=replicas,
+        "hybrid" if is_committee else "byzantine",
+        "byzantine-committee" if is_committee else "byzantine",
+        voters=judges,
         quorum=2 * faulty + 1,
         tolerates=faulty,
         reasons=tuple(reasons),
         limitations=tuple(limitations),
-        setup=setup_commands.judges(faulty) + (setup_commands.fleet(gossip=True) if wide else ()),
+        setup=setup_commands.judges(faulty)
+        + (setup_commands.fleet(gossip=True) if is_committee else ()),
     )
 
 

@@ -47,7 +47,7 @@ def check_requirements(needs: ConsensusRequirements) -> None:
         *((flag, getattr(needs, flag), (True, False)) for flag in _FLAGS),
     ):
         if value not in known or (option in _FLAGS and not isinstance(value, bool)):
-            text = ", ".join(str(one) for one in known if one is not None)
+            text = ", ".join(str(choice) for choice in known if choice is not None)
             raise InvalidOption(f"{option}={value!r}: use one of {text}.", option=option)
     _check_feasible(needs)
 
@@ -74,17 +74,13 @@ def _check_feasible(needs: ConsensusRequirements) -> None:
 
 
 def _check_byzantine(needs: ConsensusRequirements) -> None:
-    most = (min(needs.agents, BYZANTINE_MAX) - 1) // 3
+    tolerable = (min(needs.agents, BYZANTINE_MAX) - 1) // 3
     if needs.agents < BYZANTINE_MIN:
-        others = (
-            (f"faults crash with {needs.agents} agents: one of them may stop",)
-            if needs.agents >= VOTERS_MIN
-            else ()
-        )
+        possible = [f"{BYZANTINE_MIN} agents, of which one may lie"]
+        if needs.agents >= VOTERS_MIN:
+            possible.append(f"faults crash with {needs.agents} agents: one of them may stop")
         raise _unsatisfiable(
-            f"{needs.agents} agents cannot outvote a liar: f liars need 3f+1 agents.",
-            f"{BYZANTINE_MIN} agents, of which one may lie",
-            *others,
+            f"{needs.agents} agents cannot outvote a liar: f liars need 3f+1 agents.", *possible
         )
     if needs.on_partition == "available":
         raise _unsatisfiable(
@@ -92,15 +88,18 @@ def _check_byzantine(needs: ConsensusRequirements) -> None:
             "faults byzantine, and only a side with two thirds decides (on_partition consistent)",
             "faults crash with consistency eventual, which stays available",
         )
-    if needs.tolerate is not None and needs.tolerate > most:
+    if needs.tolerate is not None and needs.tolerate > tolerable:
         needed = 3 * needs.tolerate + 1
-        bound = f", and beyond {BYZANTINE_MAX} judges a decision takes thousands of messages"
-        raise _unsatisfiable(
-            f"To tolerate {needs.tolerate} liars takes {needed:,} agents"
-            f"{bound if needed > BYZANTINE_MAX else f', not {needs.agents}'}.",
-            f"tolerate {most} with {needs.agents:,} agents",
-            *((f"{needed} agents",) if needed <= BYZANTINE_MAX else ()),
-        )
+        problem = f"To tolerate {needs.tolerate} liars takes {needed:,} agents"
+        possible = [f"tolerate {tolerable} with {needs.agents:,} agents"]
+        if needed > BYZANTINE_MAX:
+            problem += (
+                f", and beyond {BYZANTINE_MAX} judges a decision takes thousands of messages."
+            )
+        else:
+            problem += f", not {needs.agents}."
+            possible.append(f"{needed} agents")
+        raise _unsatisfiable(problem, *possible)
 
 
 def _check_crash(needs: ConsensusRequirements) -> None:
@@ -110,12 +109,12 @@ def _check_crash(needs: ConsensusRequirements) -> None:
             "tolerate 0 on one machine",
             f"{VOTERS_MIN} machines, of which one may stop",
         )
-    most = (VOTERS_MAX - 1) // 2
-    if needs.tolerate is not None and needs.tolerate > most:
+    tolerable = (VOTERS_MAX - 1) // 2
+    if needs.tolerate is not None and needs.tolerate > tolerable:
         raise _unsatisfiable(
             f"To tolerate {needs.tolerate} crashes takes {2 * needs.tolerate + 1:,} voters; beyond "
             f"{VOTERS_MAX} each decision waits for more disks than it is worth.",
-            f"tolerate {most} with {VOTERS_MAX} voters",
+            f"tolerate {tolerable} with {VOTERS_MAX} voters",
             f"consistency eventual with {needs.agents:,} agents",
         )
 

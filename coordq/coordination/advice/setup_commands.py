@@ -11,7 +11,7 @@ def queue_only() -> Lines:
 
 
 def store(voters: int) -> Lines:
-    """An etcd cluster of so many members."""
+    """Returns an etcd cluster of so many members."""
     return (
         f"# run etcd on each of etcd-1 to etcd-{voters}, with --auto-compaction-retention=1h",
         "# on all machines with coordq:",
@@ -55,7 +55,7 @@ def fleet(*, gossip: bool = False) -> Lines:
 
 
 def judges(faults: int) -> Lines:
-    """A signed list of 3f+1 judges, their processes, and a first verdict."""
+    """Returns a signed list of 3f+1 judges, their processes, and a first verdict."""
     return (
         "pip install 'coordq[signing]'",
         f"# each of {3 * faults + 1} different owners, who sends the operator the printed key:",

@@ -35,8 +35,8 @@ class Keyring:
     @property
     def keys(self) -> list[bytes]:
         """All keys; the first one encrypts."""
-        given = filter(None, (self.current, self.next, self.previous))
-        return list(dict.fromkeys(map(base64.b64decode, given)))
+        encoded = filter(None, (self.current, self.next, self.previous))
+        return list(dict.fromkeys(map(base64.b64decode, encoded)))
 
     @property
     def rotating(self) -> bool:
@@ -44,25 +44,30 @@ class Keyring:
         return bool(self.next or self.previous)
 
     def advance(self) -> Keyring:
-        """One step of a rotation. Members that are one step apart understand each other."""
+        """Returns the keys of a rotation's next phase. Members one phase apart can still talk."""
         if self.next:
             return Keyring(self.next, previous=self.current)
-        return Keyring(self.current, next="" if self.previous else new_key())
+        if self.previous:
+            return Keyring(self.current)
+        return Keyring(self.current, next=new_key())
 
 
 def new_key() -> str:
-    """A random key in base64."""
+    """Returns a random key in base64."""
     return base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode()
 
 
 def key_file() -> Path | None:
-    """The file with the keys, if one is set."""
+    """Returns the file with the keys, if one is set."""
     name = settings.get("GOSSIP_KEY_FILE")
     return Path(name).expanduser().absolute() if name else None
 
 
 def read_keyring(file: Path | None) -> Keyring:
-    """The keys in `file`, or without one those in COORDQ_GOSSIP_KEY. Raises InvalidSetting."""
+    """Returns the keys in `file`, or without one those in COORDQ_GOSSIP_KEY.
+
+    Raises InvalidSetting.
+    """
     try:
         text = file.read_text(errors="replace") if file else settings.get("GOSSIP_KEY")
     except OSError as error:
@@ -74,16 +79,16 @@ def read_keyring(file: Path | None) -> Keyring:
             "Gossip needs a key: make one with `coordq fleet gossip key`, and give it to all "
             "members in COORDQ_GOSSIP_KEY, or in the file that COORDQ_GOSSIP_KEY_FILE names."
         )
-    if not (found := _KEYRING.fullmatch(text.strip())):
+    if not (match := _KEYRING.fullmatch(text.strip())):
         raise InvalidSetting(
             f"{file or 'COORDQ_GOSSIP_KEY'} holds no gossip key, which is {KEY_BYTES} bytes in "
             "base64. Make one with `coordq fleet gossip key`."
         )
-    return Keyring(*found.groups(""))
+    return Keyring(*match.groups(""))
 
 
 def write_keyring(file: Path, keyring: Keyring) -> None:
-    """Replaces the file in one step, with the same owner and mode. Raises OSError."""
+    """Replaces the file atomically, with the same owner and mode. Raises OSError."""
     file = file.resolve()
     before = file.stat()
     lines = {"": keyring.current, "next:": keyring.next, "previous:": keyring.previous}

@@ -100,15 +100,18 @@ class LocalMember:
         self._seeds: tuple[str, ...] = ()
         self._find_seeds: FindSeeds | None = None
         self._gone: dict[str, tuple[float, GossipMember]] = {}
+        """Workers and supervisors that died or left, with the time of that, oldest first."""
         self._reports: dict[str, MemberReport] | None = None
+        """The answers to the running query; None between queries."""
         self._may_broadcast_at = clock.monotonic() + SPREAD_S
         self._broadcast_at = float("-inf")
         self._lock = threading.Lock()
-        self._closed, self._new_seeds = threading.Event(), threading.Event()
+        self._closed = threading.Event()
+        self._new_seeds = threading.Event()
         events = self.node.subscribe(KEY_FILE_S)
         self._threads = [
-            BackgroundTasks.start_thread(self._repeat, step, name="coordq-gossip")
-            for step in (lambda: self._listen(events), self._rejoin)
+            BackgroundTasks.start_thread(self._repeat, action, name="coordq-gossip")
+            for action in (lambda: self._listen(events), self._rejoin)
         ]
         atexit.register(self.close)
 
@@ -116,25 +119,35 @@ class LocalMember:
     def join_as_client(
         cls, namespace: str, seeds: Sequence[str], find_seeds: FindSeeds | None = None
     ) -> Self:
-        """Joins on a free port of the interface that leads to the others.
+        """Joins on a free port of the interface that leads to the other members.
 
-        find_seeds: without seeds it is asked now, and again whenever only clients are left.
-        Raises GossipUnreachable.
+        Args:
+            namespace: The namespace of the members.
+            seeds: Addresses of members to contact first.
+            find_seeds: Used if `seeds` is empty: now, and again whenever only clients are left.
+
+        Raises:
+            GossipUnreachable: There is no seed, or none answers.
         """
-        find_seeds = None if seeds else find_seeds
-        seeds = find_seeds() if find_seeds else seeds
+        if seeds:
+            find_seeds = None
+        elif find_seeds:
+            seeds = find_seeds()
         if not seeds:
             raise GossipUnreachable(
                 f"No worker or supervisor of namespace {namespace!r} gossips. Start them with "
                 "--gossip HOST:PORT, or name members in COORDQ_GOSSIP."
             )
-        member = cls._join_any(namespace, [one for seed in seeds for one in resolve_seed(seed)])
+        addresses = [address for seed in seeds for address in resolve_seed(seed)]
+        member = cls._join_any(namespace, addresses)
         if member is not None and member.node.address.startswith(LOOPBACK):
-            far = [one.address for one in member.members() if not one.address.startswith(LOOPBACK)]
-            if far:  # from loopback it would reach no other machine, and accuse their members
+            remote = [
+                peer.address for peer in member.members() if not peer.address.startswith(LOOPBACK)
+            ]
+            if remote:  # from loopback it would reach no other machine, and accuse their members
                 member.close()
-                member = cls._join_any(namespace, far)
-                seeds = far
+                member = cls._join_any(namespace, remote)
+                seeds = remote
         if member is None:
             raise GossipUnreachable(
                 f"No gossip member answers at {join_names(list(seeds))}. Check that they run, that "
@@ -151,8 +164,10 @@ class LocalMember:
 
     @classmethod
     def _join_any(cls, namespace: str, addresses: Sequence[str]) -> Self | None:
+        """Returns a new member that has reached one of the addresses, or None."""
         for first, end in pairwise(SEED_ROUNDS):
             hosts = {address: local_host_towards(address) for address in addresses[first:end]}
+            # A member binds to one local address, so each of those needs a member of its own.
             for host in dict.fromkeys(filter(None, hosts.values())):
                 name = f"client.{os.getpid()}-{secrets.token_hex(4)}"
                 bind = f"{host}:0"
@@ -171,15 +186,20 @@ class LocalMember:
     def members(
         self, *, zone: str | None = None, capability: str | None = None, gone: bool = False
     ) -> list[GossipMember]:
-        """The live members, by name. gone: also workers and supervisors that it saw end."""
-        since = clock.monotonic() - GONE_S
-        known = {one.name: one for at, one in self._gone.copy().values() if gone and at > since}
-        known |= {one.name: one for one in self.node.members()}
-        return [
-            one
-            for _, one in sorted(known.items())
-            if zone in (None, one.zone) and capability in (None, *one.capabilities)
-        ]
+        """Returns the live members by name; with `gone`, also recently ended ones but clients."""
+        known: dict[str, GossipMember] = {}
+        if gone:
+            since = clock.monotonic() - GONE_S
+            for ended_at, member in self._gone.copy().values():  # another thread changes it
+                if ended_at > since:
+                    known[member.name] = member
+        known |= {member.name: member for member in self.node.members()}
+        members = [known[name] for name in sorted(known)]
+        if zone is not None:
+            members = [member for member in members if member.zone == zone]
+        if capability is not None:
+            members = [member for member in members if capability in member.capabilities]
+        return members
 
     def update_metadata(self, changes: Mapping[str, str | None]) -> None:
         """Sets entries of its metadata; None removes one. Raises PayloadTooLarge."""
@@ -209,15 +229,21 @@ class LocalMember:
         self._reports = reports
         missing: list[GossipMember] = []
         while True:
-            done = {self.node.name, *(name for name, one in reports.copy().items() if accept(one))}
-            known = {one.name: one for one in missing if one.kind != "client"}  # it may just die
-            known |= {one.name: one for one in self.members(gone=True)}
-            missing = [x for x in known.values() if x.name not in done and x.state != "left"]
+            done = {name for name, report in reports.copy().items() if accept(report)}
+            done.add(self.node.name)
+            # A member that is dying just now may be listed neither as live nor as gone.
+            known = {member.name: member for member in missing if member.kind != "client"}
+            known |= {member.name: member for member in self.members(gone=True)}
+            missing = [
+                member
+                for member in known.values()
+                if member.name not in done and member.state != "left"
+            ]
             if not missing or clock.monotonic() >= deadline:
                 self._reports = None
                 return reports.copy(), missing
-            for one in missing:
-                self.node.send(one.name, _QUERY)
+            for member in missing:
+                self.node.send(member.name, _QUERY)
             self._closed.wait(RESEND_S)
 
     def reload_keys(self) -> None:
@@ -240,16 +266,17 @@ class LocalMember:
 
     # -- its threads -------------------------------------------------------------------------------
 
-    def _repeat(self, step: Callable[[], None]) -> None:
-        """Repeats a step until the member is closed, and logs each new kind of failure once."""
+    def _repeat(self, action: Callable[[], None]) -> None:
+        """Repeats an action until the member is closed, and logs each new kind of failure once."""
         failure = ""
         while not self._closed.is_set():
             try:
-                step()
+                action()
                 failure = ""
-            except Exception as error:  # noqa: BLE001 - the next step may succeed
+            except Exception as error:  # noqa: BLE001 - the next action may succeed
                 if not self._closed.wait(RESEND_S) and str(error) != failure:
-                    _log.warning("gossip: %s", failure := str(error))
+                    failure = str(error)
+                    _log.warning("gossip: %s", failure)
 
     def _listen(self, events: GossipSubscription) -> None:
         until = clock.monotonic() + KEY_FILE_S
@@ -280,20 +307,26 @@ class LocalMember:
                 reports[datagram.sender] = report
 
     def _rejoin(self) -> None:
+        """Pauses, and then contacts a few seeds and one dead member, in case they were cut off."""
         self._new_seeds.wait(REJOIN_S * random.uniform(0.5, 1.5))
         self._new_seeds.clear()
         members = self.members(gone=True)
-        live = {one.address for one in members if one.live}
+        live = {member.address for member in members if member.live}
         if random.random() * len(live) > REJOINING_MAX:
             return
-        if self._find_seeds and all(one.kind == "client" for one in members if one.live):
+        only_clients_left = all(member.kind == "client" for member in members if member.live)
+        if self._find_seeds and only_clients_left:
             with suppress(CoordqError):  # without Redis the last seeds stay
                 self._seeds = tuple(self._find_seeds())
-        seeds = list({one for seed in self._seeds for one in resolve_seed(seed)} - live)
-        dead = list({one.address for one in members if one.state == "dead"} - live - set(seeds))
+        seeds = list({address for seed in self._seeds for address in resolve_seed(seed)} - live)
+        dead = list(
+            {member.address for member in members if member.state == "dead"} - live - set(seeds)
+        )
         chosen = random.sample(seeds, min(len(seeds), JOIN_AT_ONCE))
         chosen += random.sample(dead, min(len(dead), 1))
-        if chosen and not self.node.join(chosen) and seeds and len(self.node.members()) == 1:
+        if not chosen or self.node.join(chosen):
+            return
+        if seeds and len(self.node.members()) == 1:
             raise GossipUnreachable(
                 "no seed answers, so this member is alone and keeps trying. Check that others run, "
                 "that TCP gets through, and that all have the same key."
@@ -301,7 +334,7 @@ class LocalMember:
 
 
 def encode_broadcast(data: object) -> bytes:
-    """The bytes of a broadcast; text is UTF-8.
+    """Returns the bytes of a broadcast; text is UTF-8.
 
     Raises InvalidInput (invalid-message) and PayloadTooLarge.
     """

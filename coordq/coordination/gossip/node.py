@@ -11,6 +11,7 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
+from itertools import islice
 from typing import Any, Final
 
 from coordq.base.addresses import parse_bind, parse_member_address, resolve_host
@@ -70,12 +71,12 @@ def _kinship() -> Any:
 
 
 def kinship_version() -> str:
-    """The installed version. Raises InvalidSetting if there is none."""
+    """Returns the installed version. Raises InvalidSetting if there is none."""
     return str(_kinship().__version__)
 
 
 @contextmanager
-def _own_errors() -> Iterator[None]:
+def _translating_errors() -> Iterator[None]:
     try:
         yield
     except _kinship().MetaTooLarge as error:
@@ -90,10 +91,17 @@ def _own_errors() -> Iterator[None]:
 class GossipNode:
     """A started member, alone until it joins. Calls block; threads may share it.
 
-    bind: HOST:PORT or HOST:FIRST-LAST. advertise: HOST or HOST:PORT, if others reach it elsewhere.
-    keys: the first encrypts, all decrypt. Members of other namespaces are ignored.
+    Args:
+        name: The name of the member.
+        namespace: Members of other namespaces are ignored.
+        keys: The first key encrypts, and all decrypt.
+        bind: HOST:PORT or HOST:FIRST-LAST.
+        advertise: HOST or HOST:PORT, if others reach the member at another address.
+        metadata: What the member tells others about itself.
 
-    Raises InvalidOption for an address that cannot be used, and InvalidSetting without kinship.
+    Raises:
+        InvalidOption: An address cannot be used.
+        InvalidSetting: kinship is not installed.
     """
 
     def __init__(
@@ -123,46 +131,46 @@ class GossipNode:
 
     def join(self, addresses: Sequence[str]) -> bool:
         """Exchanges the lists of members with others, over TCP. Returns whether one answered."""
-        with _own_errors(), suppress(_kinship().JoinError, TimeoutError):
+        with _translating_errors(), suppress(_kinship().JoinError, TimeoutError):
             return bool(self._cluster.join(addresses, timeout=JOIN_S))
         return False
 
     def members(self) -> list[GossipMember]:
-        """The live members, this one included."""
-        with _own_errors():
-            return [_member(one) for one in self._cluster.members()]
+        """Returns the live members, this one included."""
+        with _translating_errors():
+            return [_member(member) for member in self._cluster.members()]
 
     def member(self, name: str) -> GossipMember | None:
-        """One member; one that is dead or has left is known for 30 s."""
-        with _own_errors():
-            found = self._cluster.member(name)
-        return None if found is None else _member(found)
+        """Returns one member; one that is dead or has left is known for 30 s."""
+        with _translating_errors():
+            member = self._cluster.member(name)
+        return None if member is None else _member(member)
 
     def subscribe(self, wait_s: float = 0.0) -> GossipSubscription:
-        """Collects events from now on. wait_s: how long `receive` waits for one."""
-        with _own_errors():
+        """Collects events from now on. `receive` waits up to `wait_s` seconds for one."""
+        with _translating_errors():
             return GossipSubscription(self._cluster.events(wait_s), _member(self._cluster.local))
 
     def set_metadata(self, metadata: Mapping[str, str]) -> None:
         """Replaces this member's metadata. Raises PayloadTooLarge."""
-        with _own_errors():
+        with _translating_errors():
             self._cluster.set_meta(metadata)
 
     def broadcast(self, data: bytes) -> None:
         """Queues data for all other members."""
-        with _own_errors():
+        with _translating_errors():
             self._cluster.broadcast(data)
 
     def send(self, name: str, data: bytes) -> None:
         """Sends up to 1,000 bytes to a live member, always by UDP; they may be lost."""
-        with _own_errors(), suppress(_kinship().NotAMember):
+        with _translating_errors(), suppress(_kinship().NotAMember):
             self._cluster.send(name, data)
 
     def set_keys(self, keys: Sequence[bytes]) -> None:
         """Replaces the keys while the member runs."""
         if tuple(keys) == self._keys:
             return
-        with _own_errors():
+        with _translating_errors():
             keyring = self._cluster.keyring
             for key in keys:
                 keyring.install(key)
@@ -173,19 +181,19 @@ class GossipNode:
 
     def key_ids(self) -> list[str]:
         """Short hashes of the keys, which are no secret; the one that encrypts is first."""
-        with _own_errors():
+        with _translating_errors():
             first, *others = self._cluster.keyring.key_ids()
         return [first, *sorted(others)]
 
     def probe_counts(self) -> tuple[int, int]:
-        """How many probes it has sent, and how many of them were answered over TCP."""
-        with _own_errors():
+        """Returns how many probes it has sent, and how many of them were answered over TCP."""
+        with _translating_errors():
             stats = self._cluster.stats()
         return stats.probes_sent, stats.tcp_ping_acks
 
     def packets_received(self) -> int:
-        """How many packets it has received since it started."""
-        with _own_errors():
+        """Returns how many packets it has received since it started."""
+        with _translating_errors():
             return int(self._cluster.stats().packets_received)
 
     def close(self) -> None:
@@ -202,17 +210,17 @@ class GossipSubscription:
         self._local = local
 
     def receive(self) -> GossipEvent | GossipDatagram | None:
-        """What was heard next; None if nothing came in time."""
-        with _own_errors():
+        """Returns what was heard next; None if nothing came in time."""
+        with _translating_errors():
             while (event := next(self._stream)) is not None:
                 if (value := self._to_value(event)) is not None:
                     return value
         return None
 
     def pending_events(self) -> list[GossipEvent]:
-        """The events that have come since the last call."""
-        heard = zip(range(EVENTS_MAX), iter(self.receive, None), strict=False)
-        return [event for _, event in heard if isinstance(event, GossipEvent)]
+        """Returns the events that have come since the last call."""
+        heard = islice(iter(self.receive, None), EVENTS_MAX)
+        return [event for event in heard if isinstance(event, GossipEvent)]
 
     def _to_value(self, event: Any) -> GossipEvent | GossipDatagram | None:
         name = type(event).__name__
@@ -225,8 +233,12 @@ class GossipSubscription:
         if name not in _KINDS:
             return None
         member = _member(event.member)
-        if name == "MemberUpdated" and member.cut_off != ("redis" in event.previous_meta):
-            return GossipEvent("member-cut-off" if member.cut_off else "member-reconnected", member)
+        if name == "MemberUpdated":
+            was_cut_off = "redis" in event.previous_meta
+            if member.cut_off and not was_cut_off:
+                return GossipEvent("member-cut-off", member)
+            if was_cut_off and not member.cut_off:
+                return GossipEvent("member-reconnected", member)
         return GossipEvent(_KINDS[name], member)
 
 
@@ -239,15 +251,15 @@ def _start(bind: str, advertise: str, **fields: Any) -> Any:
     kinship = _kinship()
     ports: Sequence[int]
     host, ports = parse_bind(bind)
-    shown_host, shown_port = parse_member_address(advertise) if advertise else ("", None)
+    advertised_host, advertised_port = parse_member_address(advertise) if advertise else ("", None)
     if advertise and ports[0] == 0:  # the advertised address must be known before it binds
         ports = random.sample(_DYNAMIC_PORTS, 50)
     ip = _ip_of(host)
-    shown_ip = _ip_of(shown_host, prefer_ipv6=":" in ip) if advertise else ""
+    advertised_ip = _ip_of(advertised_host, prefer_ipv6=":" in ip) if advertise else ""
     for port in ports:
-        shown = f"{shown_ip}:{shown_port or port}" if advertise else None
+        advertised = f"{advertised_ip}:{advertised_port or port}" if advertise else None
         try:
-            config = kinship.Config.lan(bind=f"{ip}:{port}", advertise=shown, **fields)
+            config = kinship.Config.lan(bind=f"{ip}:{port}", advertise=advertised, **fields)
             return kinship.blocking.Cluster(config).start()
         except (OSError, kinship.ConfigError) as error:
             if "in use" not in str(error):  # kinship sets no errno
@@ -263,9 +275,9 @@ def _start(bind: str, advertise: str, **fields: Any) -> Any:
 
 
 def _ip_of(host: str, *, prefer_ipv6: bool = False) -> str:
-    if not (found := resolve_host(host)):
+    if not (addresses := resolve_host(host)):
         raise InvalidOption(
             f"The gossip host {host!r} is unknown: correct it, or give an IP address.",
             option="gossip",
         )
-    return found[-1 if prefer_ipv6 else 0]
+    return addresses[-1 if prefer_ipv6 else 0]

@@ -12,6 +12,9 @@ REDIS_TIMEOUT_S: Final = 2.0
 
 
 def read_seeds(redis: RedisURL) -> list[str]:
-    """The addresses, through a connection of its own, for any thread. Raises as `connect` does."""
+    """Returns the addresses, through a connection of its own, for any thread.
+
+    Raises as `connect` does.
+    """
     with Engine(redis, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq") as engine:
         return list(find_seeds(engine).values())

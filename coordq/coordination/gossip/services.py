@@ -38,9 +38,9 @@ class ProcessMember(ProcessGossip):
     """Runs the member, finds seeds and keeps the metadata current."""
 
     def __init__(
-        self, chosen: WorkerSettings | SupervisorSettings, *, name: str, kind: str
+        self, options: WorkerSettings | SupervisorSettings, *, name: str, kind: str
     ) -> None:
-        self._chosen = chosen
+        self._options = options
         self._name = name
         self._kind = kind
         self._member: LocalMember | None = None
@@ -55,8 +55,8 @@ class ProcessMember(ProcessGossip):
     @asynccontextmanager
     async def running(self, engine: AsyncEngine) -> AsyncIterator[None]:
         """Is a member within the block. Raises InvalidOption and InvalidSetting."""
-        chosen = self._chosen
-        seeds = parse_seeds(chosen.gossip_seeds or settings.get("GOSSIP", ""))
+        options = self._options
+        seeds = parse_seeds(options.gossip_seeds or settings.get("GOSSIP", ""))
         self._member = member = await asyncio.to_thread(self._start, engine.namespace)
         member.set_seeds(seeds)
         self._tasks.keep_running(lambda: _refresh_seeds(member, engine, seeds))
@@ -67,9 +67,9 @@ class ProcessMember(ProcessGossip):
             await asyncio.to_thread(member.close)
 
     def _start(self, namespace: str) -> LocalMember:
-        bind = self._chosen.gossip
-        advertise = self._chosen.gossip_advertise
-        metadata = {"kind": self._kind, "zone": self._chosen.zone or socket.gethostname()}
+        bind = self._options.gossip
+        advertise = self._options.gossip_advertise
+        metadata = {"kind": self._kind, "zone": self._options.zone or socket.gethostname()}
         member = LocalMember(
             self._name, namespace=namespace, bind=bind, advertise=advertise, metadata=metadata
         )
@@ -85,7 +85,11 @@ class ProcessMember(ProcessGossip):
             self._tasks.keep_running(lambda: _publish(member, status))
 
     def events(self, *, from_start: bool) -> list[GossipEvent]:
-        """The events since the last call. from_start: one for each live member instead."""
+        """Returns the events since the last call.
+
+        In the first call, with `from_start`, and after events were lost, it returns a
+        `member-joined` for each live member instead.
+        """
         if self._member is None:
             return []
         events = []
@@ -95,14 +99,17 @@ class ProcessMember(ProcessGossip):
                 return events
         self._subscription = self._member.node.subscribe()
         lost = [event for event in events if event.kind == "events-lost"]
-        return lost + [GossipEvent("member-joined", one) for one in self._member.members()]
+        return lost + [GossipEvent("member-joined", member) for member in self._member.members()]
 
 
-async def _refresh_seeds(member: LocalMember, engine: AsyncEngine, given: tuple[str, ...]) -> None:
+async def _refresh_seeds(
+    member: LocalMember, engine: AsyncEngine, configured: tuple[str, ...]
+) -> None:
     pause_s = 1.0  # short at first: processes that start together are not registered yet
     while True:
         with suppress(CoordqError):  # without Redis the last seeds stay
-            member.set_seeds((*given, *(await find_seeds(engine, limit=SEEDS_LIMIT)).values()))
+            registered = await find_seeds(engine, limit=SEEDS_LIMIT)
+            member.set_seeds((*configured, *registered.values()))
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, SEEDS_S)
 
@@ -116,7 +123,7 @@ async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus])
         if status.load is not None and clock.monotonic() >= load_due:
             load = f"{status.load:.2f}"
             load_due = clock.monotonic() + max(1, len(member.members()) / LOAD_UPDATES_PER_S)
-        capabilities = _fitting(status.capabilities)
+        capabilities = _join_capabilities(status.capabilities)
         if capabilities.endswith(",...") and capabilities != sent.get("capabilities"):
             _log.warning("too many capabilities: gossip finds this worker only by %s", capabilities)
         metadata = {
@@ -130,8 +137,8 @@ async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus])
         await asyncio.sleep(STATUS_S)
 
 
-def _fitting(capabilities: Iterable[str]) -> str:
-    """The capabilities with commas between them; "..." stands for those that do not fit."""
+def _join_capabilities(capabilities: Iterable[str]) -> str:
+    """Returns the capabilities with commas between them; "..." stands for those that do not fit."""
     text = ",".join(sorted(set(capabilities)))
     if len(text) <= CAPABILITIES_BYTES_MAX:
         return text

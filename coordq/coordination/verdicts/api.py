@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
 
 LIST_VALID_S: Final = 1.0
-_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
+_OPTIONS_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
 """Options of a task function that are about one run of it, and not about a decision."""
 
 
@@ -54,7 +54,9 @@ class AsyncVerdictHandle(AsyncTaskHandle[Verdict]):
     def __init__(
         self, task: AsyncTaskHandle[Any], verdicts: AsyncVerdictsAPI, request: VerdictRequest
     ) -> None:
-        self._tasks, self.id, self.created = task._tasks, task.id, task.created  # noqa: SLF001 - the same handle
+        self._tasks = task._tasks  # noqa: SLF001 - the same handle
+        self.id = task.id
+        self.created = task.created
         self._verdicts = verdicts
         self._request = request
 
@@ -115,8 +117,9 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
         if hasattr(task, "schedule_item"):
-            _, args, own = task.schedule_item({} if args is None else args)
-            options = {key: own[key] for key in own if key not in _OF_ONE_RUN} | options
+            _, args, declared = task.schedule_item({} if args is None else args)
+            inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
+            options = inherited | options
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = await self.trusted_list(quorum.group)
@@ -139,6 +142,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         """
         task = (await self._engine.run(queries.get_task(task_id))).task
         task = await blobs.load_task(self._engine, task)
+        # Arguments that are results of other tasks of a flow are not stored with this task.
         has_inputs = task.spec.flow and FROM in (task.args or ())
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:
@@ -184,7 +188,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         """Returns the latest verified proof against each judge, for `client.judges.exclude`."""
         judge_list = await self.trusted_list(group)
         key = verdict_keys.judge_evidence(self._root, group)
-        found = []
+        verified = []
         for stored in await self._engine.execute(0, "HVALS", key):
             try:
                 evidence = Evidence.decode(stored)
@@ -194,8 +198,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
                     raise
                 log_unreadable("evidence in group", group, error)
             else:
-                found.append(evidence)
-        return sorted(found, key=lambda evidence: evidence.judge)
+                verified.append(evidence)
+        return sorted(verified, key=lambda evidence: evidence.judge)
 
     async def trusted_list(self, group: str = "default", *, fresh: bool = False) -> JudgeList:
         """Returns the list of judges that certificates are checked against, at most 1 s old."""

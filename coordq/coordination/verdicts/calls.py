@@ -21,14 +21,18 @@ _COUNTERS: Final = tuple(field.name for field in fields(JudgeRecord))
 
 
 def record_decision(tally: VoteTally, *, abandoned: bool = False) -> Call[bool]:
-    """Adds a decision to the records of its judges, once, and keeps its dissent.
+    """Adds a decision to the records of its judges, once, and stores its dissent.
 
-    abandoned: the judges did not get their time, so only misconduct counts.
+    Args:
+        tally: The votes of the decision.
+        abandoned: The worker gave the decision up early. Only misconduct is counted then, since a
+            silent judge may have been at work.
     """
+    counters = ("bad_signatures", "equivocations") if abandoned else _COUNTERS
     counts = " ".join(
         f"{judge} {counter} {amount}"
         for judge, record in tally.records().items()
-        for counter in (("bad_signatures", "equivocations") if abandoned else _COUNTERS)
+        for counter in counters
         if (amount := getattr(record, counter))
     )
     dissent = canonical_json(plain(to_dissent_views(tally.dissent())))
@@ -47,12 +51,8 @@ def record_decision(tally: VoteTally, *, abandoned: bool = False) -> Call[bool]:
 def read_records(judge_list: JudgeList, reply: Sequence[bytes]) -> dict[str, JudgeRecord]:
     """Returns the record of each listed judge from an HGETALL; a damaged counter is 0."""
     stored = dict(zip(reply[::2], reply[1::2], strict=True))
-    return {
-        judge.name: JudgeRecord(
-            *(
-                max(0, count_or_zero(stored.get(f"{judge.name} {one}".encode())))
-                for one in _COUNTERS
-            )
-        )
-        for judge in judge_list.judges
-    }
+    records = {}
+    for judge in judge_list.judges:
+        amounts = (stored.get(f"{judge.name} {counter}".encode()) for counter in _COUNTERS)
+        records[judge.name] = JudgeRecord(*(max(0, count_or_zero(amount)) for amount in amounts))
+    return records

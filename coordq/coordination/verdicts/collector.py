@@ -48,7 +48,15 @@ ENDED_MAX: Final = 500
 async def collect_verdict(
     ctx: Context, args: Mapping[str, Any], collectors: dict[str, VerdictCollector]
 ) -> dict[str, Any]:
-    """Returns the verdict that a task asks for, as JSON. collectors: the worker's, by group."""
+    """Returns the verdict that a task asks for, as JSON.
+
+    It begins a new decision whenever the list of judges changes before there is a verdict.
+
+    Args:
+        ctx: The context of the task `coordq.verdict`.
+        args: The arguments for the judges' task.
+        collectors: This worker's collectors by group. A missing one is added.
+    """
     request = VerdictRequest.of(ctx.headers, args)
     group = request.quorum.group
     while True:
@@ -61,12 +69,14 @@ async def collect_verdict(
 
 
 class _CollectedDecision:
+    """A decision whose votes this worker counts."""
+
     def __init__(self, decision: Decision) -> None:
         self.tally = VoteTally(decision)
         self.decided = asyncio.Event()
         self.all_voted = asyncio.Event()
         self.record_at = math.inf
-        """When it stops waiting for late votes."""
+        """When to stop waiting for late votes, in monotonic time. Infinite until the end."""
 
 
 class VerdictCollector:
@@ -106,17 +116,19 @@ class VerdictCollector:
             if tally.outcome == "decided" and request.quorum.grace:
                 await wait_for_event(collected.all_voted, request.quorum.grace)
             collected.record_at = clock.monotonic()
-            collected.record_at += request.quorum.view_timeout if tally.outcome else 0
+            if tally.outcome:  # slower judges still get the time to be counted as late
+                collected.record_at += request.quorum.view_timeout
         finally:
             if collected.record_at == math.inf:  # given up: that is no judge's fault
                 self._close(collected)
         if tally.certificate and tally.outcome == "decided":
             return Verdict.of(tally.certificate, to_dissent_views(tally.dissent()))
         await self._engine.execute(0, "DEL", key)  # a retry by hand is a new decision
-        what = (
-            "cannot agree" if tally.outcome else f"did not decide in {request.quorum.timeout:g} s"
-        )
-        raise NoAgreement(f"The judges of {request.task!r} {what}. {_describe(tally)}")
+        if tally.outcome:
+            problem = "cannot agree"
+        else:
+            problem = f"did not decide in {request.quorum.timeout:g} s"
+        raise NoAgreement(f"The judges of {request.task!r} {problem}. {_describe(tally)}")
 
     async def _choose_decision(
         self, key: str, task_id: str, request: VerdictRequest, judge_list: JudgeList
@@ -132,7 +144,8 @@ class VerdictCollector:
         timeout_ms = round(request.quorum.timeout * 1000)
         expires_ms = clock.redis_now_ms() + timeout_ms
         choice = " ".join([str(expires_ms), *judges])
-        if not await self._engine.execute(0, "SET", key, choice, "NX", "PX", timeout_ms):
+        is_new = await self._engine.execute(0, "SET", key, choice, "NX", "PX", timeout_ms)
+        if not is_new:
             with suppress(ValueError, UnrecognizedData):
                 stored = await self._engine.execute(0, "GET", key) or b""
                 expiry, *names = stored.decode().split()
@@ -188,17 +201,19 @@ class VerdictCollector:
 
     async def _record_ended(self, *, may_wait: int) -> None:
         """Records ended decisions; the newest `may_wait` go on waiting for late votes."""
-        ended = [one for one in self._decisions.values() if one.record_at != math.inf]
+        ended = [
+            collected for collected in self._decisions.values() if collected.record_at != math.inf
+        ]
         now = clock.monotonic()
         due = [
-            one
-            for position, one in enumerate(reversed(ended))
-            if one.tally.all_voted or one.record_at <= now or position >= may_wait
+            collected
+            for position, collected in enumerate(reversed(ended))
+            if collected.tally.all_voted or collected.record_at <= now or position >= may_wait
         ]
-        for one in due:
-            self._close(one)
-            await self._store_evidence(one.tally)
-        await self._engine.run_many(record_decision(one.tally) for one in due)
+        for collected in due:
+            self._close(collected)
+            await self._store_evidence(collected.tally)
+        await self._engine.run_many(record_decision(collected.tally) for collected in due)
 
     async def _store_evidence(self, tally: VoteTally) -> None:
         key = verdict_keys.judge_evidence(self._root, self._group)
@@ -230,11 +245,13 @@ def _describe(tally: VoteTally) -> str:
             f"Nothing came from {', '.join(silent)}: unless they are still at work, check that "
             f"`coordq judges run` runs there, with list version {decision.judge_list.version}."
         )
-    said = {(one.judge, one.kind): one.value for one in tally.dissent()}
-    for (judge, kind), value in sorted(said.items()):
+    dissenting_values = {
+        (dissent.judge, dissent.kind): dissent.value for dissent in tally.dissent()
+    }
+    for (judge, kind), value in sorted(dissenting_values.items()):
         shown = f" {value[:40].decode(errors='replace')}" if value else ", see its log"
         parts.append(f"{judge} {kind}{shown}.")
-    if tally.outcome and not said:
+    if tally.outcome and not dissenting_values:
         parts.append(
             "No judge answered in time. Their logs say why: an unknown task, wrong arguments, or "
             "a handler that fails or takes longer than view_timeout."

@@ -76,11 +76,11 @@ class Quorum:
         check_choice("agree", self.agree, ("equal", "judge"))
         check_name("group", self.group)
         for name, shortest in _SHORTEST_S.items():
-            given = getattr(self, name)
-            seconds = given.total_seconds() if isinstance(given, timedelta) else given
+            duration = getattr(self, name)
+            seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
             if not is_number(seconds, shortest, TIMEOUT_MAX_S):
                 raise invalid_time(
-                    name, f"{name}={given!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}."
+                    name, f"{name}={duration!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}."
                 )
             object.__setattr__(self, name, seconds)
 
@@ -255,10 +255,15 @@ class VerdictRequest:
         )
 
     def verify(self, result: Any, task_id: str | None, judge_list: JudgeList) -> Verdict:
-        """Returns the verdict in a result that anybody may have written.
+        """Returns the verdict in a result, if its certificate answers this request.
 
-        task_id: None accepts the verdict of any task with this request. Raises InvalidInput
-        (invalid-certificate).
+        Args:
+            result: The stored result of the task, which anybody may have written.
+            task_id: The task that was decided. None accepts any task with this request.
+            judge_list: A trusted list of judges.
+
+        Raises:
+            InvalidInput: The certificate is not valid (`invalid-certificate`).
         """
         try:
             encoded = canonical_json(result["certificate"])
@@ -289,14 +294,14 @@ class VerdictRequest:
 
 
 def is_answer(value: bytes | None) -> bool:
-    """Whether bytes are canonical JSON that the result of a task can hold."""
+    """Returns whether bytes are canonical JSON that the result of a task can hold."""
     if value is None or len(value) > JSON_BYTES_MAX:
         return False
     try:
         parsed = nested = read_json(value)
         for _ in range(_LEVELS_AROUND):
             nested = [nested]
-        dump_args("verdict", {"value": nested})
+        dump_args("verdict", {"value": nested})  # raises if the nesting is too deep
         return canonical_json(parsed) == value
     except ValueError:
         return False
@@ -304,22 +309,32 @@ def is_answer(value: bytes | None) -> bool:
 
 def to_dissent_views(dissent: tuple[Dissent, ...]) -> tuple[DissentView, ...]:
     """Returns dissent in a bounded form, so that no liar can make a verdict impossible to store."""
-    room = DISSENT_BYTES_MAX
+    bytes_left = DISSENT_BYTES_MAX
     views = []
-    for one in dissent[:DISSENTS_MAX]:
+    for opinion in dissent[:DISSENTS_MAX]:
         value = None
-        if one.value is not None and len(one.value) <= room and is_answer(one.value):
-            value = read_json(one.value)
-            room = room - len(one.value)
-        views.append(DissentView(one.judge, one.kind, one.view, value))
+        if (
+            opinion.value is not None
+            and len(opinion.value) <= bytes_left
+            and is_answer(opinion.value)
+        ):
+            value = read_json(opinion.value)
+            bytes_left -= len(opinion.value)
+        views.append(DissentView(opinion.judge, opinion.kind, opinion.view, value))
     return tuple(views)
 
 
 def read_dissent(stored: Any) -> tuple[DissentView, ...]:
     """Reads dissent from JSON, without the entries that are damaged."""
-    return tuple(
-        DissentView(one["judge"], one["kind"], one["view"], one.get("value"))
-        for one in (stored if isinstance(stored, list) else ())
-        if isinstance(one, dict)
-        and [type(one.get(name)) for name in ("judge", "kind", "view")] == [str, str, int]
-    )
+    if not isinstance(stored, list):
+        return ()
+    views = []
+    for entry in stored:
+        if not isinstance(entry, dict):
+            continue
+        judge = entry.get("judge")
+        kind = entry.get("kind")
+        view = entry.get("view")
+        if type(judge) is str and type(kind) is str and type(view) is int:
+            views.append(DissentView(judge, kind, view, entry.get("value")))
+    return tuple(views)

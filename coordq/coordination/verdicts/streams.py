@@ -89,18 +89,17 @@ class JudgeStreams:
         """Skips what was written while nobody read."""
         oldest_ms = clock.redis_now_ms() - LOOK_BACK_MS
         for position in self._positions.values():
-            if position.last_id and _ms(position.last_id) < oldest_ms:
+            if position.last_id and _entry_time_ms(position.last_id) < oldest_ms:
                 position.last_id = b"%d-0" % oldest_ms
 
     async def append(self, sender: str, messages: Sequence[tuple[bytes, bytes]]) -> None:
         """Appends (kind, message) pairs to a stream, and drops its old entries."""
-        for fields in _entries(messages):
+        for fields in _pack_entries(messages):
             oldest = max(0, self._written_ms - KEEP_MS)
-            self._written_ms = _ms(
-                await self._engine.execute(
-                    0, "XADD", self._key(sender), "MINID", oldest, "*", *fields
-                )
+            entry_id = await self._engine.execute(
+                0, "XADD", self._key(sender), "MINID", oldest, "*", *fields
             )
+            self._written_ms = _entry_time_ms(entry_id)
 
     async def check_access(self, judge: str) -> None:
         """Writes an empty message as a judge. Raises RedisAccessDenied, RedisUnreachable."""
@@ -115,37 +114,47 @@ class JudgeStreams:
     async def read(self) -> list[tuple[str, bytes, bytes]]:
         """Returns new (sender, kind, message) triples; it waits up to half a second for some."""
         now = clock.monotonic()
-        wanted = {key: one for key, one in self._positions.items() if one.paused_until <= now}
+        wanted = {
+            key: position
+            for key, position in self._positions.items()
+            if position.paused_until <= now
+        }
         try:
-            if now - self._checked_at > 1 or not all(one.last_id for one in wanted.values()):
+            all_have_ids = all(position.last_id for position in wanted.values())
+            if now - self._checked_at > 1 or not all_have_ids:
                 await self._check_positions(wanted)
             reply = await self._engine.execute(
                 0,
                 *("XREAD", "COUNT", READ_ENTRIES, "BLOCK", int(BLOCK_S * 1000), "STREAMS"),
                 *wanted,
-                *(one.last_id for one in wanted.values()),
+                *(position.last_id for position in wanted.values()),
                 timeout_s=BLOCK_S,
             )
         except UnrecognizedData:
             await self._pause_other_types(wanted)
             return []
-        return [one for key, entries in reply or () for one in self._unpack(wanted[key], entries)]
+        messages: list[tuple[str, bytes, bytes]] = []
+        for key, entries in reply or ():
+            messages.extend(self._unpack(wanted[key], entries))
+        return messages
 
     async def _check_positions(self, wanted: dict[bytes, _StreamPosition]) -> None:
         """Sets missing positions, and those past the end after a failover to an earlier clock."""
         now_ms = read_time(await self._engine.execute(0, "TIME"))
-        self._allow((clock.monotonic() - self._checked_at) * ALLOWANCE_PER_S)
+        self._raise_allowances((clock.monotonic() - self._checked_at) * ALLOWANCE_PER_S)
         self._checked_at = clock.monotonic()
         for key, position in wanted.items():
-            if not position.last_id or (
-                _ms(position.last_id) > now_ms
-                and not await self._engine.execute(
-                    0, "XRANGE", key, position.last_id, "+", "COUNT", 1
-                )
-            ):
+            if not position.last_id or await self._is_past_end(key, position.last_id, now_ms):
                 position.last_id = b"%d-0" % (now_ms - LOOK_BACK_MS)
 
+    async def _is_past_end(self, key: bytes, entry_id: bytes, now_ms: int) -> bool:
+        """Returns whether an id lies in the future, and after all entries of the stream."""
+        if _entry_time_ms(entry_id) <= now_ms:
+            return False
+        return not await self._engine.execute(0, "XRANGE", key, entry_id, "+", "COUNT", 1)
+
     async def _pause_other_types(self, wanted: dict[bytes, _StreamPosition]) -> None:
+        """Stops reading the judges whose key is no stream, since one such key fails every XREAD."""
         for key, position in wanted.items():
             try:
                 await self._engine.execute(0, "XRANGE", key, "0-0", "0-0")
@@ -154,30 +163,28 @@ class JudgeStreams:
                     raise
                 _pause(position, PAUSE_MAX_S, "its key is not a stream")
 
-    def _allow(self, messages: float) -> None:
+    def _raise_allowances(self, messages: float) -> None:
         for position in self._positions.values():
             position.allowance = min(ALLOWANCE_MAX, position.allowance + messages)
 
     def _unpack(
         self, position: _StreamPosition, entries: Any
     ) -> Iterator[tuple[str, bytes, bytes]]:
+        """Yields the messages in a stream's entries, and charges them to the sender's allowance."""
         for entry_id, fields in entries:
             position.last_id = entry_id
             count = len(fields) // 2
             size = sum(map(len, fields))
             if position.sender == WORKERS:
-                self._allow(count * ALLOWANCE_PER_REQUEST)
+                self._raise_allowances(count * ALLOWANCE_PER_REQUEST)
             elif count > ENTRY_MESSAGES or size > ENTRY_BYTES_MAX:
                 _pause(position, PAUSE_MAX_S, "it wrote an entry that is too large")
                 return
             elif position.allowance < 0:
                 # Entries with ids in the future are read again after each pause: a second a MiB.
-                mebibytes = sum(len(field) for _, one in entries for field in one) >> 20
-                _pause(
-                    position,
-                    min(max(2, mebibytes), PAUSE_MAX_S),
-                    "it writes more than its decisions need",
-                )
+                read_bytes = sum(len(field) for _, entry in entries for field in entry)
+                pause_s = min(max(2, read_bytes // 2**20), PAUSE_MAX_S)
+                _pause(position, pause_s, "it writes more than its decisions need")
                 return
             else:
                 position.allowance -= count + size / BYTES_PER_MESSAGE
@@ -207,11 +214,12 @@ def _pause(position: _StreamPosition, seconds: float, reason: str) -> None:
     position.last_id = b""
 
 
-def _ms(entry_id: bytes) -> int:
+def _entry_time_ms(entry_id: bytes) -> int:
     return int(entry_id.partition(b"-")[0])
 
 
-def _entries(messages: Sequence[tuple[bytes, bytes]]) -> Iterator[list[bytes]]:
+def _pack_entries(messages: Sequence[tuple[bytes, bytes]]) -> Iterator[list[bytes]]:
+    """Yields the fields of as many stream entries as the messages need."""
     fields: list[bytes] = []
     size = 0
     for kind, message in messages:

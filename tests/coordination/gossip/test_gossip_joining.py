@@ -108,7 +108,7 @@ def test_a_rotation_does_not_pass_over_a_member_that_has_gone_silent(
     wait_until(lambda: len(own.members(gone=True)) == 2)
 
     with pytest.raises(WaitTimeout, match="far"):
-        rotate_key(own, timeout_s=0.1, on_step=print)
+        rotate_key(own, timeout_s=0.1, on_progress=print)
     assert read_keyring(key_file) == before
 
 

@@ -31,12 +31,15 @@ def judge_acl(
             version=server_version,
         )
     root = keys.root(namespace, 0)
-    return [
+    words = [
         *("ACL", "SETUSER", f"judge+{namespace}+{group}+{name}", "reset", "resetchannels", "on"),
         f"#{sha256(password.encode()).hexdigest()}",
+        # "%R~" allows reading a key, and "~" also writing it.
         f"%R~{verdict_keys.verdict_requests(root, group)}",
         f"%R~{verdict_keys.judge_stream(root, group, '*')}",
         f"~{verdict_keys.judge_stream(root, group, name)}",
         *(f"+{command}" for command in _COMMANDS),
-        *([f"+select|{database}"] if database else []),
     ]
+    if database:
+        words.append(f"+select|{database}")
+    return words

@@ -49,13 +49,13 @@ def read_key(path: str | Path) -> SigningKey:
     try:
         with Path(path).expanduser().open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            found = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
+            match = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
     except OSError as error:
         raise InvalidInput(
             f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one.",
             code="invalid-signing-key",
         ) from error
-    if found is None:
+    if match is None:
         raise InvalidInput(
             f"{path} is not a private key. `coordq judges key` makes one.",
             code="invalid-signing-key",
@@ -65,7 +65,7 @@ def read_key(path: str | Path) -> SigningKey:
             f"Other users have access to the key {path}. Run: chmod 600 {path}",
             code="invalid-signing-key",
         )
-    return SigningKey(bytes.fromhex(found[1].decode()))
+    return SigningKey(bytes.fromhex(match[1].decode()))
 
 
 def read_judge_list(path: str | Path, operator_public_key: str | None = None) -> JudgeList:
@@ -88,7 +88,7 @@ def read_judge_list(path: str | Path, operator_public_key: str | None = None) ->
 
 
 def write_judge_list(path: str | Path, judge_list: JudgeList) -> None:
-    """Replaces the file in one step, durably. Raises InvalidInput (invalid-judge-list)."""
+    """Replaces the file atomically and durably. Raises InvalidInput (invalid-judge-list)."""
     try:
         _write(path, judge_list.encode(), mode=0o644, put=os.replace)
     except OSError as error:
@@ -121,7 +121,10 @@ def _not_written(path: str | Path, error: OSError) -> InvalidInput:
 
 
 def _write(path: str | Path, line: bytes, *, mode: int, put: Callable[[str, Path], None]) -> None:
-    """Writes a temporary file and puts it in place, so that a crash leaves no half file."""
+    """Writes a temporary file and puts it in place, so that a crash leaves no partial file.
+
+    `put` is `os.replace` to overwrite an existing file, or `os.link` to fail if there is one.
+    """
     target = Path(path).expanduser()
     target.parent.mkdir(parents=True, exist_ok=True)
     descriptor, temporary = tempfile.mkstemp(dir=target.parent, prefix=".coordq-")

@@ -27,17 +27,23 @@ _log: Final = logging.getLogger("coordq.verdicts")
 
 
 class JudgeHandlers:
-    """The handlers of some agents. Each call is one attempt.
+    """Runs the tasks and the `@agent.judge` handlers of some agents, without retries.
 
-    concurrency: how many tasks run at once. As many answers are judged beside them, so that slow
-        tasks cannot hold up the decisions of other primaries.
+    Args:
+        agents: The agents that the judge has loaded.
+        concurrency: How many tasks run at once. As many answers are judged beside them, so that
+            slow tasks cannot hold up the judging of other judges' answers.
     """
 
     def __init__(self, agents: Sequence[Agent], concurrency: int) -> None:
-        self._tasks = {name: one for agent in agents for name, one in agent.handlers.items()}
-        self._judges = {name: one for agent in agents for name, one in agent.judge_handlers.items()}
+        self._tasks = {
+            name: handler for agent in agents for name, handler in agent.handlers.items()
+        }
+        self._judges = {
+            name: handler for agent in agents for name, handler in agent.judge_handlers.items()
+        }
         self._executor = Executor(
-            {one.name: one for one in (*self._tasks.values(), *self._judges.values())},
+            {handler.name: handler for handler in (*self._tasks.values(), *self._judges.values())},
             provider=_refuse_client,
             threads=2 * concurrency,
             slots=concurrency,
@@ -53,7 +59,9 @@ class JudgeHandlers:
     async def boot(self) -> None:
         """Checks the handlers and calls their boot hooks. Raises InvalidInput (invalid-agent)."""
         await self._executor.boot()
-        self._fits_hint = {task: _exact_fit_check(one) for task, one in self._judges.items()}
+        self._fits_hint = {
+            task: _exact_fit_check(handler) for task, handler in self._judges.items()
+        }
 
     async def answer(self, decision: Decision) -> bytes | None:
         """Runs the task; returns its result as canonical JSON, or None after a failure."""
@@ -64,7 +72,8 @@ class JudgeHandlers:
             result = await self._run(handler, decision, {})
         if result is None:
             return None
-        if is_answer(value := canonical_json(read_json(result))):
+        value = canonical_json(read_json(result))
+        if is_answer(value):
             return value
         _log.error(
             "task %s: its answer is too deep or over %d bytes", decision.request_id, JSON_BYTES_MAX
@@ -73,9 +82,11 @@ class JudgeHandlers:
 
     async def accepts(self, decision: Decision, value: bytes) -> bool | None:
         """Judges the answer of another judge. None: the handler gave no judgement."""
-        if (handler := self._judges.get(decision.task)) is None:
+        handler = self._judges.get(decision.task)
+        if handler is None:
             _log.warning("task %s: @agent.judge(%r) is missing", decision.request_id, decision.task)
-        if handler is None or not is_answer(value):
+            return None
+        if not is_answer(value):
             return None
         if not self._fits_hint[decision.task](value):
             _log.warning(
@@ -89,16 +100,18 @@ class JudgeHandlers:
         return None if result is None else result == b"true"
 
     async def _run(
-        self, handler: Handler, decision: Decision, more: dict[str, Any]
+        self, handler: Handler, decision: Decision, extra_args: dict[str, Any]
     ) -> bytes | None:
+        """Calls a handler with the decision's arguments. Returns JSON, or None after a failure."""
         try:
-            args = {**read_json(decision.arguments), **more}
+            args = {**read_json(decision.arguments), **extra_args}
             readings = args.pop(ambiguous_values.HEADER, None)
             encoded = canonical_json(args)
         except (ValueError, TypeError):
             _log.warning("task %s: its arguments are not a JSON object", decision.request_id)
             return None
         headers = {ambiguous_values.HEADER: str(readings)} if readings else {}
+        # The executor runs claims. This one is made up, since a judge claims nothing in Redis.
         claim = Claim(
             decision.request_id,
             fence=0,

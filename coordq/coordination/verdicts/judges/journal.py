@@ -64,6 +64,7 @@ class JudgeJournal:
         """Decisions that expire until then must be refused, even if the clock was set back."""
         self._pending: list[tuple[str, int, bytes]] = []
         self._lock = asyncio.Lock()
+        # A cancelled call releases `_lock` while its thread still writes, so `close` needs this.
         self._in_use = threading.Lock()
 
     def add(self, decision_id: str, expires_ms: int, record: bytes) -> None:
@@ -108,12 +109,13 @@ class JudgeJournal:
 
     async def delete_expired(self, now_ms: int) -> None:
         """Deletes the records of decisions that have expired, and with them expired results."""
-        expired = [
-            self._expiries.pop(one) for one, ms in list(self._expiries.items()) if ms < now_ms
-        ]
+        expired = {decision: ms for decision, ms in self._expiries.items() if ms < now_ms}
         if not expired:
             return
-        until_ms = self.deleted_until_ms = max(self.deleted_until_ms, *expired)
+        for decision_id in expired:
+            del self._expiries[decision_id]
+        until_ms = max(self.deleted_until_ms, *expired.values())
+        self.deleted_until_ms = until_ms
         async with self._lock:
             await asyncio.to_thread(self._write, _SET_STATE, ("deleted_until_ms", until_ms))
             for delete in (

@@ -57,6 +57,8 @@ DEV_JUDGES: Final = ("ann", "bob", "cy", "dee")
 
 
 class _OpenDecision:
+    """A decision that this judge takes part in, with its running handlers and its timer."""
+
     def __init__(self, machine: JudgeMachine) -> None:
         self.machine = machine
         self.asked_at = clock.monotonic()
@@ -81,7 +83,7 @@ class Judge:
         journal: JudgeJournal,
         handlers: JudgeHandlers,
     ) -> None:
-        names = [one.name for one in judge_list.judges if one.public_key == key.public_key]
+        names = [judge.name for judge in judge_list.judges if judge.public_key == key.public_key]
         if not names:
             raise NotFound(
                 f"No judge of the group {judge_list.group!r} has the public key {key.public_key}. "
@@ -140,8 +142,9 @@ class Judge:
                 _log.warning("version %d of the list stays in use: %s", self._list.version, error)
             now_ms = clock.now_ms()
             unwanted_at = clock.monotonic() - UNWANTED_AFTER_S
-            for decision_id, one in list(self._open.items()):
-                if one.machine.decision.expires_at_ms <= now_ms or one.asked_at < unwanted_at:
+            for decision_id, opened in list(self._open.items()):
+                has_expired = opened.machine.decision.expires_at_ms <= now_ms
+                if has_expired or opened.asked_at < unwanted_at:
                     self._close(decision_id)
             await self._journal.delete_expired(now_ms)
 
@@ -157,14 +160,15 @@ class Judge:
 
     async def _receive(self, sender: str, kind: bytes, message: bytes) -> None:
         if sender != WORKERS:
-            if one := self._open.get(decision_id_of(message) or ""):
-                self._act(one, one.machine.receive(message, sender, clock.now_ms()))
+            if opened := self._open.get(decision_id_of(message) or ""):
+                self._act(opened, opened.machine.receive(message, sender, clock.now_ms()))
         elif kind == OPEN:
             await self._take_request(message)
         elif kind == CLOSE:
             self._close(message.decode(errors="replace"))
 
     async def _take_request(self, message: bytes) -> None:
+        """Opens the decision that a worker asks for. Workers repeat requests while they wait."""
         decision = Decision.decode(message, self._list)
         if self.name not in decision.judges:
             return
@@ -173,9 +177,9 @@ class Judge:
             self._check_request(decision)  # after the read: records may be deleted during it
             self._open[decision.id] = _OpenDecision(JudgeMachine(decision, self._key, records))
             self._open_bytes += len(decision.arguments)
-        one = self._open[decision.id]
-        one.asked_at = clock.monotonic()
-        self._act(one, one.machine.tick(clock.now_ms()))
+        opened = self._open[decision.id]
+        opened.asked_at = clock.monotonic()
+        self._act(opened, opened.machine.tick(clock.now_ms()))
 
     def _check_request(self, decision: Decision) -> None:
         now_ms = max(clock.now_ms(), self._journal.deleted_until_ms)
@@ -191,63 +195,71 @@ class Judge:
                 code="invalid-decision",
             )
 
-    def _act(self, one: _OpenDecision, actions: JudgeActions) -> None:
-        decision = one.machine.decision
-        if self._open.get(decision.id) is not one:
+    def _act(self, opened: _OpenDecision, actions: JudgeActions) -> None:
+        """Carries out the actions that the state machine has returned."""
+        decision = opened.machine.decision
+        if self._open.get(decision.id) is not opened:
             return  # only one machine may speak in a decision
         for record in actions.persist:
             self._journal.add(decision.id, decision.expires_at_ms, record)
         for message in actions.send:
             self._sender.send(SIGNED, message)
         if actions.run_task:
-            one.handlers.start(self._answer(one))
+            opened.handlers.start(self._answer(opened))
         if actions.judge_value is not None:
-            one.handlers.start(self._judge(one, actions.judge_value))
-        self._set_timer(one, one.machine.wake_at_ms)
+            opened.handlers.start(self._judge(opened, actions.judge_value))
+        self._set_timer(opened, opened.machine.wake_at_ms)
 
-    def _set_timer(self, one: _OpenDecision, wake_at_ms: int | None) -> None:
-        if wake_at_ms == one.wake_at_ms:
+    def _set_timer(self, opened: _OpenDecision, wake_at_ms: int | None) -> None:
+        """Schedules the next `tick` of the state machine, or none if `wake_at_ms` is None."""
+        if wake_at_ms == opened.wake_at_ms:
             return
-        if one.timer is not None:
-            one.timer.cancel()
-        one.wake_at_ms = wake_at_ms
-        one.timer = None
+        if opened.timer is not None:
+            opened.timer.cancel()
+        opened.wake_at_ms = wake_at_ms
+        opened.timer = None
         if wake_at_ms is not None:
             delay_s = max(1, wake_at_ms - clock.now_ms()) / 1000
-            one.timer = asyncio.get_running_loop().call_later(delay_s, self._tick, one)
+            opened.timer = asyncio.get_running_loop().call_later(delay_s, self._tick, opened)
 
-    def _tick(self, one: _OpenDecision) -> None:
-        one.wake_at_ms = None
-        self._act(one, one.machine.tick(clock.now_ms()))
+    def _tick(self, opened: _OpenDecision) -> None:
+        opened.wake_at_ms = None
+        self._act(opened, opened.machine.tick(clock.now_ms()))
 
-    async def _answer(self, one: _OpenDecision) -> None:
-        value = await self._handlers.answer(one.machine.decision)
+    async def _answer(self, opened: _OpenDecision) -> None:
+        value = await self._handlers.answer(opened.machine.decision)
         if value is not None:
-            value = await self._first_result(one.machine.decision, None, value)
-        self._act(one, one.machine.answered(value, clock.now_ms()))
+            value = await self._first_result(opened.machine.decision, None, value)
+        self._act(opened, opened.machine.answered(value, clock.now_ms()))
 
-    async def _judge(self, one: _OpenDecision, value: bytes) -> None:
-        accepted = await self._handlers.accepts(one.machine.decision, value)
+    async def _judge(self, opened: _OpenDecision, value: bytes) -> None:
+        accepted = await self._handlers.accepts(opened.machine.decision, value)
         if accepted is not None:
             result = b"true" if accepted else b"false"
-            accepted = await self._first_result(one.machine.decision, value, result) == b"true"
-        self._act(one, one.machine.judged(value, bool(accepted), clock.now_ms()))
+            first_result = await self._first_result(opened.machine.decision, value, result)
+            accepted = first_result == b"true"
+        self._act(opened, opened.machine.judged(value, bool(accepted), clock.now_ms()))
 
     async def _first_result(self, decision: Decision, judged: bytes | None, result: bytes) -> bytes:
-        """Returns what the handler first said in any decision on this task.
+        """Returns the result that the handler gave first in any decision on this task.
 
-        A worker can open many decisions on one task; it must not get a new chance with each.
+        A worker can open many decisions on one task, and must not get a new chance with each.
+
+        Args:
+            decision: The current decision.
+            judged: The answer that was judged, or None if the task itself was run.
+            result: What the handler has returned this time.
         """
         inputs = digest_of(digest_of(judged) + decision.arguments).hex()
         question = f"{decision.request_id} {decision.task} {inputs}"
         return await self._journal.first_result(question, result, clock.now_ms() + RESULT_KEPT_MS)
 
     def _close(self, decision_id: str) -> None:
-        if one := self._open.pop(decision_id, None):
-            self._open_bytes -= len(one.machine.decision.arguments)
-            self._set_timer(one, None)
-            one.handlers.cancel()
-            for name, evidence in one.machine.tally.evidence.items():
+        if opened := self._open.pop(decision_id, None):
+            self._open_bytes -= len(opened.machine.decision.arguments)
+            self._set_timer(opened, None)
+            opened.handlers.cancel()
+            for name, evidence in opened.machine.tally.evidence.items():
                 # Workers store evidence too, but they could hide it.
                 _log.warning("judge %s equivocated; evidence: %s", name, evidence.encode().decode())
 
@@ -302,10 +314,11 @@ async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[A
             operator_public_key=settings.operator_public_key,
             stale=True,  # a fresh read needs the right to write
         )
-        found = await read_list()
+        published = await read_list()
         journal = stack.enter_context(closing(JudgeJournal(_journal_path(settings, key_file))))
-        known = JudgeList.decode(journal.judge_list) if journal.judge_list else found
-        older, latest = sorted((known, found), key=lambda one: one.version)
+        # The published list may be stale or rolled back, so a newer one in the journal wins.
+        known = JudgeList.decode(journal.judge_list) if journal.judge_list else published
+        older, latest = sorted((known, published), key=lambda judge_list: judge_list.version)
         latest.check_follows(older)
         # without engine/hello: a judge may run no scripts
         engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
@@ -334,7 +347,10 @@ def set_up_dev_judges(list_file: Path, namespace: str) -> list[Path]:
     folder = Path(f"{list_file}.keys")
     files = {name: folder / f"{name}.key" for name in ("operator", *DEV_JUDGES)}
     if not list_file.exists():
-        keys = {name: read_key(at) if at.exists() else create_key(at) for name, at in files.items()}
+        keys = {
+            name: read_key(path) if path.exists() else create_key(path)
+            for name, path in files.items()
+        }
         judges = [JudgeInfo(name, keys[name].public_key, name, model="dev") for name in DEV_JUDGES]
         write_judge_list(
             list_file, JudgeList.create(keys["operator"], namespace=namespace, judges=judges)

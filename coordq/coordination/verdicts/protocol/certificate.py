@@ -36,7 +36,8 @@ class Certificate:
     def signers(self) -> tuple[str, ...]:
         """The names of the judges whose votes it has."""
         positions = {vote.judge for vote in self.votes}
-        return tuple(name for at, name in enumerate(self.decision.judges) if at in positions)
+        judges = enumerate(self.decision.judges)
+        return tuple(name for position, name in judges if position in positions)
 
     def verify(self, judge_list: JudgeList) -> None:
         """Checks it offline.
@@ -62,9 +63,10 @@ class Certificate:
             ) from error
         keys = {judge.public_key for judge in judge_list.active}
         gone = {judge.name for judge in decision.judge_infos if judge.public_key not in keys}
-        if not self.votes or not decision.is_quorum(
+        has_quorum = bool(self.votes) and decision.is_quorum(
             self.votes, decision.final_phase, self.view, digest_of(self.value)
-        ):
+        )
+        if not has_quorum:
             problem = f"it lacks the votes of {decision.quorum} different judges for its value"
         elif not all(map(decision.is_authentic, self.votes)):
             problem = "a signature is forged, or was made for another decision"

@@ -31,7 +31,8 @@ from coordq.work.flows.similar_agents import diversity_warnings
 
 def quorum_size(judges: int) -> int:
     """The fewest votes such that any two quorums share an honest judge: 2f+1 of 3f+1, 4 of 5."""
-    return (judges + (judges - 1) // 3) // 2 + 1
+    faults = (judges - 1) // 3
+    return (judges + faults) // 2 + 1
 
 
 @dataclass(frozen=True)
@@ -115,7 +116,7 @@ class Decision:
         return view % len(self.judges)
 
     def is_authentic(self, vote: SignedVote) -> bool:
-        """Whether the judge that a vote names signed it, for this decision."""
+        """Returns whether the judge that a vote names signed it, for this decision."""
         return vote.judge < len(self.judges) and vote.is_signed_by(
             self.context, self.judge_infos[vote.judge].public_key
         )
@@ -123,8 +124,14 @@ class Decision:
     def is_quorum(
         self, votes: Sequence[SignedVote], phase: Phase, view: int, digest: bytes | None = None
     ) -> bool:
-        """Whether enough different judges cast just such votes. It checks no signature."""
-        return len({vote.judge for vote in votes}) == len(votes) >= self.quorum and all(
+        """Returns whether the votes come from enough different judges, and all match.
+
+        A `digest` of None matches any value. Signatures are not checked.
+        """
+        has_distinct_judges = len({vote.judge for vote in votes}) == len(votes)
+        if not has_distinct_judges or len(votes) < self.quorum:
+            return False
+        return all(
             vote.phase is phase and vote.view == view and digest in (None, vote.digest)
             for vote in votes
         )
@@ -157,7 +164,8 @@ class Decision:
         try:
             fields = exact_fields(read_document(data), **texts, **numbers, judges=list)
             version = whole("list_version", fields.pop("list_version"), 1, 2**53)
-            if (version, fields.pop("list_digest")) == (judge_list.version, judge_list.digest):
+            digest = fields.pop("list_digest")
+            if version == judge_list.version and digest == judge_list.digest:
                 fields["arguments"] = from_base64(fields["arguments"])
                 fields["judges"] = tuple(fields["judges"])
                 return cls(judge_list, **fields)

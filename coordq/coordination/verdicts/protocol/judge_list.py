@@ -156,7 +156,9 @@ class JudgeList(JSONFields):
                 f"The judge {judge.name!r} has no valid proof of work. Its owner finds one with "
                 f"`JudgeList.find_proof_of_work`, in about {2**self.work_bits:,} hashes."
             )
-        return self._next([*self.judges, replace(judge, since_version=self.version + 1)], operator)
+        return self._next_version(
+            [*self.judges, replace(judge, since_version=self.version + 1)], operator
+        )
 
     def find_proof_of_work(self, public_key: str) -> int:
         """Computes the proof that `admit` wants for a key: 2**work_bits hashes on average."""
@@ -206,9 +208,11 @@ class JudgeList(JSONFields):
             Refused: Too few judges would be left (`too-few-judges`).
         """
         judge = self._require(name)
-        if not judge.excluded and len(self.active) > 3 * self.faults:  # else it is still being made
+        # A list that is still being filled has too few judges anyway, so anybody may leave it.
+        is_complete = len(self.active) > 3 * self.faults
+        if is_complete and not judge.excluded:
             self._check_enough_without(judge)
-        return self._next([other for other in self.judges if other is not judge], operator)
+        return self._next_version([other for other in self.judges if other is not judge], operator)
 
     def replace_key(self, name: str, public_key: str, operator: SigningKey) -> JudgeList:
         """Returns the list with a judge's new key; an exclusion stays.
@@ -317,7 +321,7 @@ class JudgeList(JSONFields):
 
     def _replacing(self, judge: JudgeInfo, operator: SigningKey) -> JudgeList:
         judges = [judge if other.name == judge.name else other for other in self.judges]
-        return self._next(judges, operator)
+        return self._next_version(judges, operator)
 
     def check_operator(self, operator: SigningKey) -> None:
         """Raises InvalidInput (invalid-signing-key) unless this key may change the list."""
@@ -328,7 +332,7 @@ class JudgeList(JSONFields):
                 code="invalid-signing-key",
             )
 
-    def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
+    def _next_version(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
         self.check_operator(operator)
         changed = replace(self, version=self.version + 1, judges=tuple(judges))
         return replace(changed, signature=operator.sign(changed.statement).hex())
@@ -349,4 +353,6 @@ def is_proof(challenge: bytes, bits: int, proof: object) -> bool:
     """Whether the hash of the challenge and the number `proof` starts with `bits` zero bits."""
     if not is_whole(proof, 0, 2**64 - 1):
         return False
-    return int.from_bytes(sha256(challenge + proof.to_bytes(8)).digest()) >> (256 - bits) == 0
+    digest = sha256(challenge + proof.to_bytes(8)).digest()
+    leading_bits = int.from_bytes(digest) >> (256 - bits)
+    return leading_bits == 0

@@ -1,7 +1,20 @@
 """What one honest judge does in one decision, as a state machine without I/O.
 
-The mode "judge" is one instance of PBFT (Castro and Liskov, 1999). Its view change is that of IBFT
-(Moniz, 2020): a proposal carries a quorum of view changes and one proof, not one for each.
+In the mode "equal", each judge runs the task and signs its ANSWER. A quorum of equal ones decides.
+
+The mode "judge" is one instance of PBFT (Castro and Liskov, 1999). It runs in numbered rounds,
+called views, in which the judges take turns as the primary:
+
+1. The primary runs the task, and proposes its answer (PRE_PREPARE).
+2. Each judge accepts the proposal (PREPARE), or refuses it (REJECT).
+3. A judge that sees a quorum of PREPARE votes has "prepared" the value, and signs a COMMIT.
+4. A quorum of COMMIT votes is the certificate.
+
+If a view fails or times out, each judge signs a VIEW_CHANGE with the value that it prepared last.
+The next primary must propose the latest of these values, since it may have been decided. As in IBFT
+(Moniz, 2020), the proposal carries a quorum of view changes and the proof of only that value.
+
+`judges/judge.py` feeds the machine with events, and carries out the `JudgeActions` that it returns.
 """
 
 from __future__ import annotations
@@ -47,11 +60,15 @@ class JudgeActions:
 class JudgeMachine:
     """One judge in one decision. `tick` starts it; all times are Unix times in milliseconds.
 
-    journal: all that `JudgeActions.persist` named for this decision before a restart, in order.
+    Args:
+        decision: The question to the judges.
+        key: This judge's private key.
+        journal: The records of `JudgeActions.persist` from before a restart, in order.
 
-    Raises InvalidInput (invalid-signing-key) if the key is not one of the decision's, and
-    UnrecognizedData for a damaged journal: a judge that does not know what it signed must stay
-    silent.
+    Raises:
+        InvalidInput: The key belongs to no judge of the decision (`invalid-signing-key`).
+        UnrecognizedData: The journal is damaged. A judge that does not know what it signed must
+            stay silent.
     """
 
     def __init__(self, decision: Decision, key: SigningKey, journal: Iterable[bytes] = ()) -> None:
@@ -99,7 +116,7 @@ class JudgeMachine:
 
     def tick(self, now_ms: int) -> JudgeActions:
         """Handles time-outs. After the end it repeats the result: for a repeated request."""
-        return self._step(now_ms, had_ended=bool(self.outcome))
+        return self._react(now_ms, had_ended=bool(self.outcome))
 
     def receive(self, data: bytes, sender: str | None, now_ms: int) -> JudgeActions:
         """Handles any bytes from the network. After the end it checks no more signatures."""
@@ -109,7 +126,7 @@ class JudgeMachine:
         message = self.tally.receive(data, sender)
         if message:
             self._collect_view_change(message)
-        return self._step(now_ms, had_ended=False)
+        return self._react(now_ms, had_ended=False)
 
     def answered(self, value: bytes | None, now_ms: int) -> JudgeActions:
         """Takes the result of its own run of the task; None, or one too large, is a failure."""
@@ -122,9 +139,12 @@ class JudgeMachine:
         self._accepts[digest_of(value)] = accepted
         return self.tick(now_ms)
 
-    def _step(self, now_ms: int, *, had_ended: bool) -> JudgeActions:
-        actions = self._actions = JudgeActions()
-        self._expired |= now_ms >= self.decision.expires_at_ms
+    def _react(self, now_ms: int, *, had_ended: bool) -> JudgeActions:
+        """Signs what the last event allows, or else repeats earlier messages when that is due."""
+        actions = JudgeActions()
+        self._actions = actions
+        if now_ms >= self.decision.expires_at_ms:
+            self._expired = True
         if self._expired:
             return actions
         if self.decision.mode == "equal":
@@ -138,10 +158,15 @@ class JudgeMachine:
             self._resend()
         else:
             return actions
-        wait_ms = min(max(self.decision.view_timeout_ms // 2, _RESEND_MS_MIN), _RESEND_MS_FIRST_MAX)
-        wait_ms <<= min(self._resends, _DOUBLINGS_MAX)
-        self._resend_at_ms = now_ms + min(wait_ms, _RESEND_MS_MAX)
+        self._resend_at_ms = now_ms + self._resend_pause_ms()
         return actions
+
+    def _resend_pause_ms(self) -> int:
+        """Returns the pause before messages are repeated, which doubles with each repetition."""
+        half_view_ms = self.decision.view_timeout_ms // 2
+        first_pause_ms = min(max(half_view_ms, _RESEND_MS_MIN), _RESEND_MS_FIRST_MAX)
+        doublings = min(self._resends, _DOUBLINGS_MAX)
+        return min(first_pause_ms << doublings, _RESEND_MS_MAX)
 
     def _resend(self) -> None:
         self._resends += 1
@@ -151,14 +176,14 @@ class JudgeMachine:
             self._actions.send.extend(message.encode() for message in self._signed.values())
 
     def _has_run_task(self) -> bool:
-        """Whether its own answer is there; asks for it the first time."""
+        """Returns whether its own answer is there; asks for it the first time."""
         if self._task == "not-started":
             self._task = "running"
             self._actions.run_task = True
         return self._task == "done"
 
     def _advance(self, now_ms: int) -> None:
-        """Takes every step of PBFT that is possible now."""
+        """Goes through the phases and views of PBFT as far as the votes so far allow."""
         tally = self.tally
         while not tally.certificate:
             if tally.honest_view > self.view:
@@ -177,21 +202,23 @@ class JudgeMachine:
                 return
             self._enter_view(self.view + 1)
         if Phase.COMMIT not in self._signed or self.view != tally.certificate.view:
-            # in place of its vote; the judges that voted send it only to those who lag
+            # This judge has no COMMIT in the deciding view, so it sends the certificate instead.
+            # The judges that did vote send the certificate only when another one lags.
             self._actions.send.append(tally.certificate.to_message())
 
     def _view_has_failed(self) -> bool:
-        """Whether it is of no use to wait for the time-out."""
+        """Returns whether it is of no use to wait for the time-out."""
         decision = self.decision
         tally = self.tally
         primary = decision.primary(self.view)
-        return (
-            len(tally.votes(Phase.REJECT, self.view)) > len(decision.judges) - decision.quorum
-            or decision.judges[primary] in tally.evidence
-            or (tally.views[primary] > self.view and self.view not in tally.proposals)
-        )
+        rejections = len(tally.votes(Phase.REJECT, self.view))
+        quorum_is_impossible = rejections > len(decision.judges) - decision.quorum
+        primary_equivocated = decision.judges[primary] in tally.evidence
+        primary_gave_up = tally.views[primary] > self.view and self.view not in tally.proposals
+        return quorum_is_impossible or primary_equivocated or primary_gave_up
 
     def _enter_view(self, view: int) -> None:
+        """Signs a VIEW_CHANGE, which reports the value that this judge prepared last."""
         vote = SignedVote(Phase.VIEW_CHANGE, self._position, view, NO_VALUE)
         if prepared := self._prepared:
             vote = vote._replace(digest=prepared.vote.digest, prepared_view=prepared.vote.view)
@@ -200,6 +227,7 @@ class JudgeMachine:
             self._publish(vote, (), None)
 
     def _collect_view_change(self, message: VoteMessage) -> None:
+        """Keeps a view change that this judge will need for its proposal in that view."""
         vote = message.vote
         if vote.phase is Phase.VIEW_CHANGE and self.decision.primary(vote.view) == self._position:
             known = self._view_changes.get(vote.judge)
@@ -208,18 +236,25 @@ class JudgeMachine:
                 self._view_changes[vote.judge] = message
 
     def _propose(self) -> bool:
-        """Proposes if it is its turn. Returns False if it has nothing to propose in this view."""
+        """Signs a proposal if this judge is the primary, and has all that it needs.
+
+        Returns:
+            False if it gives up the view, because its task failed or its answer was rejected. True
+                otherwise, also while it waits or is not the primary.
+        """
         decision = self.decision
         if decision.primary(self.view) != self._position or Phase.PRE_PREPARE in self._signed:
             return True
         proof: tuple[SignedVote, ...] = ()
         if self.view:
-            changes = [one for one in self._view_changes.values() if one.vote.view == self.view]
+            changes = [
+                change for change in self._view_changes.values() if change.vote.view == self.view
+            ]
             if len(changes) < decision.quorum:
                 return True
             changes.sort(key=lambda change: -change.vote.prepared_view)
             latest = changes[0]
-            proof = tuple(one.vote for one in changes[: decision.quorum])
+            proof = tuple(change.vote for change in changes[: decision.quorum])
             if latest.vote.prepared_view != NEVER:
                 self._sign(
                     Phase.PRE_PREPARE, latest.vote.digest, proof + latest.proof, latest.value
@@ -227,16 +262,18 @@ class JudgeMachine:
                 return True
         if self._has_run_task():
             value = None if self._was_rejected() else self._answer
+            # Proposing no value ends the decision, so every judge gets a turn before that.
             if value is None and self.view < len(decision.judges):
                 return False
             self._sign(Phase.PRE_PREPARE, digest_of(value), proof, value)
         return True
 
     def _was_rejected(self) -> bool:
-        """Whether a judge rejected its proposal in its last turn."""
+        """Returns whether a judge rejected its proposal in its last turn."""
         return bool(self.tally.votes(Phase.REJECT, self.view - len(self.decision.judges)))
 
     def _prepare(self) -> None:
+        """Signs PREPARE or REJECT for this view's proposal, or first asks the handler about it."""
         proposal = self.tally.proposals.get(self.view)
         if proposal is None or Phase.PREPARE in self._signed:
             return
@@ -252,6 +289,7 @@ class JudgeMachine:
             self._sign(Phase.REJECT, digest)
 
     def _commit(self) -> None:
+        """Signs a COMMIT once a quorum has accepted this view's proposal."""
         proposal = self.tally.proposals.get(self.view)
         if proposal is None or Phase.COMMIT in self._signed:
             return
@@ -287,8 +325,11 @@ class JudgeMachine:
             self._view_ends_ms = None
             self._collect_view_change(record)
         elif vote.phase is Phase.COMMIT:
-            self._prepared, message = record, VoteMessage(record.decision_id, vote)
-        self._signed[vote.slot[0]] = message
+            # The proof and the value are kept for a view change. Others need only the vote.
+            self._prepared = record
+            message = VoteMessage(record.decision_id, vote)
+        slot_phase, _ = vote.slot
+        self._signed[slot_phase] = message
         self.tally.add(message)
         return message
 

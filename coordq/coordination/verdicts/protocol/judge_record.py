@@ -63,8 +63,9 @@ def choose_judges(
     `request_id`. One request in 16 chooses without the records, so that a judge can improve its
     record. Failed proposals only move a judge back in the order, and dissent is ignored.
 
-    faults: at least that of the list, which is the default. Raises InvalidOption and Refused
-    (too-few-judges).
+    Raises:
+        InvalidOption: `faults` is less than that of the list, which is the default, or too large.
+        Refused: The list has too few active judges (`too-few-judges`).
     """
     faults = judge_list.faults if faults is None else faults
     needed = 3 * whole("faults", faults, judge_list.faults, FAULTS_MAX) + 1
@@ -76,14 +77,13 @@ def choose_judges(
             code="too-few-judges",
         )
     names = sorted(known, key=lambda name: sha256(f"{request_id} {name}".encode()).digest())
-    if sha256(request_id.encode()).digest()[0] % _RETRY_ONE_IN:
+    uses_records = sha256(request_id.encode()).digest()[0] % _RETRY_ONE_IN != 0
+    if uses_records:
         names.sort(key=lambda name: _failure_tenths(known[name], proposal_weight=0))
     # A judge is the first primary in one of `needed` decisions, so each failure weighs that much.
-    return tuple(
-        sorted(
-            names[:needed], key=lambda name: _failure_tenths(known[name], proposal_weight=needed)
-        )
-    )
+    chosen = names[:needed]
+    chosen.sort(key=lambda name: _failure_tenths(known[name], proposal_weight=needed))
+    return tuple(chosen)
 
 
 def _failure_tenths(record: JudgeRecord, *, proposal_weight: int) -> int:

@@ -19,14 +19,15 @@ JUDGES_MAX: Final = 64
 NO_VALUE: Final = bytes(32)
 """In place of a digest: no answer, nothing prepared, or the proposal to end without agreement."""
 NEVER: Final = -1
+"""The `prepared_view` of a vote that reports no prepared value."""
 _VIEW_MAX: Final = 2**30
 _MAGIC: Final = b"cqv1"
 _HEADER: Final = struct.Struct(">4s32sB")  # magic, decision id, number of votes in the proof
-_VOTE: Final = struct.Struct(">BBI32si64s")
+_VOTE: Final = struct.Struct(">BBI32si64s")  # the fields of SignedVote, in order
 
 
 class Phase(IntEnum):
-    """What a vote says. ANSWER is the only phase of the mode "equal"."""
+    """What a vote says. `judge_machine.py` explains the phases and views."""
 
     ANSWER = 1
     PRE_PREPARE = 2
@@ -61,11 +62,13 @@ class SignedVote(NamedTuple):
     @property
     def slot(self) -> tuple[Phase, int]:
         """An honest judge signs one vote for each slot. PREPARE and REJECT share theirs."""
-        return Phase.PREPARE if self.phase is Phase.REJECT else self.phase, self.view
+        phase = Phase.PREPARE if self.phase is Phase.REJECT else self.phase
+        return phase, self.view
 
     def contradicts(self, other: SignedVote) -> bool:
-        """Whether no honest judge signs both votes."""
-        return self.slot == other.slot and self[:-1] != other[:-1]
+        """Returns whether no honest judge signs both votes."""
+        says_the_same = self[:-1] == other[:-1]  # all fields but the signature
+        return self.slot == other.slot and not says_the_same
 
     def signed(self, context: bytes, key: SigningKey) -> SignedVote:
         """Returns the vote with a signature over the context and all its other fields."""
@@ -119,13 +122,14 @@ class VoteMessage(NamedTuple):
         decision_id = decision_id_of(data)
         if decision_id is None:
             raise ValueError("it is not a message of a judge")
-        proof_votes = _HEADER.unpack_from(data)[-1]
+        _, _, proof_votes = _HEADER.unpack_from(data)
         end = _HEADER.size + (1 + proof_votes) * _VOTE.size
         if proof_votes > 2 * JUDGES_MAX or len(data) - end > VALUE_BYTES_MAX:
             raise ValueError("it is too long")
         starts = range(_HEADER.size, end, _VOTE.size)
-        vote, *proof = [SignedVote.decode(data[at : at + _VOTE.size]) for at in starts]
-        if vote.digest != NO_VALUE and (proof or vote.phase in (Phase.ANSWER, Phase.PRE_PREPARE)):
+        vote, *proof = [SignedVote.decode(data[start : start + _VOTE.size]) for start in starts]
+        carries_value = bool(proof) or vote.phase in (Phase.ANSWER, Phase.PRE_PREPARE)
+        if carries_value and vote.digest != NO_VALUE:
             if digest_of(data[end:]) != vote.digest:
                 raise ValueError("the value is not the one that was signed")
             return cls(decision_id, vote, tuple(proof), data[end:])
@@ -138,4 +142,5 @@ def decision_id_of(data: bytes) -> str | None:
     """Returns the decision that a message claims to belong to; None if it is not a message."""
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         return None
-    return bytes.hex(_HEADER.unpack_from(data)[1])
+    _, decision_id, _ = _HEADER.unpack_from(data)
+    return bytes.hex(decision_id)

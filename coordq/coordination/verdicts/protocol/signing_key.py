@@ -46,7 +46,7 @@ class SigningKey:
 
 
 def is_signed_by(public_key: str, data: bytes, signature: bytes) -> bool:
-    """Whether the holder of a key that passed `check_public_key` signed `data`."""
+    """Returns whether the holder of a key that passed `check_public_key` signed `data`."""
     nacl = _nacl()
     if len(signature) != SIGNATURE_BYTES:
         return False

@@ -1,4 +1,8 @@
-"""Checks and counts the votes of one decision. Requesters and judges use the same rules."""
+"""Checks and counts the votes of one decision. Requesters and judges use the same rules.
+
+`judge_machine.py` explains the phases and views. In a vote, a judge is named by its position in
+`Decision.judges`, and a value by its digest.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ class VoteTally:
         self.quorum_view = 0
         """The highest view that a quorum has reached."""
         self._slots: dict[tuple[Phase, int], dict[int, SignedVote]] = {}
+        """The first vote of each judge, by `SignedVote.slot` and then by position."""
         self._values: dict[bytes, bytes | None] = {NO_VALUE: None}
         self._heard: set[str] = set()
         self._in_time: set[str] = set()
@@ -60,7 +65,10 @@ class VoteTally:
     def receive(self, data: bytes, sender: str | None = None) -> VoteMessage | None:
         """Counts and returns a valid message; returns None for any other bytes.
 
-        sender: the judge from which the transport says it came. It is used only for `records`.
+        Args:
+            data: The encoded message.
+            sender: The judge in whose stream it was. This affects `records` and `all_voted`, but
+                never the outcome.
         """
         try:
             message = VoteMessage.decode(data)
@@ -69,7 +77,10 @@ class VoteTally:
         if message and not self._is_valid(message):
             message = None
         if sender is not None and sender in self.decision.judges:
-            (self._heard if message else self._sent_invalid).add(sender)
+            if message:
+                self._heard.add(sender)
+            else:
+                self._sent_invalid.add(sender)
         if message:
             self.add(message)
         return message
@@ -94,16 +105,20 @@ class VoteTally:
 
     def votes(self, phase: Phase, view: int, digest: bytes | None = None) -> list[SignedVote]:
         """Returns such votes, at most one of each judge."""
-        slot = self._slots.get((Phase.PREPARE if phase is Phase.REJECT else phase, view), {})
-        return [one for one in slot.values() if one.phase is phase and digest in (None, one.digest)]
+        slot_phase = Phase.PREPARE if phase is Phase.REJECT else phase
+        slot = self._slots.get((slot_phase, view), {})
+        return [
+            vote for vote in slot.values() if vote.phase is phase and digest in (None, vote.digest)
+        ]
 
     def proves_prepared(self, view_change: SignedVote, prepares: tuple[SignedVote, ...]) -> bool:
-        """Whether a quorum prepared what a view change says that its judge prepared."""
+        """Returns whether a quorum prepared what a view change says that its judge prepared."""
         if view_change.prepared_view == NEVER:
             return not prepares
-        return self.decision.is_quorum(
+        has_quorum = self.decision.is_quorum(
             prepares, Phase.PREPARE, view_change.prepared_view, view_change.digest
-        ) and all(map(self._is_authentic, prepares))
+        )
+        return has_quorum and all(map(self._is_authentic, prepares))
 
     @property
     def all_voted(self) -> bool:
@@ -113,17 +128,17 @@ class VoteTally:
     def dissent(self) -> tuple[Dissent, ...]:
         """Returns the answers and proposals that were not decided, and all rejections."""
         decided = self._decided_digest()
-        found = []
+        dissent = []
         for vote in self._opinions():
             name = self.decision.judges[vote.judge]
             value = self._values.get(vote.digest)
             if vote.phase is Phase.REJECT:
-                found.append(Dissent(name, "rejected", vote.view, value))
+                dissent.append(Dissent(name, "rejected", vote.view, value))
             elif vote.phase is Phase.ANSWER and vote.digest == NO_VALUE:
-                found.append(Dissent(name, "failed", vote.view, None))
+                dissent.append(Dissent(name, "failed", vote.view, None))
             elif vote.phase is not Phase.PREPARE and vote.digest not in (decided, NO_VALUE):
-                found.append(Dissent(name, "answered", vote.view, value))
-        return tuple(found)
+                dissent.append(Dissent(name, "answered", vote.view, value))
+        return tuple(dissent)
 
     def records(self) -> dict[str, JudgeRecord]:
         """Returns what this decision adds to the record of each judge."""
@@ -154,6 +169,7 @@ class VoteTally:
         return None if value is None else digest_of(value)
 
     def _opinions(self) -> list[SignedVote]:
+        """Returns the votes that give or judge a value, in views that an honest judge reached."""
         reached = (slot for (_, view), slot in self._slots.items() if view <= self.honest_view)
         votes = (vote for slot in reached for vote in slot.values())
         opinions = (vote for vote in votes if vote.phase not in (Phase.COMMIT, Phase.VIEW_CHANGE))
@@ -173,9 +189,9 @@ class VoteTally:
         if vote.phase is Phase.PRE_PREPARE:
             return vote.judge == decision.primary(vote.view) and self._is_justified(message)
         if message.is_certificate:
-            return decision.is_quorum(
-                (vote, *message.proof), decision.final_phase, vote.view, vote.digest
-            ) and all(map(self._is_authentic, message.proof))
+            votes = (vote, *message.proof)
+            has_quorum = decision.is_quorum(votes, decision.final_phase, vote.view, vote.digest)
+            return has_quorum and all(map(self._is_authentic, message.proof))
         return vote.phase is Phase.VIEW_CHANGE or not message.proof
 
     def _is_justified(self, proposal: VoteMessage) -> bool:
@@ -211,20 +227,22 @@ class VoteTally:
             self.quorum_view = ranked[decision.quorum - 1]
         if vote.view > self.honest_view + VIEWS_AHEAD_MAX:
             return False
-        first = self._slots.setdefault(vote.slot, {}).setdefault(vote.judge, vote)
+        slot = self._slots.setdefault(vote.slot, {})
+        first = slot.setdefault(vote.judge, vote)
         if first is not vote and first.contradicts(vote):
             evidence = Evidence(name, decision.judge_list.version, decision.id, first, vote)
             self.evidence.setdefault(name, evidence)
         return first is vote
 
     def _check_end(self, vote: SignedVote) -> None:
+        """Ends the decision if the vote's value has a quorum, or if no answer can still get one."""
         decision = self.decision
         equal = self.votes(decision.final_phase, vote.view, vote.digest)
         if len(equal) >= decision.quorum and vote.digest in self._values:
             self._decide(self._values[vote.digest], tuple(equal[: decision.quorum]))
         elif decision.mode == "equal":
             answers = self.votes(Phase.ANSWER, 0)
-            counts = Counter(one.digest for one in answers if one.digest != NO_VALUE)
+            counts = Counter(answer.digest for answer in answers if answer.digest != NO_VALUE)
             missing = len(decision.judges) - len(answers)
             if max(counts.values(), default=0) + missing < decision.quorum:
                 self.outcome = "no-agreement"

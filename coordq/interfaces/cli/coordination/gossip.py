@@ -92,7 +92,7 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
     from coordq.coordination.gossip.key_rotation import rotate_key
 
     own = _join(cli, seeds)
-    rotate_key(own, timeout_s=timeout, on_step=cli.print_note)
+    rotate_key(own, timeout_s=timeout, on_progress=cli.print_note)
     key_id = own.node.key_ids()[0]
     cli.print({"key_id": key_id}, f"all live members use only the new key, whose id is {key_id}")
 
