@@ -97,19 +97,29 @@ class AccessMiddleware:
         self._callers = {_digest(token): caller for token, caller in rules.tokens.items()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        app = self._app
+        refusal = None
         if scope["type"] == "http":
             headers = Headers(scope=scope)
-            kind, _, token = headers.get("authorization", "").partition(" ")
-            known = self._callers.get(_digest(token.strip())) if kind.lower() == "bearer" else None
-            caller = scope["coordq.caller"] = known if self._callers else LOCAL_CALLER
-            app = self._refusal(headers, caller) or app
-            if app is self._app and "transfer-encoding" in headers:
+            caller = self._authenticate(headers)
+            scope["coordq.caller"] = caller
+            refusal = self._refusal(headers, caller)
+            if refusal is None and "transfer-encoding" in headers:  # no header gives the size
                 receive, size = await _read_ahead(receive)
-                app = _too_large(size) or app
+                refusal = _too_large(size)
+        app = self._app if refusal is None else refusal
         await app(scope, receive, send)
 
+    def _authenticate(self, headers: Headers) -> Caller | None:
+        """Returns the owner of the bearer token, or None if it is missing or unknown."""
+        if not self._callers:
+            return LOCAL_CALLER
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            return None
+        return self._callers.get(_digest(token.strip()))
+
     def _refusal(self, headers: Headers, caller: Caller | None) -> Response | None:
+        """Returns the response that refuses a request, or None if the request may pass."""
         host = headers.get("host", "")
         origin = headers.get("origin")
         name = _host_name(f"//{host}")
@@ -138,7 +148,8 @@ async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
     body = bytearray()
     last = {"more_body": True}
     while last.get("more_body") and len(body) <= MAX_BODY_BYTES:
-        last = dict(message := await receive())
+        message = await receive()
+        last = dict(message)
         body += message.get("body", b"")
     unread = [{**last, "body": bytes(body)}]
 
@@ -191,13 +202,15 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
         ) from None
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each body waits for 40 ms
     address, port = listener.getsockname()[:2]
-    if not rules.tokens and (rules.allowed_hosts or not ip_address(address).is_loopback):
+    others_can_call = rules.allowed_hosts or not ip_address(address).is_loopback
+    if others_can_call and not rules.tokens:
         listener.close()
         raise InvalidSetting(
             "With this --host or --allow-host, other machines could call the server without a "
             "token. Give --token-file, or set COORDQ_TOKEN."
         )
-    return listener, f"http://{f'[{host}]' if ':' in host else host}:{port}"
+    url_host = f"[{host}]" if ":" in host else host
+    return listener, f"http://{url_host}:{port}"
 
 
 async def serve(

@@ -39,16 +39,26 @@ def name_jobs(client: Client, tasks: list[Task]) -> list[Task]:
     return listing.name_jobs(client.engine, tasks)
 
 
-def find_rq_job(client: Client, given: str, error: TaskNotFound) -> RQJob:
-    """The job with an id that no task has. Raises TaskNotFound: without RQ, `error`."""
+def find_rq_job(client: Client, job_id: str, error: TaskNotFound) -> RQJob:
+    """Looks an id up among RQ's jobs, after looking it up as a task has raised `error`.
+
+    Raises:
+        TaskNotFound: There is no such job either. This is `error` itself if the id is a flow's, or
+            if Redis has no data of RQ.
+    """
     engine = client.engine
     if "flow" in error.facts or not jobs.has_rq(engine):
         raise error
-    return jobs.find_job(engine, given)
+    return jobs.find_job(engine, job_id)
 
 
-def find_task_of_job(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
-    """The task to cancel, or else to retry, for an id that no task has. Raises also Conflict."""
-    job = find_rq_job(client, given, error)
+def find_task_of_job(client: Client, job_id: str, error: TaskNotFound, *, cancel: bool) -> str:
+    """Returns the id of the task by which one of RQ's jobs is cancelled, or else retried.
+
+    Raises:
+        TaskNotFound: As `find_rq_job` does.
+        Conflict: The job has no such task.
+    """
+    job = find_rq_job(client, job_id, error)
     choose = explain.task_to_cancel if cancel else explain.task_to_retry
     return choose(client.engine, job)

@@ -233,13 +233,12 @@ class GossipSubscription:
         if name not in _KINDS:
             return None
         member = _member(event.member)
+        kind = _KINDS[name]
         if name == "MemberUpdated":
             was_cut_off = "redis" in event.previous_meta
-            if member.cut_off and not was_cut_off:
-                return GossipEvent("member-cut-off", member)
-            if was_cut_off and not member.cut_off:
-                return GossipEvent("member-reconnected", member)
-        return GossipEvent(_KINDS[name], member)
+            if member.cut_off != was_cut_off:
+                kind = "member-cut-off" if member.cut_off else "member-reconnected"
+        return GossipEvent(kind, member)
 
 
 def _member(member: Any) -> GossipMember:

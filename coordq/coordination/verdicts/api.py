@@ -97,7 +97,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
     ) -> AsyncVerdictHandle:
         """Enqueues a task that judges decide, instead of one worker.
 
-        For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
+        For flows, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
         Args:
             task: The task that the judges run: its name, or its function. A function checks the
@@ -163,7 +163,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         quorum: Quorum | None = None,
         task_id: str | None = None,
     ) -> Verdict:
-        """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
+        """Checks that a verdict in JSON, as a flow or a spawned task gives it, answers a call.
 
         Args:
             task: The name of the task that the verdict must be for.

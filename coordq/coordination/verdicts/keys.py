@@ -9,7 +9,7 @@ def verdict_requests(root: str, group: str) -> str:
 
 
 def judge_stream(root: str, group: str, name: str) -> str:
-    """Returns the signed messages of one judge: STREAM, trimmed by age, expires; shard 0 only."""
+    """The signed messages of one judge: STREAM, trimmed by age, expires; shard 0 only."""
     return f"{root}judge-stream:{group}/{name}"
 
 
@@ -19,7 +19,7 @@ def verdict_decision(root: str, task_id: str, version: int) -> str:
 
 
 def verdict_dissent(root: str, decision_id: str) -> str:
-    """Returns all dissent of a decision that was recorded: STRING, JSON, expires; shard 0 only."""
+    """All dissent of a decision that was recorded: STRING, JSON, expires; shard 0 only."""
     return f"{root}verdict-dissent:{decision_id}"
 
 
@@ -29,5 +29,5 @@ def judge_records(root: str, group: str) -> str:
 
 
 def judge_evidence(root: str, group: str) -> str:
-    """Returns the latest evidence against each judge: HASH, expires; shard 0 only."""
+    """The latest evidence against each judge: HASH, expires; shard 0 only."""
     return f"{root}judge-evidence:{group}"

@@ -89,7 +89,7 @@ class Quorum:
     ) -> tuple[str, dict[str, Any]]:
         """Returns the name and the options of a task that asks this quorum for a verdict.
 
-        Use them for flow steps, schedules and `ctx.spawn`, with the arguments of the judges' task:
+        Use them for flows, schedules and `ctx.spawn`, with the arguments of the judges' task:
 
             name, options = Quorum().as_task("review", priority="high")
             flow.task(name, {"patch": "fix-7"}, key="review", **options)
@@ -210,7 +210,7 @@ class VerdictRequest:
 
     task: str
     arguments: bytes | None
-    """Canonical JSON. None: not known, because they are results of other steps of a flow."""
+    """Canonical JSON. None: not known, because they are results of other tasks of a flow."""
     quorum: Quorum
 
     @classmethod
@@ -220,7 +220,7 @@ class VerdictRequest:
         if args is None:
             return cls(task, None, quorum)
         # Judges get the header as an argument named HEADER. With one named FROM, `verdicts.get`
-        # would assume that the arguments came from other steps, and would not compare them.
+        # would assume that the arguments came from other tasks, and would not compare them.
         for name in (ambiguous_values.HEADER, FROM):
             if name in args:
                 raise InvalidArguments(

@@ -71,7 +71,7 @@ def create_app(
 class _ContextBuilder(DefaultServerCallContextBuilder):
     def build(self, request: Request) -> ServerCallContext:
         context = super().build(request)
-        context.state.update(agent=request.path_params["agent"], caller=_caller(request))
+        context.state.update(agent=request.path_params["agent"], caller=_require_caller(request))
         return context
 
 
@@ -85,12 +85,12 @@ class _Endpoints:
 
     async def index(self, request: Request) -> Response:
         """The URL of each agent, by its name."""
-        _caller(request)
+        _require_caller(request)
         return JSONResponse({name: _url(request, name) for name in await self._names()})
 
     async def card(self, request: Request) -> Response:
         """The card of an agent. At the root, that of the only agent."""
-        needs_token = _caller(request) is not LOCAL_CALLER
+        needs_token = _require_caller(request) is not LOCAL_CALLER
         name = request.path_params.get("agent")
         if name is None:
             names = await self._names()
@@ -103,7 +103,7 @@ class _Endpoints:
 
     async def call(self, request: Request) -> Response:
         """Answers a JSON-RPC request. It stops waiting for a task when the caller hangs up."""
-        _caller(request)
+        _require_caller(request)
         self._check_served(request.path_params["agent"])
         await request.body()
         async with asyncio.TaskGroup() as group:
@@ -124,7 +124,8 @@ class _Endpoints:
         return name
 
 
-def _caller(request: Request) -> Caller:
+def _require_caller(request: Request) -> Caller:
+    """Returns the caller that the middleware has accepted. Raises PermissionError without one."""
     caller = request.scope.get("coordq.caller")
     if not isinstance(caller, Caller):
         raise PermissionError

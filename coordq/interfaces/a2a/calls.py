@@ -51,17 +51,17 @@ def reserve_task(
             raise ValueError("the record of this message names no task")
         return task_id
 
-    repeat = digest(owner, message.message_id, message.context_id, skill, arguments)
+    dedup_key = digest(owner, message.message_id, message.context_id, skill, arguments)
     # Ordinary ids of one millisecond differ only in a counter, so a caller could guess others'.
     random_id = child_id(new_id(owner.shard), secrets.token_hex(16))
-    args = (digest(owner), repeat, random_id, message.context_id, KEEP_S * 1000)
+    args = (digest(owner), dedup_key, random_id, message.context_id, KEEP_S * 1000)
     return Call("a2a/reserve_task", owner.shard, args, read)
 
 
 def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:
     """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
-    repeat = digest(owner, message.message_id, message.task_id, value)
-    args = (message.task_id, repeat, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
+    dedup_key = digest(owner, message.message_id, message.task_id, value)
+    args = (message.task_id, dedup_key, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
     return Call("a2a/send_input", owner.shard, args, bool)
 
 
@@ -70,12 +70,13 @@ def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask
 
     def read(reply: Any) -> tuple[bytes, list[ListedTask]]:
         tasks = []
-        for *words, wait in reply[1:]:
+        next_cursor, *rows = reply
+        for *words, wait in rows:
             task_id, context, letter, version, since = (w.decode(errors="replace") for w in words)
             if is_id(task_id):
                 state = state_of(BY_LETTER[letter], int(version), parse_object(wait))
                 since_ms = int(since) or created_ms(task_id)
                 tasks.append(ListedTask(since_ms, task_id, context or task_id, state))
-        return reply[0], tasks
+        return next_cursor, tasks
 
     return Call("a2a/list_tasks", owner.shard, (digest(owner), cursor), read)

@@ -117,16 +117,18 @@ class AgentRequestHandler(RequestHandler):
             after = task_utils.decode_list_tasks_cursor(params.page_token)
             if params.page_token and not after:
                 raise a2a_errors.InvalidParamsError("The pageToken is not one of a previous page.")
-            found = await self._find(owner, params)
-            response = a2a.ListTasksResponse(page_size=size, total_size=len(found))
+            matches = await self._find(owner, params)
+            response = a2a.ListTasksResponse(page_size=size, total_size=len(matches))
             if after:
-                found = [one for one in found if _cursor(one).sort_key() < after.sort_key()]
-            if len(found) > size:
-                last = _cursor(found[size - 1])
+                matches = [
+                    listed for listed in matches if _cursor(listed).sort_key() < after.sort_key()
+                ]
+            if len(matches) > size:
+                last = _cursor(matches[size - 1])
                 response.next_page_token = task_utils.encode_list_tasks_cursor(last)
-            for one in found[:size]:
+            for listed in matches[:size]:
                 with suppress(TaskNotFound, UnrecognizedData):  # it has just expired, or is damaged
-                    task = await self._get(owner, one.id)
+                    task = await self._get(owner, listed.id)
                     task = task if params.include_artifacts else replace(task, result=None)
                     shown = await self._show(task)
                     response.tasks.append(task_utils.apply_history_length(shown, params))
@@ -179,12 +181,14 @@ class AgentRequestHandler(RequestHandler):
         arguments = model.read_arguments(message)
         if message.task_id:
             await self._send_input(owner, message, arguments)
-        task_id = message.task_id or await self._start(owner, params, arguments)
+            return await self._get(owner, message.task_id)
+        task_id = await self._start(owner, params, arguments)
         return await self._get(owner, task_id)
 
     async def _start(
         self, owner: Owner, params: a2a.SendMessageRequest, arguments: dict[str, Any]
     ) -> str:
+        """Enqueues the task of a message, and returns its id. A repeat gets the same task."""
         message = params.message
         agent = await self._client.agents.get(owner.agent)
         skill = model.choose_skill(agent, params)
@@ -221,7 +225,7 @@ class AgentRequestHandler(RequestHandler):
             )
 
     async def _get(self, owner: Owner, task_id: str) -> Task:
-        """Raises the same TaskNotFound for a task of somebody else as for none."""
+        """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
         if is_id(task_id) and shard_of(task_id) == owner.shard:
             task = await self._client.tasks.get(task_id, load_blobs=False)
             headers = task.spec.headers
@@ -230,6 +234,7 @@ class AgentRequestHandler(RequestHandler):
         raise task_not_found(task_id[:ID_MAX])
 
     async def _show(self, task: Task) -> a2a.Task:
+        """Converts a task for A2A, after reading its large values and what it waits for."""
         task = await blobs.load_task(self._client.engine, task)
         if task.state is not TaskState.SUSPENDED:
             return model.to_a2a(task, {})
@@ -258,13 +263,13 @@ class AgentRequestHandler(RequestHandler):
         cursor = None
         while cursor != b"0":
             cursor, page = await self._client.engine.run(calls.list_tasks(owner, cursor or b"0"))
-            tasks |= {one.id: one for one in page}
+            tasks |= {listed.id: listed for listed in page}
         return [
-            one
-            for one in sorted(tasks.values(), reverse=True)
-            if params.context_id in ("", one.context_id)
-            and params.status in (a2a.TaskState.TASK_STATE_UNSPECIFIED, one.state)
-            and one.since_ms >= params.status_timestamp_after.ToMilliseconds()
+            listed
+            for listed in sorted(tasks.values(), reverse=True)
+            if params.context_id in ("", listed.context_id)
+            and params.status in (a2a.TaskState.TASK_STATE_UNSPECIFIED, listed.state)
+            and listed.since_ms >= params.status_timestamp_after.ToMilliseconds()
         ]
 
 

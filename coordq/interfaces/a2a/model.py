@@ -39,7 +39,9 @@ _STATES: Final = {
 
 def skills_of(agent: AgentView) -> list[str]:
     """The agent's tasks. An external agent that names none claims tasks of any name."""
-    names = sorted(agent.tasks) or ([agent.name] if agent.state == EXTERNAL else [])
+    names = sorted(agent.tasks)
+    if not names and agent.state == EXTERNAL:
+        names = [agent.name]
     return [name for name in names if not name.startswith(RESERVED)]
 
 
@@ -120,9 +122,9 @@ def _as_data(value: Any, depth: int = 0) -> Any:
     if isinstance(value, dict | list) and depth == DATA_DEPTH_MAX:
         raise ValueError("too deep")
     if isinstance(value, dict):
-        return {key: _as_data(one, depth + 1) for key, one in value.items()}
+        return {key: _as_data(item, depth + 1) for key, item in value.items()}
     if isinstance(value, list):
-        return [_as_data(one, depth + 1) for one in value]
+        return [_as_data(item, depth + 1) for item in value]
     if isinstance(value, int | float) and abs(value) > EXACT_MAX:
         raise ValueError("too large")
     return int(value) if isinstance(value, float) and value.is_integer() else value
@@ -139,10 +141,10 @@ def _part(value: Any) -> a2a.Part:
 
 
 def state_of(state: TaskState, version: int, wait: Mapping[str, Any]) -> a2a.TaskState:
-    """The A2A state of a task. wait: what it waits for, if it is suspended."""
+    """The A2A state of a task. `wait` is what it waits for, if it is suspended."""
     if wait.get("kind") == "approval" or wait.get("name") == INPUT_SIGNAL:
         return a2a.TaskState.TASK_STATE_INPUT_REQUIRED
-    if version == 1:
+    if version == 1:  # unchanged since it was enqueued
         return a2a.TaskState.TASK_STATE_SUBMITTED
     return _STATES.get(state, a2a.TaskState.TASK_STATE_WORKING)
 
@@ -167,7 +169,8 @@ def to_a2a(task: Task, wait: Mapping[str, Any]) -> a2a.Task:
     shown = a2a.Task(id=task.id, context_id=ids["context_id"], metadata={"skill": task.name})
     shown.status.state = state_of(task.state, task.version, wait)
     shown.status.timestamp.FromMilliseconds(task.since_ms)
-    parts = [_part(text)] if (text := _status_text(task, wait)) else []
+    text = _status_text(task, wait)
+    parts = [_part(text)] if text else []
     if task.progress and not task.state.ended and not wait:
         parts.append(_part(task.progress))
     if parts:
@@ -177,8 +180,17 @@ def to_a2a(task: Task, wait: Mapping[str, Any]) -> a2a.Task:
     if task.result is not None:
         shown.artifacts.add(artifact_id="result", name="result", parts=[_part(task.result)])
     if task.args is not None:
-        data = dict(task.args)
-        parts = [_part(data.pop("text"))] if isinstance(data.get("text"), str) else []
-        parts += [_part(data)] if data or not parts else []
+        parts = _parts_of_arguments(task.args)
         shown.history.add(message_id=headers.get(MESSAGE_ID), role="ROLE_USER", parts=parts, **ids)
     return shown
+
+
+def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[a2a.Part]:
+    """Rebuilds the parts of the message that `read_arguments` has read."""
+    data = dict(arguments)
+    parts = []
+    if isinstance(data.get("text"), str):
+        parts.append(_part(data.pop("text")))
+    if data or not parts:  # a message needs at least one part
+        parts.append(_part(data))
+    return parts

@@ -35,9 +35,9 @@ def is_from_own_page(request: Request) -> bool:
         return False
     if "sec-fetch-site" in headers:
         return headers["sec-fetch-site"] == "same-origin"
-    return headers.get("origin", "").partition("://")[2] in {"", headers.get("host")} and (
-        headers.get("origin") != "null"
-    )
+    origin = headers.get("origin", "")
+    _, _, origin_host = origin.partition("://")
+    return origin != "null" and origin_host in {"", headers.get("host")}
 
 
 class TokenLogin:
@@ -48,6 +48,8 @@ class TokenLogin:
     """
 
     def __init__(self, tokens: Mapping[str, Caller], port: int) -> None:
+        # The inner digest is the cookie's value. The outer one keeps lookups from leaking it by
+        # their timing.
         self._callers = {_digest(_digest(token)): caller for token, caller in tokens.items()}
         self._cookie = f"coordq-dashboard-{port}"
 
@@ -69,7 +71,9 @@ class TokenLogin:
         if _digest(value) not in self._callers:
             return None
         url = request.url.remove_query_params("token")
-        target = "/" + url.path.lstrip("/\\") + (f"?{url.query}" if url.query else "")
+        target = "/" + url.path.lstrip("/\\")  # a browser would take //name for another host
+        if url.query:
+            target += f"?{url.query}"
         response = RedirectResponse(target, 303, SECURITY_HEADERS)
         is_secure = "https" in {url.scheme, request.headers.get("x-forwarded-proto")}
         response.set_cookie(self._cookie, value, httponly=True, samesite="lax", secure=is_secure)

@@ -107,16 +107,22 @@ class _Dashboard:
         return Visit(self._client, self._cache, prefix, path, params, can_write, caller.name)
 
     async def show(self, page: Page, request: Request) -> Response:
-        """Sends a whole page, or only its content when the page asks for an update."""
-        known = request.headers.get("x-coordq-version")
+        """Sends a whole page, or only its content when an open page asks for an update.
+
+        An open page sends the version of the content that it shows. The status 204 tells it to keep
+        that content: nothing has changed, or Redis has not answered.
+        """
+        shown_version = request.headers.get("x-coordq-version")
         if (visit := await self._visit(request)) is None:
             prefix = request.scope.get("root_path", "")
             by_token = "coordq.caller" in request.scope
             return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
         key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write)
-        asked = replace(visit, user="")
-        future = self._cache.get(key, partial(_load, page, asked), page.keep_s, self._threads)
-        is_whole = known is None and page.template is not None
+        shared_visit = replace(visit, user="")  # other users get the same content
+        future = self._cache.get(
+            key, partial(_load, page, shared_visit), page.keep_s, self._threads
+        )
+        is_whole = shown_version is None and page.template is not None
         patience_s = FIRST_BYTE_S if is_whole else ANSWER_S
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.wrap_future(future), patience_s)
@@ -128,13 +134,13 @@ class _Dashboard:
             return _html(text, content.status if content else 200)
         if content is None or content.status == _STATUS[RedisUnreachable]:
             state = "unreachable" if content else "slow"
-            status = 503 if known is None else 204
+            status = 503 if shown_version is None else 204
             return Response(None, status, SECURITY_HEADERS | {"X-Coordq-Redis": state})
-        if content.version == known:
+        if content.version == shown_version:
             return Response(None, 204, SECURITY_HEADERS)
         return Response(
             content.text.encode(errors="backslashreplace"),
-            content.status if known is None else 200,
+            content.status if shown_version is None else 200,
             SECURITY_HEADERS | {"X-Coordq-Version": content.version},
             "text/html" if page.template else "application/json",
         )
@@ -166,7 +172,9 @@ def _load(page: Page, visit: Visit) -> _Content:
         if not is_ours:
             _log.exception("The page %r could not be shown.", visit.path)
         context = {"error": str(error) if is_ours else "The dashboard's log says what went wrong."}
-        text = page.template and _render("error.html", visit=visit, status=status, **context)
+        text = None
+        if page.template:
+            text = _render("error.html", visit=visit, status=status, **context)
     text = json_text(context) if text is None else text
     return _Content(text, status, digest(text))
 

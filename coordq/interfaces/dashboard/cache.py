@@ -29,7 +29,8 @@ class ReadCache:
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, _SharedRead] = {}
-        self._lock, self._places = Lock(), Semaphore(PENDING_MAX)
+        self._lock = Lock()
+        self._places = Semaphore(PENDING_MAX)
 
     def get(
         self, key: Hashable, read: Callable[[], T], keep_s: float, executor: Executor | None = None
@@ -42,7 +43,11 @@ class ReadCache:
         """
         with self._lock:
             now = monotonic()
-            self._entries = {at: one for at, one in self._entries.items() if one.expires_at > now}
+            self._entries = {
+                read_key: shared
+                for read_key, shared in self._entries.items()
+                if shared.expires_at > now
+            }
             if key in self._entries:
                 return self._entries[key].future
             entry = _SharedRead()

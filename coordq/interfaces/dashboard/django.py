@@ -51,12 +51,15 @@ def dashboard_urls(
     @csrf_exempt  # the dashboard has its own check
     def view(request: HttpRequest, page_path: str = "", **_: object) -> HttpResponse:
         scope = _scope(request, page_path)
-        user = authorize(request)
-        scope["coordq.user"] = async_to_sync(_awaited)(user) if inspect.isawaitable(user) else user
-        if isinstance(scope["coordq.user"], HttpResponse):
-            if not {"Hx-Request", "X-Coordq-Version"} & set(request.headers):
-                return scope["coordq.user"]
-            scope["coordq.user"] = None  # an open page must not take a login form for its update
+        user: object = authorize(request)
+        if inspect.isawaitable(user):
+            user = async_to_sync(_awaited)(user)
+        if isinstance(user, HttpResponse):
+            is_from_open_page = {"Hx-Request", "X-Coordq-Version"} & set(request.headers)
+            if not is_from_open_page:
+                return user
+            user = None  # an open page must not take a login form for its update
+        scope["coordq.user"] = user
         try:
             app = app_for(client())
         except RedisUnreachable as error:

@@ -62,8 +62,8 @@ class Visit:
 
     def url(self, path: str | None = None, /, **query: object) -> Markup:
         """Returns a link to a path; without one, to this page with some parameters changed."""
-        given = query if path else {**self.params, **query}
-        text = urlencode({name: value for name, value in given.items() if value}, errors="replace")
+        params = query if path else {**self.params, **query}
+        text = urlencode({name: value for name, value in params.items() if value}, errors="replace")
         return escape(quote(self.prefix + (path or self.path)) + (f"?{text}" if text else ""))
 
     def matches(self, *texts: object) -> bool:
@@ -93,7 +93,8 @@ class Visit:
 
     def slice(self, rows: Sequence[T], parameter: str = "start") -> Slice[T]:
         """Returns the rows from the position that a parameter gives."""
-        start = min(self._start(parameter), max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE)
+        last_page_start = max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE
+        start = min(self._start(parameter), last_page_start)
         return Slice(rows[start : start + PAGE_SIZE], start, len(rows), parameter)
 
     def slice_of(self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:

@@ -43,7 +43,8 @@ async def agent_register(
     interests: Annotated[str, "A sentence by which others can find you."] = "",
 ) -> Answer:
     """Join the fleet, in order to claim tasks and receive messages. Repeat it to change this."""
-    if not (name := ctx.agent_name(agent)) or ":" in name:  # a claim would refuse the colon
+    name = ctx.agent_name(agent)
+    if not name or ":" in name:  # a claim would refuse the colon
         raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
     await ctx.client.agents.register(
         name,
@@ -68,20 +69,24 @@ async def agent_list(
     limit: Annotated[int, Field(ge=1, le=100)] = 20,
 ) -> Answer:
     """List the agents that are online, with their capabilities, tasks and queues."""
-    found = await ctx.client.agents.find(text=query, limit=limit + 1)
-    served = {one.name: one.info.get("queues", ()) for one in await ctx.client.workers.list()}
+    matches = await ctx.client.agents.find(text=query, limit=limit + 1)
+    queues_of = {
+        worker.name: worker.info.get("queues", ()) for worker in await ctx.client.workers.list()
+    }
     agents = [
         without_empty(
-            name=one.name,
-            role=one.role,
-            capabilities=sorted(one.capabilities),
-            tasks=sorted(one.tasks),
-            queues=sorted({queue for worker in one.workers for queue in served.get(worker, ())}),
-            interests=one.interests,
+            name=agent.name,
+            role=agent.role,
+            capabilities=sorted(agent.capabilities),
+            tasks=sorted(agent.tasks),
+            queues=sorted(
+                {queue for worker in agent.workers for queue in queues_of.get(worker, ())}
+            ),
+            interests=agent.interests,
         )
-        for one in found[:limit]
+        for agent in matches[:limit]
     ]
-    return {"agents": agents, "has_more": len(found) > limit}
+    return {"agents": agents, "has_more": len(matches) > limit}
 
 
 async def task_claim(
@@ -125,9 +130,11 @@ async def task_claim(
         await task.release()
         return {"claimed": False}
     # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
-    if session and (held := [one for one in session.claims.values() if one.me == me.name]):
+    claims = session.claims.values() if session else ()
+    held = [claim for claim in claims if claim.me == me.name]
+    if held:
         answer["unfinished"] = [
-            {"token": one.token, "name": one.name, "args": one.args} for one in held
+            {"token": claim.token, "name": claim.name, "args": claim.args} for claim in held
         ]
     if task is None:
         return {"claimed": False, **answer}
@@ -148,10 +155,12 @@ async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
+    """Returns the task of a claim token. A named caller may use only its own claims."""
     return await ctx.client.tasks.claimed(token, me="" if ctx.caller.is_shared else ctx.caller.name)
 
 
 def _ended(ctx: ToolContext, token: str, state: str) -> Answer:
+    """Forgets a claim that has ended, and returns the answer for the agent."""
     if ctx.session:
         ctx.session.claims.pop(token, None)
     return {"state": state}
@@ -175,15 +184,16 @@ async def task_progress(
     with suppress(AgentNotFound, Refused):  # the claim does not depend on the registry
         await ctx.client.agents.heartbeat(task.me)
     hints = [
-        {"id": one.id, "content": shortened(one.content, TEXT_CHARS, "memory_search")}
-        for one in solutions
+        {"id": solution.id, "content": shortened(solution.content, TEXT_CHARS, "memory_search")}
+        for solution in solutions
     ]
     return {"state": "running", **without_empty(solutions=hints)}
 
 
 async def task_finish(ctx: ToolContext, *, token: ClaimToken, result: JSONValue = None) -> Answer:
     """End a claimed task with its result. Repeating the call has no second effect."""
-    await (await _claimed(ctx, token)).finish(result)
+    task = await _claimed(ctx, token)
+    await task.finish(result)
     return _ended(ctx, token, "succeeded")
 
 
@@ -196,12 +206,15 @@ async def task_fail(
     release: Annotated[bool, "Only give it back for another agent. No attempt is used."] = False,
 ) -> Answer:
     """Fail a claimed task, which is tried again while it has attempts left; or give it back."""
-    if release == bool(error) or (release and not retry):
+    is_failure = error and not release
+    is_release = release and retry and not error
+    if not (is_failure or is_release):
         raise InvalidArguments("task_fail: give an `error`, or release=true and nothing else.")
+    task = await _claimed(ctx, token)
     if release:
-        await (await _claimed(ctx, token)).release()
+        await task.release()
         return _ended(ctx, token, "released")
-    is_retried = await (await _claimed(ctx, token)).fail(error, retry=retry)
+    is_retried = await task.fail(error, retry=retry)
     return _ended(ctx, token, "retrying" if is_retried else "failed")
 
 
@@ -232,17 +245,22 @@ async def message_read(
     me = await ctx.registered(agent)
     mailbox = ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit)
     await ctx.after_answer.enter_async_context(mailbox)
-    found = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
+    deliveries = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
     if ctx.cancelled.is_set():  # closing gives the messages back
         return {"messages": []}
-    ctx.after_answer.push_async_callback(mailbox.ack_many, found)
+    ctx.after_answer.push_async_callback(mailbox.ack_many, deliveries)
     text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
-    for one in (one for one in found if one.message.reply_to):
-        ctx.after_answer.push_async_callback(one.reply_error, "no-handler", text, sender=me.name)
+    for delivery in deliveries:
+        if delivery.message.reply_to:
+            ctx.after_answer.push_async_callback(
+                delivery.reply_error, "no-handler", text, sender=me.name
+            )
     messages = [
-        without_empty(sender=one.message.sender, kind=one.message.kind, channel=one.topic)
-        | {"body": one.body}
-        for one in found
+        without_empty(
+            sender=delivery.message.sender, kind=delivery.message.kind, channel=delivery.topic
+        )
+        | {"body": delivery.body}
+        for delivery in deliveries
     ]
     return {"messages": messages}
 

@@ -110,9 +110,9 @@ class ToolContext:
         """Calls `take` with short waits, until it has something, or the time or the call ends."""
         deadline = monotonic() + wait_s
         while True:
-            found = await take(min(POLL_S, max(0, deadline - monotonic())))
-            if found or monotonic() >= deadline or self.cancelled.is_set():
-                return found
+            taken = await take(min(POLL_S, max(0, deadline - monotonic())))
+            if taken or monotonic() >= deadline or self.cancelled.is_set():
+                return taken
 
     @property
     def lease_s(self) -> float:

@@ -78,10 +78,10 @@ async def memory_search(
     agent: AgentName = "",
 ) -> Answer:
     """Search the memory that all agents share. The best match comes first."""
-    found = await _memory(ctx, agent).search(
+    entries = await _memory(ctx, agent).search(
         query, type, tags, min_importance, scope or None, limit, count_use=ctx.caller.can_write
     )
-    return {"entries": [_describe(entry, max_chars) for entry in found]}
+    return {"entries": [_describe(entry, max_chars) for entry in entries]}
 
 
 async def memory_create_refinement_trace(
@@ -113,21 +113,21 @@ async def memory_search_expert_consensus(
     max_chars: MaxChars = 1000,
 ) -> Answer:
     """Search decisions that several agents voted on, with the votes, rationale and dissent."""
-    found = await _memory(ctx, "").search_consensus(
+    matches = await _memory(ctx, "").search_consensus(
         query, min_agreement, tags, limit, count_use=ctx.caller.can_write
     )
     decisions = [
         without_empty(
-            id=one.entry.id,
-            decision=shortened(one.decision, max_chars),
-            rationale=shortened(one.rationale, max_chars),
-            agreement=round(one.agreement, 3),
-            votes_for=one.votes_for,
-            votes_against=one.votes_against,
-            participants=[vote.agent for vote in one.votes],
-            dissent={vote.agent: shortened(vote.reason, max_chars) for vote in one.dissent},
+            id=match.entry.id,
+            decision=shortened(match.decision, max_chars),
+            rationale=shortened(match.rationale, max_chars),
+            agreement=round(match.agreement, 3),
+            votes_for=match.votes_for,
+            votes_against=match.votes_against,
+            participants=[vote.agent for vote in match.votes],
+            dissent={vote.agent: shortened(vote.reason, max_chars) for vote in match.dissent},
         )
-        for one in found
+        for match in matches
     ]
     return {"decisions": decisions}
 

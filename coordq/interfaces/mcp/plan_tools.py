@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 CONFLICTS_SHOWN: Final = 5
 REASONS_SHOWN: Final = 5
 OUTCOME_CHARS: Final = 2000
-_SUMMARY: Final = ("id", "title", "status", "assignee", "after")
+_CONFLICT_FIELDS: Final = ("kind", "item", "field", "other", "kept", "lost", "lost_by")
+_SUMMARY_FIELDS: Final = ("id", "title", "status", "assignee", "after")
 
 
 async def plan_show(
@@ -46,7 +47,7 @@ async def plan_show(
 ) -> Answer:
     """Show the items of a shared plan, their status, and the latest conflicts between edits."""
     if not plan:
-        return {"plans": [one.name for one in await ctx.client.plans.list()]}
+        return {"plans": [summary.name for summary in await ctx.client.plans.list()]}
     async with await ctx.client.plans.open(plan, me="mcp", create=False) as replica:
         if item:
             return without_empty(
@@ -54,16 +55,18 @@ async def plan_show(
             )
         items = replica.items()
         conflicts = await replica.conflicts()
-        chosen = [one for one in items if status in {"", one.status}]
-        return without_empty(
-            counts=dict(Counter(one.status for one in items)),
-            next_offset=offset + limit if len(chosen) > offset + limit else None,
+        chosen = [entry for entry in items if status in {"", entry.status}]
+        end = offset + limit
+        answer = without_empty(
+            counts=dict(Counter(entry.status for entry in items)),
+            next_offset=end if len(chosen) > end else None,
             conflicts=[
-                without_empty(kind=one.kind, item=one.item, field=one.field, other=one.other)
-                | without_empty(kept=one.kept, lost=one.lost, lost_by=one.lost_by)
-                for one in conflicts[-CONFLICTS_SHOWN:]
+                without_empty(**{name: getattr(conflict, name) for name in _CONFLICT_FIELDS})
+                for conflict in conflicts[-CONFLICTS_SHOWN:]
             ],
-        ) | {"items": [_summary(one) for one in chosen[offset : offset + limit]]}
+        )
+        answer["items"] = [_summary(entry) for entry in chosen[offset:end]]
+        return answer
 
 
 async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
@@ -77,7 +80,7 @@ async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
 
 
 def _summary(item: PlanItem) -> Answer:
-    return without_empty(**{name: getattr(item, name) for name in _SUMMARY})
+    return without_empty(**{name: getattr(item, name) for name in _SUMMARY_FIELDS})
 
 
 async def plan_edit(
@@ -102,7 +105,8 @@ async def plan_edit(
     try:
         replica = await ctx.client.plans.open(plan, me=me, create=False)
     except NotFound:
-        draft = PlanView(Replica(me=me, peer=1, now_ms=int))  # a wrong edit creates no plan
+        # The edit is tried on a local draft first, so that a wrong edit creates no plan.
+        draft = PlanView(Replica(me=me, peer=1, now_ms=lambda: 0))
         _check_after(draft, items)
         draft.update(items)
         replica = await ctx.client.plans.open(plan, me=me)
@@ -119,11 +123,12 @@ async def plan_edit(
         refused = {}
         for name in start:
             try:
-                if (one := replica[name]).status in ENDED_STATUSES:
-                    raise Conflict(f"Item {name!r} is {one.status}. To repeat it, set it to todo.")
-                needs_ttl = one.task and "result_ttl" not in one.options
+                item = replica[name]
+                if item.status in ENDED_STATUSES:
+                    raise Conflict(f"Item {name!r} is {item.status}. To repeat it, set it to todo.")
+                needs_ttl = item.task and "result_ttl" not in item.options
                 options: Answer = {"result_ttl": RESULT_TTL_S} if needs_ttl else {}
-                started[name] = (await replica.start(one, **options)).id
+                started[name] = (await replica.start(item, **options)).id
             except CoordqError as error:  # the edits and the other starts stay
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
@@ -131,10 +136,12 @@ async def plan_edit(
 
 def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) -> None:
     """Refuses an edit after which an item would wait for one that does not exist."""
-    left = [name for name in dict.fromkeys([*plan.ids(), *items]) if items.get(name, 1) is not None]
+    removed = {name for name, fields in items.items() if fields is None}
+    left = [name for name in dict.fromkeys([*plan.ids(), *items]) if name not in removed]
     known = set(left)
     for name in left:
-        kept = [one for one in plan[name].after if one in items] if name in plan else []
+        # Of an unchanged `after`, only the items that this edit touches are checked.
+        kept = [earlier for earlier in plan[name].after if earlier in items] if name in plan else []
         after = (items.get(name) or {}).get("after", kept)
         for other in after if isinstance(after, list) else [after]:
             if isinstance(other, str) and other not in known:
@@ -149,15 +156,17 @@ def _new_statuses_of_started_items(plan: AsyncPlan, items: Mapping[str, Any]) ->
     """The new statuses of items that have a run. Raises Conflict if such a run has not ended."""
     statuses = {}
     for name, fields in items.items():
-        if (one := plan.get(name)) and one.run and fields and "status" in fields:
-            if fields["status"] == one.status:
-                continue
-            if one.status not in ENDED_STATUSES:
-                raise Conflict(
-                    f"Item {name!r} is {one.status}, and gets its status from task {one.run}. End "
-                    "that with task_finish, task_fail or task_cancel. Nothing was changed."
-                )
-            statuses[name] = fields["status"]
+        item = plan.get(name)
+        if not item or not item.run or not fields:
+            continue
+        if fields.get("status", item.status) == item.status:
+            continue
+        if item.status not in ENDED_STATUSES:
+            raise Conflict(
+                f"Item {name!r} is {item.status}, and gets its status from task {item.run}. End "
+                "that with task_finish, task_fail or task_cancel. Nothing was changed."
+            )
+        statuses[name] = fields["status"]
     return statuses
 
 
@@ -166,8 +175,9 @@ async def claim_item(
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims an item, or the next one that fits. Returns its task, and what to tell the agent."""
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
-        found = item and find_obstacle(replica, item, (me.role, me.capabilities))
-        if found and "after" not in found.facts:  # there, the plan's own error names a cycle
+        obstacle = find_obstacle(replica, item, (me.role, me.capabilities)) if item else None
+        # An item that waits for others is left to `replica.claim`, whose error can name a cycle.
+        if obstacle and "after" not in obstacle.facts:
             raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
 
         async def claim(pause_s: float) -> AsyncClaimedTask | None:
@@ -178,17 +188,18 @@ async def claim_item(
             return task
 
         if task := await ctx.wait_for(claim, wait):
-            one = replica[task.args["item"]]
-            fields = without_empty(**one.to_dict() | dict.fromkeys(("status", "assignee", "run")))
-            earlier = filter(None, map(replica.get, one.after))
-            outcomes = {each.id: await _outcome(ctx, each) for each in earlier}
+            claimed = replica[task.args["item"]]
+            hidden = {"status": None, "assignee": None, "run": None}
+            fields = without_empty(**claimed.to_dict() | hidden)
+            earlier = filter(None, map(replica.get, claimed.after))
+            outcomes = {entry.id: await _outcome(ctx, entry) for entry in earlier}
             return task, without_empty(item=fields, earlier_items=outcomes)
-        left = [one.id for one in replica if one.status not in {"done", "cancelled"}]
+        left = [entry.id for entry in replica if entry.status not in {"done", "cancelled"}]
         left.sort(key=lambda name: bool(waits_for(replica, name)))  # the causes first
         shown = [item] if item else left[:REASONS_SHOWN]
         return None, without_empty(
             note="No item is free for you now." if left else "No item is left to do.",
-            counts=dict(Counter(one.status for one in replica)),
+            counts=dict(Counter(entry.status for entry in replica)),
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
 
@@ -196,14 +207,14 @@ async def claim_item(
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Says why an agent did not get an item."""
     item = plan[name]
-    found = find_obstacle(plan, name, (me.role, me.capabilities))
+    obstacle = find_obstacle(plan, name, (me.role, me.capabilities))
     if item.run and item.status in {"running", "blocked"}:
         return f"{item.assignee or 'A worker'} has it."
-    if item.run and item.status == "queued" and not isinstance(found, Conflict):
+    if item.run and item.status == "queued" and not isinstance(obstacle, Conflict):
         return f"It waits for a retry or a worker. Ask task_why about {item.run}."
-    if found and item.status not in ENDED_STATUSES:
+    if obstacle and item.status not in ENDED_STATUSES:
         has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
-        return found.message if isinstance(found, Conflict) else has_task
+        return obstacle.message if isinstance(obstacle, Conflict) else has_task
     return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
 
 

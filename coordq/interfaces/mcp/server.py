@@ -67,7 +67,8 @@ class ToolServer:
         self._client: AsyncClient | None = None
         self._connecting = asyncio.Lock()
         self._session: StdioSession | None = None
-        self._calls, self._after_answers = BackgroundTasks(), BackgroundTasks()
+        self._calls = BackgroundTasks()
+        self._after_answers = BackgroundTasks()
         self._server: Server[Any] = Server(
             "coordq",
             version=coordq.__version__,
@@ -89,7 +90,7 @@ class ToolServer:
             return self._client
 
     async def run_stdio(self, agent: str) -> None:
-        """Serves one client until its end. agent: the name for calls that give none."""
+        """Serves one client until it ends. `agent` is the name for calls that give none."""
         self._session = StdioSession(agent)
         async with stdio_server() as (reader, writer):
             await self._server.run(reader, writer, self._server.create_initialization_options())
@@ -123,7 +124,9 @@ class ToolServer:
     async def _call_tool(
         self, request: ServerRequestContext[Any], params: types.CallToolRequestParams
     ) -> types.CallToolResult:
-        if (tool := TOOLS.get(name := params.name)) is None:
+        name = params.name
+        tool = TOOLS.get(name)
+        if tool is None:
             hint = did_you_mean(name, TOOLS) or "."
             raise MCPError(types.INVALID_PARAMS, f"There is no tool {name!r:.60}{hint}")
         caller = self._caller(request)
@@ -145,28 +148,30 @@ class ToolServer:
     async def _cancel(
         self, request: ServerRequestContext[Any], params: types.CancelledNotificationParams
     ) -> None:
-        """Over HTTP, older clients cancel with a request of its own, which the SDK ignores.
+        """Handles the separate request with which older clients cancel a call over HTTP.
 
-        Clients that share a token may use the same id. Their calls then only return early.
+        The SDK ignores that request. Clients that share a token may use the same request id, in
+        which case all their calls with that id return early.
         """
         for cancelled, call in self._open.items():
             if call == (self._caller(request).name, params.request_id):
                 cancelled.set()
 
     async def _run(
-        self, tool: Tool, given: dict[str, Any], caller: Caller, cancelled: asyncio.Event
+        self, tool: Tool, raw_arguments: dict[str, Any], caller: Caller, cancelled: asyncio.Event
     ) -> types.CallToolResult:
+        """Runs a tool, and turns any error into an answer that the model can read."""
         after_answer = AsyncExitStack()
         try:
-            arguments = tool.check(given)
+            arguments = tool.check(raw_arguments)
             ctx = ToolContext(await self.client(), caller, self._session, cancelled, after_answer)
             answer = await tool.function(ctx, **arguments)
-            _log_call(tool, caller, given | answer, "ok")
+            _log_call(tool, caller, raw_arguments | answer, "ok")
             return _result(answer)
         except CoordqError as error:
-            _log_call(tool, caller, given, error.code)
+            _log_call(tool, caller, raw_arguments, error.code)
             if self._session and isinstance(error, StaleClaim | TaskCancelled):
-                self._session.claims.pop(given.get("token", ""), None)
+                self._session.claims.pop(raw_arguments.get("token", ""), None)
             return _error(error.code, error.message + _HINTS.get(error.code, ""))
         except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
             _log.exception("the tool %s failed", tool.definition.name)

@@ -50,10 +50,12 @@ class Tool:
         self.function = function
         self.writes = effect != "reads"
         hints = get_type_hints(function, include_extras=True)
-        fields: dict[str, Any] = {
-            name: (_described(hints[name]), ... if one.default is one.empty else one.default)
-            for name, one in list(inspect.signature(function).parameters.items())[1:]
-        }
+        _context, *parameters = inspect.signature(function).parameters.values()
+        fields: dict[str, Any] = {}
+        for parameter in parameters:
+            is_required = parameter.default is parameter.empty
+            default = ... if is_required else parameter.default  # as pydantic marks it
+            fields[parameter.name] = (_described(hints[parameter.name]), default)
         self._arguments = create_model(function.__name__, __config__=_CONFIG, **fields)
         schema = self._arguments.model_json_schema(schema_generator=_SchemaWithoutTitles)
         del schema["title"]
@@ -68,10 +70,10 @@ class Tool:
             ),
         )
 
-    def check(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def check(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments for the function. Raises InvalidArguments."""
         known = self.definition.input_schema["properties"]
-        values = dict(given)
+        values = dict(arguments)
         for name in values.keys() & known.keys():
             if values[name] is None and "default" in known[name]:
                 del values[name]  # some models write null for what they leave out
@@ -81,15 +83,19 @@ class Tool:
         try:
             return dict(self._arguments.model_validate(values))
         except ValidationError as error:
-            problems = [
-                f"there is no argument {name!r:.60}{did_you_mean(str(name), known)}"
-                if (name := one["loc"][0]) not in known
-                else f"{'.'.join(map(str, one['loc'])):.100}: {one['msg']}"
-                for one in error.errors()[:5]
-            ]
+            problems = [_describe_problem(problem, known) for problem in error.errors()[:5]]
             raise InvalidArguments(
                 f"{self.definition.name}: {'; '.join(problems)}. Correct the call."
             ) from None
+
+
+def _describe_problem(problem: Mapping[str, Any], known: Mapping[str, Any]) -> str:
+    """Describes one of pydantic's errors. `known` has the tool's arguments, by name."""
+    name = problem["loc"][0]
+    if name not in known:
+        return f"there is no argument {name!r:.60}{did_you_mean(str(name), known)}"
+    path = ".".join(map(str, problem["loc"]))
+    return f"{path:.100}: {problem['msg']}"
 
 
 def _described(hint: Any) -> Any:
@@ -102,12 +108,15 @@ def _described(hint: Any) -> Any:
 def shortened(value: Any, max_chars: int, tool: str = "") -> Any:
     """Returns a value, or the start of its text and a note if it is longer than `max_chars`.
 
-    tool: the tool that shows all of it, if that is not the one that was called.
+    `tool` names the tool that shows the whole value, if that is not the one that was called.
     """
     text = value if isinstance(value, str) else json.dumps(plain(value), ensure_ascii=False)
     if len(text) <= max_chars:
         return value
-    return f"{text[:max_chars]}... [cut: {tool and f'{tool} with '}max_chars={len(text)} shows all]"
+    remedy = f"max_chars={len(text)}"
+    if tool:
+        remedy = f"{tool} with {remedy}"
+    return f"{text[:max_chars]}... [cut: {remedy} shows all]"
 
 
 def without_empty(**fields: Any) -> Answer:

@@ -29,7 +29,13 @@ _log = logging.getLogger("coordq")
 
 
 class MetricsExporter:
-    """Answers scrapes. role, status: as those of `HealthServer`."""
+    """Answers scrapes. Only the leader and `coordq metrics` report on the whole fleet.
+
+    Args:
+        engine: The engine of the process, whose address is used.
+        role: "worker", "supervisor" or "metrics".
+        status: Returns the status of the process, as for `HealthServer`.
+    """
 
     def __init__(
         self, engine: AsyncEngine, role: str, status: Callable[[], dict[str, Any]]
@@ -63,8 +69,13 @@ class MetricsExporter:
         return await asyncio.to_thread(_render, samples) if is_up else _render(samples)
 
     async def redis_answers(self) -> bool:
-        """Pings Redis. A late ping is shared: each would leave a thread that asks a sentinel."""
-        for shard in range(self._engine.shards if self._engine.address.kind == "cluster" else 1):
+        """Returns whether each server answers a ping in time.
+
+        A ping that is still under way is awaited again instead of repeated, since each new one
+        could leave another thread waiting for a Sentinel.
+        """
+        is_cluster = self._engine.address.kind == "cluster"
+        for shard in range(self._engine.shards if is_cluster else 1):
             ping = self._pings.get(shard)
             if ping is None or ping.done():
                 ping = self._pings[shard] = self._background.start(self._ping(shard))
@@ -108,7 +119,7 @@ class MetricsExporter:
             yield defined.WORKER_MEMORY, (), status["memory_bytes"]
 
     async def _fleet_samples(self) -> list[Sample]:
-        """Scrapes that come during a reading share it."""
+        """Returns the fleet's samples. Scrapes that arrive during a reading share its result."""
         asked_at = clock.monotonic()
         deadline = asyncio.get_running_loop().time() + READ_S
         async with self._reading:
@@ -161,11 +172,11 @@ class LabelLimit:
     def apply(self, samples: Sequence[Sample]) -> list[Sample]:
         """Returns the samples of one scrape, with at most LABEL_VALUES_MAX values of a label."""
         kept = _busiest(samples)
-        found: list[Sample] = []
+        own_series: list[Sample] = []
         shared: dict[tuple[Metric, Labels], float] = {}
         for metric, labels, value in samples:
             if not labels or labels[0] in kept[metric.labels[0]]:
-                found.append((metric, labels, value))
+                own_series.append((metric, labels, value))
                 continue
             key = metric, (OTHER, *labels[1:])
             if metric.kind == "counter":
@@ -179,9 +190,13 @@ class LabelLimit:
                 shared[key] = shared.get(key, 0) + value
         # Forget the names that are gone, but not those of a collector that has failed.
         read = {metric for metric, _, _ in samples}
-        self._last = {key: value for key, value in self._last.items() if key[0] not in read}
+        self._last = {
+            (metric, labels): value
+            for (metric, labels), value in self._last.items()
+            if metric not in read
+        }
         self._last.update(((metric, labels), value) for metric, labels, value in samples)
-        return found + [(*key, value) for key, value in (shared | self._shared_totals).items()]
+        return own_series + [(*key, value) for key, value in (shared | self._shared_totals).items()]
 
 
 def _busiest(samples: Sequence[Sample]) -> dict[str, set[str]]:
@@ -190,7 +205,8 @@ def _busiest(samples: Sequence[Sample]) -> dict[str, set[str]]:
     for metric, labels, value in samples:
         if labels:
             amount = int(value) if metric.kind == "counter" else 0
-            totals.setdefault(metric.labels[0], Counter())[labels[0]] += amount
+            by_value = totals.setdefault(metric.labels[0], Counter())
+            by_value[labels[0]] += amount
     return {
         label: {value for value, _ in counts.most_common(LABEL_VALUES_MAX)}
         for label, counts in totals.items()

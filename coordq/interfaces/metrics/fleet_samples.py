@@ -71,7 +71,10 @@ class FleetReader:
 
     async def _on_each_shard(self, command: str, key: Callable[[str], str], *args: Any) -> Any:
         execute = self._engine.execute
-        return [await execute(at, command, key(root), *args) for at, root in enumerate(self._roots)]
+        return [
+            await execute(shard, command, key(root), *args)
+            for shard, root in enumerate(self._roots)
+        ]
 
     async def _hash(self, key: Callable[[str], str], shard: int = 0) -> dict[str, bytes]:
         return await scan_pairs(self._engine, shard, "HSCAN", key(self._roots[shard]))
@@ -117,7 +120,8 @@ class FleetReader:
     async def _read_schedules(self) -> AsyncIterator[Sample]:
         firsts = await self._on_each_shard("ZRANGE", keys.schedules, 0, 0, "WITHSCORES")
         now_ms = await self._now_ms()
-        due_ms = min([now_ms, *(float(first[1]) for first in firsts if first)])
+        due_times = [float(score) for _, score in filter(None, firsts)]
+        due_ms = min([now_ms, *due_times])
         yield defined.SCHEDULE_DELAY, (), (now_ms - due_ms) / 1000
 
     async def _read_bus(self) -> AsyncIterator[Sample]:
@@ -126,9 +130,9 @@ class FleetReader:
         for shard, root in enumerate(self._roots):
             # By name, since the order of the index changes with each message.
             names = await scan_pairs(self._engine, shard, "ZSCAN", bus_keys.channels(root))
-            for some in chunks(sorted(names), PAGE):
-                found = await self._engine.run(list_channels(shard, *some))
-                channels |= {channel.name: channel for channel in found}
+            for page in chunks(sorted(names), PAGE):
+                views = await self._engine.run(list_channels(shard, *page))
+                channels |= {channel.name: channel for channel in views}
         for name, channel in channels.items():
             yield defined.PUBLISHED, (name,), channel.published
             yield defined.HANDLED, (name,), channel.handled
@@ -140,8 +144,8 @@ class FleetReader:
     async def _read_breakers(self) -> AsyncIterator[Sample]:
         subjects = await scan_pairs(self._engine, 0, "ZSCAN", keys.breakers(self._roots[0]))
         states: Counter[str] = Counter()
-        for some in chunks(sorted(filter(NAME.match, subjects)), PAGE):
-            states.update((await read_states(self._engine, some)).values())
+        for page in chunks(sorted(filter(NAME.match, subjects)), PAGE):
+            states.update((await read_states(self._engine, page)).values())
         for state in _BREAKER_EVENTS:
             yield defined.BREAKERS, (state,), states[state]
 
@@ -154,7 +158,8 @@ class FleetReader:
         online = {str(agent.get("name")) for agent in hosted if isinstance(agent, dict)}
         now_ms = await self._now_ms()
         for name, entry in (await self._hash(agent_keys.external_agents)).items():
-            if count_or_zero(entry.partition(b" ")[0]) > now_ms:
+            online_until_ms = count_or_zero(entry.partition(b" ")[0])
+            if online_until_ms > now_ms:
                 online.add(name)
         registered = await self._engine.execute(0, "HLEN", agent_keys.agents(self._roots[0]))
         yield defined.AGENTS, ("online",), len(online)
@@ -195,7 +200,8 @@ class FleetReader:
 
         entries: Counter[str] = Counter()
         for field, amount in (await self._hash(memory_counts)).items():
-            entries[field.rpartition(" ")[2]] += count_or_zero(amount)
+            _, _, tier = field.rpartition(" ")
+            entries[tier] += count_or_zero(amount)
         for tier in ("hot", "warm", "cold"):
             yield defined.MEMORY_ENTRIES, (tier,), entries[tier]
 

@@ -38,9 +38,11 @@ class GossipAPI:
     """
 
     def __init__(self, redis: RedisURL, seeds: str | None = None) -> None:
-        given = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
+        configured = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
         self._member = ClientMember(
-            lambda: LocalMember.join_as_client(redis.namespace, given, lambda: read_seeds(redis))
+            lambda: LocalMember.join_as_client(
+                redis.namespace, configured, lambda: read_seeds(redis)
+            )
         )
 
     @classmethod

@@ -16,12 +16,14 @@ from coordq.engine.sync_engine import Engine
 def find_seeds(engine: Engine, *, limit: int = 1000) -> dict[str, str]:
     """Gossip addresses by name, of the `limit` supervisors and workers that Redis heard last."""
     root = keys.root(engine.namespace, 0)
-    found = {}
+    addresses = {}
     for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):
         listed = engine.execute(0, "ZREVRANGE", index(root), 0, limit - 1)
         for names in chunks([name.decode(errors="replace") for name in listed], 100):
             infos = engine.execute(0, "MGET", *(key_of(root, name) for name in names))
             for name, info in zip(names, infos, strict=True):
-                with suppress(*READ_ERRORS):
-                    (found[name],) = parse_seeds(read_json(info or b"{}")["gossip"])
-    return found
+                with suppress(*READ_ERRORS):  # also skips a process that does not gossip
+                    advertised = read_json(info or b"{}")["gossip"]
+                    (address,) = parse_seeds(advertised)
+                    addresses[name] = address
+    return addresses

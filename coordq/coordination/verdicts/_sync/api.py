@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
 
 LIST_VALID_S: Final = 1.0
-_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
+_OPTIONS_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
 """Options of a task function that are about one run of it, and not about a decision."""
 
 
@@ -53,7 +53,9 @@ class VerdictHandle(TaskHandle[Verdict]):
     def __init__(
         self, task: TaskHandle[Any], verdicts: VerdictsAPI, request: VerdictRequest
     ) -> None:
-        self._tasks, self.id, self.created = task._tasks, task.id, task.created  # noqa: SLF001 - the same handle
+        self._tasks = task._tasks  # noqa: SLF001 - the same handle
+        self.id = task.id
+        self.created = task.created
         self._verdicts = verdicts
         self._request = request
 
@@ -94,7 +96,7 @@ class VerdictsAPI(APIBase):
     ) -> VerdictHandle:
         """Enqueues a task that judges decide, instead of one worker.
 
-        For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
+        For flows, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
         Args:
             task: The task that the judges run: its name, or its function. A function checks the
@@ -114,8 +116,9 @@ class VerdictsAPI(APIBase):
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
         if hasattr(task, "schedule_item"):
-            _, args, own = task.schedule_item({} if args is None else args)
-            options = {key: own[key] for key in own if key not in _OF_ONE_RUN} | options
+            _, args, declared = task.schedule_item({} if args is None else args)
+            inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
+            options = inherited | options
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = self.trusted_list(quorum.group)
@@ -138,6 +141,7 @@ class VerdictsAPI(APIBase):
         """
         task = (self._engine.run(queries.get_task(task_id))).task
         task = blobs.load_task(self._engine, task)
+        # Arguments that are results of other tasks of a flow are not stored with this task.
         has_inputs = task.spec.flow and FROM in (task.args or ())
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:
@@ -158,7 +162,7 @@ class VerdictsAPI(APIBase):
         quorum: Quorum | None = None,
         task_id: str | None = None,
     ) -> Verdict:
-        """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
+        """Checks that a verdict in JSON, as a flow or a spawned task gives it, answers a call.
 
         Args:
             task: The name of the task that the verdict must be for.
@@ -183,7 +187,7 @@ class VerdictsAPI(APIBase):
         """Returns the latest verified proof against each judge, for `client.judges.exclude`."""
         judge_list = self.trusted_list(group)
         key = verdict_keys.judge_evidence(self._root, group)
-        found = []
+        verified = []
         for stored in self._engine.execute(0, "HVALS", key):
             try:
                 evidence = Evidence.decode(stored)
@@ -193,8 +197,8 @@ class VerdictsAPI(APIBase):
                     raise
                 log_unreadable("evidence in group", group, error)
             else:
-                found.append(evidence)
-        return sorted(found, key=lambda evidence: evidence.judge)
+                verified.append(evidence)
+        return sorted(verified, key=lambda evidence: evidence.judge)
 
     def trusted_list(self, group: str = "default", *, fresh: bool = False) -> JudgeList:
         """Returns the list of judges that certificates are checked against, at most 1 s old."""

@@ -294,7 +294,7 @@ class AsyncJudgesAPI:
         return stored
 
     def _remember(self, path: str, judge_list: JudgeList) -> JudgeList:
-        """Keeps the newest version seen, so that `_check` notices a rollback. Returns its input."""
+        """Keeps the newest version so that `_check` notices a rollback. Returns the list."""
         newest = self._latest.get((path, judge_list.group))
         if newest is None or newest.version <= judge_list.version:
             self._latest[path, judge_list.group] = judge_list

@@ -10,30 +10,34 @@ from coordq.interfaces.dashboard.pictures import draw_topology
 
 def _registry(visit: Visit) -> Context:
     known = visit.shared(visit.client.agents.list)
-    found = [
-        one for one in known if visit.matches(one.name, one.role, *one.capabilities, *one.tasks)
+    matching = [
+        agent
+        for agent in known
+        if visit.matches(agent.name, agent.role, *agent.capabilities, *agent.tasks)
     ]
-    return {"agents": visit.slice(found)}
+    return {"agents": visit.slice(matching)}
 
 
 def _topology(visit: Visit) -> Context:
     version = visit.shared(visit.client.topology.get)
     if (topology := version.topology) is None:
         return {"version": version}
-    states = {one.name: one.state for one in visit.shared(visit.client.agents.list)}
+    states = {agent.name: agent.state for agent in visit.shared(visit.client.agents.list)}
     members = visit.slice(topology.members)
     peers: dict[str, list[str]] = {name: [] for name in members.rows}
-    for one, other in () if topology.kind == "mesh" else topology.all_links():
-        peers.get(one, []).append(other)
-        if not topology.one_way:
-            peers.get(other, []).append(one)
+    links = () if topology.kind == "mesh" else topology.all_links()  # a mesh links all pairs
+    for source, target in links:
+        if source in peers:
+            peers[source].append(target)
+        if target in peers and not topology.one_way:
+            peers[target].append(source)
     drawn = {"picture": draw_topology(topology, states), "states": states}
     return drawn | {"version": version, "members": members, "peers": peers}
 
 
 def _breakers(visit: Visit) -> Context:
-    found = visit.shared(visit.client.breakers.list)
-    ordered = sorted(found, key=lambda one: (one.state == "closed", one.subject))
+    breakers = visit.shared(visit.client.breakers.list)
+    ordered = sorted(breakers, key=lambda breaker: (breaker.state == "closed", breaker.subject))
     return {"breakers": visit.slice(ordered)}
 
 

@@ -30,21 +30,22 @@ def _find(visit: Visit) -> Context:
     letters = visit.client.dead_letters
     filters = _filters(visit)
     groups = letters.groups(**filters)
-    found = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
+    context = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
     if "group" not in filters:
-        return found
+        return context
     page = letters.list(**filters, **paging(visit))
-    return found | task_list(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
+    return context | task_list(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
 
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:
+    """Counts the matching dead letters, and asks whether to requeue or delete just those."""
     filters = until_now(visit, _filters(visit))
     groups = visit.client.dead_letters.groups(**filters)
     amount = pluralize(sum(group.count for group in groups), "dead letter")
     errors = join_names(list(dict.fromkeys(group.type for group in groups)))
     text = f"They failed with {errors}. {text}" if groups else "None of them is left."
     label = f"{verb} {amount}"
-    return Question(f"{label}?", text, label, fixed_times(filters), verb == "Delete")
+    return Question(f"{label}?", text, label, fixed_times(filters), is_destructive=verb == "Delete")
 
 
 def _requeue(visit: Visit) -> str:

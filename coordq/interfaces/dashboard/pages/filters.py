@@ -16,11 +16,14 @@ SCANNED_MAX: Final = 10_000
 """How many tasks one page looks at before it offers to search further."""
 
 
-def read_filters(params: Params, *more: str) -> dict[str, Any]:
+def read_filters(params: Params, *extra_names: str) -> dict[str, Any]:
     """Returns the filters that are set, as the client's methods take them."""
-    names = ("queue", "name", "tenant", "since", "until", *more)
-    given = {name: text for name in names if (text := params[name].strip())}
-    return given | {name: _parse_time(given[name]) for name in ("since", "until") if name in given}
+    names = ("queue", "name", "tenant", "since", "until", *extra_names)
+    filters: dict[str, Any] = {}
+    for name in names:
+        if text := params[name].strip():
+            filters[name] = _parse_time(text) if name in ("since", "until") else text
+    return filters
 
 
 def paging(visit: Visit) -> dict[str, Any]:
@@ -44,7 +47,8 @@ def until_now(visit: Visit, filters: dict[str, Any]) -> dict[str, Any]:
     """Returns filters that leave out what is added from now on, by the slowest clock of Redis."""
     engine = visit.client.engine
     clocks = (engine.execute(shard, "TIME") for shard in range(engine.shards))
-    now = datetime.fromtimestamp(min(int(s) + int(us) / 1e6 for s, us in clocks), UTC)
+    now_s = min(int(seconds) + int(microseconds) / 1e6 for seconds, microseconds in clocks)
+    now = datetime.fromtimestamp(now_s, UTC)
     return filters | {"until": min(filters.get("until", now), now)}
 
 

@@ -22,32 +22,42 @@ def _overview(visit: Visit) -> Context:
     client = visit.client
     minutes = 24 * 60 if visit.params["range"] == "day" else 60
     stats = visit.shared(stats_with_jobs, client)
-    waiting = [one for one in stats.queues if one.ready or one.paused or one.max_backlog]
+    waiting = [queue for queue in stats.queues if queue.ready or queue.paused or queue.max_backlog]
     waiting.sort(key=lambda queue: -(queue.oldest_ready_ms or 0))
+    # Without workers, any ready task needs attention.
     slow_ms = SLOW_MS if stats.workers else 0
     periods = chunks(visit.shared(client.queues.history, minutes), minutes // BARS)
     return {
         "stats": stats,
         "paused": [queue for queue in waiting if queue.paused],
         "full": [queue for queue in waiting if queue.is_full],
-        "slow": [one for one in waiting if not one.paused and (one.oldest_ready_ms or 0) > slow_ms],
-        "limits": [one for one in visit.shared(client.limits.list) if one.waiting],
+        "slow": [
+            queue
+            for queue in waiting
+            if not queue.paused and (queue.oldest_ready_ms or 0) > slow_ms
+        ],
+        "limits": [limit for limit in visit.shared(client.limits.list) if limit.waiting],
         "fleet": visit.shared(client.fleet.status),
         "approvals": visit.shared(client.tasks.approvals),
-        "breakers": [one for one in visit.shared(client.breakers.list) if one.state == "open"],
-        "schedules": [one for one in visit.shared(client.schedules.list) if one.problem],
+        "breakers": [
+            breaker for breaker in visit.shared(client.breakers.list) if breaker.state == "open"
+        ],
+        "schedules": [
+            schedule for schedule in visit.shared(client.schedules.list) if schedule.problem
+        ],
         "flows": visit.shared(client.flows.list, limit=LATEST_FLOWS),
         "bars": [_bar(period) for period in periods],
     }
 
 
 def _bar(period: Sequence[MinuteCounts]) -> Context:
-    started = sum(one.started for one in period)
-    waited_ms = sum((one.wait_ms or 0) * one.started for one in period)
+    """Adds up some minutes for one bar of the charts."""
+    started = sum(minute.started for minute in period)
+    waited_ms = sum((minute.wait_ms or 0) * minute.started for minute in period)
     return {
         "start_ms": period[0].start_ms,
-        "succeeded": sum(one.succeeded for one in period),
-        "failed": sum(one.failed for one in period),
+        "succeeded": sum(minute.succeeded for minute in period),
+        "failed": sum(minute.failed for minute in period),
         "started": started,
         "waited_ms": waited_ms,
         "wait_ms": waited_ms / max(1, started),

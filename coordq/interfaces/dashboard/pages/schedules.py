@@ -10,10 +10,10 @@ from coordq.work.schedules.operations import NO_SUPERVISOR
 
 def _schedules(visit: Visit) -> Context:
     views = visit.shared(visit.client.schedules.list)
-    found = [one for one in views if visit.matches(one.name, one.schedule.task)]
-    found.sort(key=lambda view: not view.problem)
+    matching = [view for view in views if visit.matches(view.name, view.schedule.task)]
+    matching.sort(key=lambda view: not view.problem)  # those with a problem first
     notice = NO_SUPERVISOR if any(view.warning == NO_SUPERVISOR for view in views) else ""
-    return {"schedules": visit.slice(found), "notice": notice}
+    return {"schedules": visit.slice(matching), "notice": notice}
 
 
 def _pause(visit: Visit) -> str:

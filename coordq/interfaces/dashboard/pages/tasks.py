@@ -60,8 +60,9 @@ def _oldest(visit: Visit, queue: str) -> Context:
     tasks = visit.client.tasks
     with suppress(NotFound):
         task_id = visit.client.queues.get(queue).oldest_ready_id
-        if task_id and (task := tasks.get(task_id, load_blobs=False)).state == "ready":
-            return {"task": task, "why": tasks.why(task_id)}
+        task = tasks.get(task_id, load_blobs=False) if task_id else None
+        if task and task.state == "ready":
+            return {"task": task, "why": tasks.why(task.id)}
     return {}
 
 
@@ -91,10 +92,10 @@ def _timeline(visit: Visit, task: Task) -> Context:
     tasks = visit.client.tasks
     rows = [
         _Span(
-            step.key + (f" #{step.occurrence}" if step.occurrence > 1 else ""),
-            (step.ended_ms or task.created_ms) - step.duration_ms,
-            step.duration_ms,
-            step.cost,
+            key=step.key + (f" #{step.occurrence}" if step.occurrence > 1 else ""),
+            start_ms=(step.ended_ms or task.created_ms) - step.duration_ms,
+            duration_ms=step.duration_ms,
+            cost=step.cost,
             step=step,
         )
         for step in tasks.steps(task.id, load_blobs=False)
@@ -120,7 +121,8 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
     except TaskNotFound:
         return _Span(key)
     starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
-    starts += [child.fence / 1000] if child.fence else []  # a fence is the time of a claim
+    if child.fence:
+        starts.append(child.fence / 1000)  # a fence is the time of a claim, in microseconds
     start_ms = min(starts, default=0)
     end_ms = child.since_ms if child.state.ended else redis_now_ms()
     took_ms = max(0, end_ms - start_ms) if starts else 0
@@ -182,10 +184,10 @@ def _retry(visit: Visit) -> str:
 def _ask_cancel_many(visit: Visit) -> Question:
     filters = until_now(visit, read_filters(visit.params, "state"))
     wanted = filters.pop("state", None)
-    states = [one for one in TaskState if not one.ended and wanted in {None, one}]
-    found = [visit.client.tasks.count(state=one, **filters) for one in states]
-    amount = "" if all(one.exact for one in found) else "at least "
-    amount += pluralize(sum(one.count for one in found), "task")
+    states = [state for state in TaskState if not state.ended and wanted in {None, state}]
+    counts = [visit.client.tasks.count(state=state, **filters) for state in states]
+    amount = "" if all(counted.exact for counted in counts) else "at least "
+    amount += pluralize(sum(counted.count for counted in counts), "task")
     text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."
     return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
 

@@ -12,20 +12,23 @@ VERSIONS: Final = ("version", "code_version")
 
 def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
-    infos = {one.name: one.info for one in visit.shared(visit.client.workers.list)}
-    found = []
+    infos = {worker.name: worker.info for worker in visit.shared(visit.client.workers.list)}
+    rows = []
     for worker in fleet.least_healthy_first():
         info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
         texts = (info.get(name, "") for name in ("host", "queues", *VERSIONS))
         if visit.matches(worker.name, *texts) and visit.params["zone"].strip() in {"", worker.zone}:
-            found.append((worker, info))
-    versions = Counter(tuple(str(one.get(key, "")) for key in VERSIONS) for one in infos.values())
-    zones = sorted(fleet.zones.items(), key=lambda zone: set(zone[1]) == {"healthy"})
-    load = {key: sum(one.get(key, 0) for one in infos.values()) for key in ("running", "slots")}
+            rows.append((worker, info))
+    versions = Counter(tuple(str(info.get(key, "")) for key in VERSIONS) for info in infos.values())
+    is_healthy = {zone: set(states) == {"healthy"} for zone, states in fleet.zones.items()}
+    zones = [
+        (zone, fleet.zones[zone]) for zone in sorted(is_healthy, key=lambda zone: is_healthy[zone])
+    ]
+    load = {key: sum(info.get(key, 0) for info in infos.values()) for key in ("running", "slots")}
     return {
         "fleet": fleet,
         "load": load,
-        "workers": visit.slice(found),
+        "workers": visit.slice(rows),
         "zones": visit.slice(zones, "zones"),
         "versions": visit.slice(versions.most_common(), "versions"),
     }

@@ -80,19 +80,20 @@ class JudgesAPI:
         register = _register(group)
         known = self._latest.get((path, group))  # before the read, which another may overtake
         if path:
-            found: JudgeList | None = run_in_thread(lambda: read_judge_list(path))
+            stored: JudgeList | None = run_in_thread(lambda: read_judge_list(path))
         else:
             with _needing_etcd():
-                found = _decode((self._registry.get(register, stale=stale)).value)
-            if stale and known and (found is None or found.version < known.version):
-                found = known
-            if found and not (known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")):
+                stored = _decode((self._registry.get(register, stale=stale)).value)
+            if stale and known and (stored is None or stored.version < known.version):
+                stored = known
+            knows_operator = known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")
+            if stored and not knows_operator:
                 raise InvalidSetting(
                     "Whoever can write to the consensus store can put a list of judges there. Set "
                     "COORDQ_OPERATOR_PUBLIC_KEY to what `coordq judges key operator.key --show` "
                     "prints for the operator."
                 )
-        return self._remember(path, self._check(found, group, known, operator_public_key))
+        return self._remember(path, self._check(stored, group, known, operator_public_key))
 
     def create(
         self,
@@ -118,14 +119,14 @@ class JudgesAPI:
             operator, namespace=self._namespace, group=group, faults=faults, work_bits=work_bits
         )
 
-        def keep_or_create(found: JudgeList | None) -> JudgeList:
+        def keep_or_create(stored: JudgeList | None) -> JudgeList:
             for name in ("operator_public_key", "faults", "work_bits"):
-                if found and getattr(found, name) != getattr(new, name):
+                if stored and getattr(stored, name) != getattr(new, name):
                     raise Conflict(
-                        f"There is a list of judges already, with {name}={getattr(found, name)}. "
+                        f"There is a list of judges already, with {name}={getattr(stored, name)}. "
                         "Create another group."
                     )
-            return self._check(found or new, group, None)
+            return self._check(stored or new, group, None)
 
         return self._commit(_path(file), group, keep_or_create)
 
@@ -156,7 +157,10 @@ class JudgesAPI:
         """
         judge = JudgeInfo(name, public_key, owner, role, model)
         return self._change(
-            key, group, file, lambda old, by: old.admit(judge, by, proof_of_work=proof_of_work)
+            key,
+            group,
+            file,
+            lambda old, operator: old.admit(judge, operator, proof_of_work=proof_of_work),
         )
 
     def exclude(
@@ -178,7 +182,7 @@ class JudgesAPI:
                 f"{evidence!r:.60} is not Evidence. Without any, use `remove`.",
                 code="invalid-evidence",
             )
-        return self._change(key, group, file, lambda old, by: old.exclude(evidence, by))
+        return self._change(key, group, file, lambda old, operator: old.exclude(evidence, operator))
 
     def readmit(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
@@ -188,7 +192,7 @@ class JudgesAPI:
         Raises:
             NotFound: There is no such judge (`judge-not-found`).
         """
-        return self._change(key, group, file, lambda old, by: old.readmit(name, by))
+        return self._change(key, group, file, lambda old, operator: old.readmit(name, operator))
 
     def remove(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
@@ -199,7 +203,7 @@ class JudgesAPI:
             NotFound: There is no such judge (`judge-not-found`).
             Refused: Too few judges would be left (`too-few-judges`).
         """
-        return self._change(key, group, file, lambda old, by: old.remove(name, by))
+        return self._change(key, group, file, lambda old, operator: old.remove(name, operator))
 
     def replace_key(
         self,
@@ -215,7 +219,9 @@ class JudgesAPI:
         Raises:
             NotFound: There is no such judge (`judge-not-found`).
         """
-        return self._change(key, group, file, lambda old, by: old.replace_key(name, public_key, by))
+        return self._change(
+            key, group, file, lambda old, operator: old.replace_key(name, public_key, operator)
+        )
 
     def _change(
         self,
@@ -224,12 +230,13 @@ class JudgesAPI:
         file: str | Path | None,
         change: Callable[[JudgeList, SigningKey], JudgeList],
     ) -> JudgeList:
+        """Calls `change` with the verified list and the operator's key, and stores the result."""
         path = _path(file)
         operator = run_in_thread(lambda: read_key(key))
         known = self._latest.get((path, check_name("group", group)))
 
-        def change_as_operator(found: JudgeList | None) -> JudgeList:
-            old = self._check(found, group, known)
+        def change_as_operator(stored: JudgeList | None) -> JudgeList:
+            old = self._check(stored, group, known)
             old.check_operator(operator)  # also if nothing changes: the result is trusted
             return change(old, operator)
 
@@ -238,6 +245,7 @@ class JudgesAPI:
     def _commit(
         self, path: str, group: str, change: Callable[[JudgeList | None], JudgeList]
     ) -> JudgeList:
+        """Changes the list atomically: in the file `path`, or in etcd if `path` is empty."""
         if path:
             changed = run_in_thread(lambda: change_judge_list(path, change))
             return self._remember(path, changed)
@@ -249,19 +257,20 @@ class JudgesAPI:
 
     def _check(
         self,
-        found: JudgeList | None,
+        stored: JudgeList | None,
         group: str,
         known: JudgeList | None,
         operator_public_key: str | None = None,
     ) -> JudgeList:
-        if found is None:
+        """Returns the stored list, unless it is missing, foreign, forged or older than `known`."""
+        if stored is None:
             raise NotFound(
                 f"The group {group!r} has no list of judges. `coordq judges create` makes one.",
                 code="judge-not-found",
             )
-        if (found.namespace, found.group) != (self._namespace, group):
+        if (stored.namespace, stored.group) != (self._namespace, group):
             raise InvalidInput(
-                f"The list of judges is for the group {found.group!r} in {found.namespace!r}, not "
+                f"The list of judges is for the group {stored.group!r} in {stored.namespace!r}, not "
                 f"for {group!r} in {self._namespace!r}. Name its group and namespace.",
                 code="invalid-judge-list",
             )
@@ -272,15 +281,17 @@ class JudgesAPI:
         )
         if trusted is not None:
             check_public_key(trusted, of="the operator")
-            found.check_signature(trusted)
+            stored.check_signature(trusted)
         if known:
-            found.check_follows(known)
-        return found
+            stored.check_follows(known)
+        return stored
 
-    def _remember(self, path: str, found: JudgeList) -> JudgeList:
-        if self._latest.get((path, found.group), found).version <= found.version:
-            self._latest[path, found.group] = found
-        return found
+    def _remember(self, path: str, judge_list: JudgeList) -> JudgeList:
+        """Keeps the newest version so that `_check` notices a rollback. Returns the list."""
+        newest = self._latest.get((path, judge_list.group))
+        if newest is None or newest.version <= judge_list.version:
+            self._latest[path, judge_list.group] = judge_list
+        return judge_list
 
 
 def _path(file: str | Path | None) -> str:
