@@ -24,7 +24,7 @@ DRAIN_S: Final = 5.0
 
 @contextmanager
 def running(command: list[str], environment: dict[str, str]) -> Iterator[Process]:
-    """A process of coordq that ends with the block."""
+    """Runs a command of coordq in a process that ends with the block."""
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", "coordq", *command],
         env=environment,
@@ -53,11 +53,11 @@ def running_dashboard(
     for port in ([], ["--port", "0"]):
         with running(["dashboard", "--json", *options, *port], environment) as process:
             assert process.stdout is not None
-            for said in map(parse_object, process.stdout):
-                if "url" in said:
-                    yield process, said["url"]
+            for output in map(parse_object, process.stdout):
+                if "url" in output:
+                    yield process, output["url"]
                     return
-                reason = said.get("error", {}).get("message", reason)
+                reason = output.get("error", {}).get("message", reason)
             process.stdout.close()
     yield None, reason
 
@@ -71,6 +71,7 @@ def relay(process: Process, print_line: Callable[[str], None]) -> None:
 
 
 def _end(process: Process) -> None:
+    """Ends a process: a first SIGTERM drains it, a second interrupts it, then SIGKILL follows."""
     for number, timeout_s in ((signal.SIGTERM, DRAIN_S + 1), (signal.SIGTERM, 3.0)):
         with suppress(ProcessLookupError):
             process.send_signal(number)

@@ -45,8 +45,8 @@ def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Functio
     """Several options and arguments as one decorator; the help shows them in this order."""
 
     def decorate(function: Function) -> Function:
-        for one in reversed(options):
-            function = one(function)
+        for decorator in reversed(options):
+            function = decorator(function)
         return function
 
     return decorate
@@ -55,10 +55,13 @@ def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Functio
 def option(
     spec: str, text: str = "", *, choices: Sequence[str] = (), **attributes: Any
 ) -> Callable[[Function], Function]:
-    """An option: `option("--queue -q NAME", "Only tasks of this queue.")`.
+    """Returns the decorator of an option: `option("--queue -q NAME", "Only this queue.")`.
 
-    spec: its names, and a placeholder for its value. text: for the help. choices: allowed values.
-    attributes: as for click.option.
+    Args:
+        spec: The names of the option, and then a placeholder for its value.
+        text: The help text.
+        choices: The allowed values.
+        **attributes: Passed on to `click.option`.
     """
     names = [word for word in spec.split() if word.startswith("-")]
     metavar = spec.split()[len(names) :]
@@ -92,10 +95,8 @@ class CLICommand(click.Command):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples, and the variable of one option."""
         super().format_epilog(ctx, formatter)
-        example = next(
-            (one for one in self.params if isinstance(one, click.Option) and _has_variable(one)),
-            None,
-        )
+        options = (param for param in self.params if isinstance(param, click.Option))
+        example = next(filter(_has_variable, options), None)
         if example is not None and ctx.auto_envvar_prefix:
             variable = f"{ctx.auto_envvar_prefix}_{(example.name or '').upper()}"
             formatter.write_paragraph()
@@ -148,14 +149,16 @@ def all_commands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
         assert command is not None
         yield name, command
         if isinstance(command, click.Group):
-            yield from ((f"{name} {path}", one) for path, one in all_commands(command))
+            yield from (
+                (f"{name} {path}", subcommand) for path, subcommand in all_commands(command)
+            )
 
 
 class CommandSpec(NamedTuple):
     """A command of a lazy group."""
 
     module: str
-    """Relative to `coordq.interfaces.cli`."""
+    """Relative to `coordq.interfaces.cli`. It defines the command `a-b` as `a_b_command`."""
     help: str
     """The first paragraph of its docstring."""
 
@@ -170,7 +173,7 @@ class LazyGroup(CLIGroup):
     def __init__(self, *args: Any, sections: Sections, **attributes: Any) -> None:
         super().__init__(*args, **attributes)
         self.sections = sections
-        self.specs = {name: one for specs in sections.values() for name, one in specs.items()}
+        self.specs = {name: spec for specs in sections.values() for name, spec in specs.items()}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """The names in the order of the help."""

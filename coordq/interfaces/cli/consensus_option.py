@@ -54,17 +54,22 @@ def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None)
     set_last_resort()
     redis = parse(cli.url, namespace=cli.namespace)
     top = ConsensusAPI(configured_consensus_url(cli.consensus), redis, request_seconds(timeout))
-    found: ConsensusGroup = click.get_current_context().with_resource(top)
-    for name in () if group is None else group.split("/"):
-        found = found.group(name)
-    return found
+    selected: ConsensusGroup = click.get_current_context().with_resource(top)
+    if group is not None:
+        for name in group.split("/"):
+            selected = selected.group(name)
+    return selected
 
 
 def export_consensus_url(cli: GlobalOptions, in_file: str | None = None) -> str | None:
-    """Checks the address of the store, and hands it to child processes, outside their arguments.
+    """Checks the store's address, and passes it to child processes in the environment.
 
-    in_file: that of a fleet file, which only --consensus overrides. Raises InvalidInput
-    (invalid-url).
+    Args:
+        cli: The global options.
+        in_file: The address in a fleet file, which only --consensus overrides.
+
+    Raises:
+        InvalidInput: The address is not valid (`invalid-url`).
     """
     url = in_file if cli.consensus is None and in_file is not None else consensus_url(cli)
     if url is not None:

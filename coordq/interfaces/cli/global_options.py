@@ -80,7 +80,7 @@ class GlobalOptions:
             print_fields(to_fields(value))
 
     def print_table(self, items: Sequence[T], columns: Columns[T], *, empty: str) -> None:
-        """Print a list: as JSON with --json, or else as a table. empty: shown for no rows."""
+        """Print a list as JSON with --json, or else as a table, or `empty` if it has no rows."""
         if self.json:
             print_json(items)
         else:

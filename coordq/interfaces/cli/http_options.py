@@ -42,7 +42,8 @@ def access_rules(token_file: Path | None, allow_host: tuple[str, ...]) -> Access
     from coordq.interfaces.http_server import MIN_TOKEN_LENGTH, AccessRules, Caller, read_tokens
 
     tokens = read_tokens(token_file) if token_file else {}
-    if (token := (settings.get("TOKEN") or "").strip()) or settings.is_empty("TOKEN"):
+    token = (settings.get("TOKEN") or "").strip()
+    if token or settings.is_empty("TOKEN"):  # an empty variable must not turn the check off
         if len(token) < MIN_TOKEN_LENGTH:
             raise InvalidSetting(
                 f"COORDQ_TOKEN needs at least {MIN_TOKEN_LENGTH} characters. "

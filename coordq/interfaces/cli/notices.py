@@ -45,7 +45,8 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
             pause_s = min(pause_s * 1.5, CHECK_MAX_S)
             with suppress(CoordqError):  # the wait itself reports it
                 reason = explain(client, subject)
-                if reason and (kind := _AMOUNTS.sub("", reason)) != last and not done.is_set():
+                kind = _AMOUNTS.sub("", reason)  # a changed number is no new reason
+                if reason and kind != last and not done.is_set():
                     last = kind
                     print_text(f"coordq: waiting for {subject}: {reason}", err=True)
 
@@ -61,7 +62,8 @@ def why_task_waits(client: Client, task_id: str) -> str:
     """Returns why a task is not running; "" if it runs or has ended."""
     task = client.tasks.get(task_id, load_blobs=False)
     runs = task.state == "running" and (task.lease_left_ms or 0) > 0
-    if task.state.ended or (runs and not (task.name == VERDICT and task.progress)):
+    waits_for_judges = task.name == VERDICT and task.progress
+    if task.state.ended or (runs and not waits_for_judges):
         return ""
     return client.tasks.why(task_id)
 
@@ -77,7 +79,7 @@ def why_flow_waits(client: Client, flow_id: str) -> str:
 
 
 def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> None:
-    """Says so if a decimal number, such as 0.50, was sent as text. key: the name of an argument."""
+    """Warns if a decimal number, such as 0.50, was sent as text. `key` names the argument."""
     if cli.json or key.endswith(":"):
         return
     if text and _DECIMAL.fullmatch(text) and parse_value(text) == text:

@@ -36,10 +36,10 @@ class ParsedType(Type):
 
 def _duration(text: str) -> float:
     """A duration such as 5m, in seconds."""
-    found = parse_duration(text)
-    if found is None:
+    seconds = parse_duration(text)
+    if seconds is None:
         raise click.BadParameter(f"{text!r} is not a duration: use 90, 90s, 5m, 2h or 1d.")
-    return found
+    return seconds
 
 
 def _durations(text: str) -> tuple[float, ...]:
@@ -52,14 +52,16 @@ def _size(text: str) -> int:
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise click.BadParameter(f"{text!r} is not a size: use 1000000, 512KB, 64MB or 1GB.")
-    power = " kmgt".index(match.group(2).lower() or " ")
-    return int(float(match.group(1)) * 1024**power)
+    amount, unit = match.groups()
+    power = ("", "k", "m", "g", "t").index(unit.lower())
+    return int(float(amount) * 1024**power)
 
 
 def _time(text: str, *, has_zone_option: bool = False) -> datetime | float:
-    """A date and time, or seconds since 1970. Without a time zone, it is in that of this machine.
+    """Parses a date and time, or seconds since 1970.
 
-    has_zone_option: another option names the time zone, so that times without one stay as they are.
+    A time without a zone gets that of this machine, unless `has_zone_option` says that another
+    option names the zone.
     """
     if re.fullmatch(r"\d+(\.\d+)?", text.strip(), re.ASCII):
         return float(text)

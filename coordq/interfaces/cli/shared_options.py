@@ -153,5 +153,7 @@ def read_input(file: str, **facts: Any) -> str:
 
 
 def given_options(options: Mapping[str, Any], **renamed: str) -> dict[str, Any]:
-    """The options that the user has given. renamed: the client's names for some of them."""
-    return {renamed.get(name, name): one for name, one in options.items() if one not in (None, ())}
+    """Returns the options that the user has given, under the names that `renamed` maps them to."""
+    return {
+        renamed.get(name, name): value for name, value in options.items() if value not in (None, ())
+    }

@@ -1,4 +1,8 @@
-"""Reads the arguments of a task from the command line."""
+"""Reads the arguments of a task from the command line.
+
+A pair such as `zip=12345` may mean a number or text. Such a value becomes an `AmbiguousValue`: the
+likelier reading is stored, and the handler's type hint can choose the other one.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,16 @@ def read_arguments(
     *,
     option: str = "--args",
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The arguments in `--args` and in `key=value` pairs, which override those in --args.
+    """Returns the arguments of a task, and its options with a header for the ambiguous values.
 
-    Also returns the task's `options`, with the header that lets its handler decide on types.
-    option: the name of the option that takes JSON, for errors. Raises InvalidArguments.
+    Args:
+        pairs: Words such as `key=value`, which override `args_json`.
+        args_json: A JSON object, or @FILE.
+        options: The options of the task so far.
+        option: The name of the option that takes JSON, for error messages.
+
+    Raises:
+        InvalidArguments: An argument cannot be read, or is given twice.
     """
     args = _parse_args(args_json) if args_json is not None else {}
     seen: set[str] = set()
@@ -55,7 +65,8 @@ def _parse_pair(pair: str, option: str) -> tuple[str, Any]:
     key, equals, text = pair.partition("=")
     if not equals:
         forms = f"key=value, key:=json or key=@file, or all arguments as JSON with {option}"
-        forms += ". For plain text use --text" if option == "--body" else ""
+        if option == "--body":
+            forms += ". For plain text use --text"
         raise InvalidArguments(f"{pair!r} is not an argument: write {forms}.", argument=pair)
     is_json = key.endswith(":")
     key = key.removesuffix(":")
@@ -78,8 +89,8 @@ def parse_value(text: str) -> Any:
     """
     if text.startswith(":="):
         return _parse_json(text[2:], "The value after :=")
-    found = _read_value(text)
-    return found.value if isinstance(found, AmbiguousValue) else found
+    parsed = _read_value(text)
+    return parsed.value if isinstance(parsed, AmbiguousValue) else parsed
 
 
 def _read_value(text: str) -> str | AmbiguousValue:
@@ -95,6 +106,7 @@ def _read_value(text: str) -> str | AmbiguousValue:
 
 
 def _read_number(text: str, number: float) -> str | AmbiguousValue:
+    """Prefers the number if it is written back as `text`. Otherwise, as for 1.10, prefers text."""
     if text == json.dumps(number):
         return AmbiguousValue(number, {})
     if isinstance(number, float) and text == f"{Decimal(str(number)):f}":  # 0.00001, not 1e-05

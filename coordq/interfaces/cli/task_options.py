@@ -129,12 +129,14 @@ _TYPES: Final = {"at": TIME} | dict.fromkeys(
 )
 
 
-def from_file(given: dict[str, Any]) -> dict[str, Any]:
+def from_file(written: dict[str, Any]) -> dict[str, Any]:
     """The options in one line of a file, with durations and times parsed.
 
     Raises click.BadParameter for invalid ones. The client checks everything else.
     """
-    options = {key: _TYPES[key](one) if key in _TYPES else one for key, one in given.items()}
+    options = {
+        key: _TYPES[key](value) if key in _TYPES else value for key, value in written.items()
+    }
     if isinstance(options.get("backoff"), str):
         options |= to_options({"backoff": DURATIONS(options["backoff"])})
     if isinstance(options.get("capabilities"), list):

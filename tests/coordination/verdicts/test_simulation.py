@@ -52,7 +52,7 @@ BUGS: dict[str, tuple[type, str, str, str, str]] = {
     "a quorum of 2f+1 at every size":
         (Decision, "quorum", "quorum_size(len(self.judges))", "2 * self.faults + 1", TWO),
     "one judge counts many times":
-        (Decision, "is_quorum", "len({vote.judge for vote in votes}) == len(votes)", "True", FORGED),
+        (Decision, "is_quorum", "len({vote.judge for vote in votes})", "len(votes)", FORGED),
     "a signature fits any decision":
         (SignedVote, "_statement", "context + ", "", FORGED),
     "a signature fits any view":

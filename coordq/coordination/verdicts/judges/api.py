@@ -269,7 +269,7 @@ class AsyncJudgesAPI:
         known: JudgeList | None,
         operator_public_key: str | None = None,
     ) -> JudgeList:
-        """Returns the stored list, unless it is missing, foreign, forged or older than `known`."""
+        """Returns the stored list, unless it is missing, foreign, forged or rolled back."""
         if stored is None:
             raise NotFound(
                 f"The group {group!r} has no list of judges. `coordq judges create` makes one.",
@@ -277,8 +277,8 @@ class AsyncJudgesAPI:
             )
         if (stored.namespace, stored.group) != (self._namespace, group):
             raise InvalidInput(
-                f"The list of judges is for the group {stored.group!r} in {stored.namespace!r}, not "
-                f"for {group!r} in {self._namespace!r}. Name its group and namespace.",
+                f"The list of judges is for the group {stored.group!r} in {stored.namespace!r}, "
+                f"not for {group!r} in {self._namespace!r}. Name its group and namespace.",
                 code="invalid-judge-list",
             )
         trusted = (
@@ -294,7 +294,7 @@ class AsyncJudgesAPI:
         return stored
 
     def _remember(self, path: str, judge_list: JudgeList) -> JudgeList:
-        """Keeps the newest version so that `_check` notices a rollback. Returns the list."""
+        """Returns the list, and keeps it for `_check` if it is the newest so far."""
         newest = self._latest.get((path, judge_list.group))
         if newest is None or newest.version <= judge_list.version:
             self._latest[path, judge_list.group] = judge_list

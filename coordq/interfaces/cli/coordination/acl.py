@@ -32,11 +32,13 @@ def acl_role(cli: GlobalOptions, *, user: str | None, rq: bool, no_eval: bool) -
     """
     role = click.get_current_context().info_name or ""
     namespace = parse(cli.url, namespace=cli.namespace).namespace
-    words = ["ACL", "SETUSER", user or f"{namespace}-{role}", "on", "resetkeys", "resetchannels"]
-    words += [acl.key_rule(namespace), *(f"{kind}{rq_key_prefix()}:*" for kind in "~&" if rq)]
+    user = user or f"{namespace}-{role}"
+    words = ["ACL", "SETUSER", user, "on", "resetkeys", "resetchannels", acl.key_rule(namespace)]
+    if rq:
+        words += [f"~{rq_key_prefix()}:*", f"&{rq_key_prefix()}:*"]  # keys and channels
     allowed = acl.commands(role, with_eval=not no_eval, with_rq=rq)
     words += ["-@all", *(f"+{name}" for name in allowed)]
-    cli.print({"user": words[2], "command": words}, shlex.join(words))
+    cli.print({"user": user, "command": words}, shlex.join(words))
 
 
 for _role in acl.ROLES:
@@ -70,17 +72,19 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
         server_version=version,
         database=database,
     )
+    user = words[2]  # after ACL SETUSER
     if apply:
         for shard in range(client.engine.shards):
             client.engine.execute(shard, *words)
-    cli.print({"user": words[2], "password": password, "command": words}, shlex.join(words))
+    cli.print({"user": user, "password": password, "command": words}, shlex.join(words))
     if not cli.json:
-        login = f"{words[2].replace(':', '%3A')}:{password}"
+        login = f"{user.replace(':', '%3A')}:{password}"
         url = f"{_judge_url(client.engine.address.shown, login, database)}?ns={client.namespace}"
         print_text(f"coordq: give only {name} this address: COORDQ_URL='{url}'", err=True)
     with suppress(CoordqError):  # the operator may lack the right to ask
         default_user = client.engine.execute(0, "ACL", "GETUSER", "default")
-        if default_user and {b"on", b"nopass"} <= set(default_user[1]):
+        flags = set(default_user[1]) if default_user else set()
+        if {b"on", b"nopass"} <= flags:
             print_text(
                 "coordq: the default user of this Redis has no password, so a judge that does not "
                 "log in gets its rights. Set `requirepass`.",
@@ -89,7 +93,7 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
 
 
 def _judge_url(url: str, login: str, database: int) -> str:
-    """Keeps scheme, hosts and database. Another owner can use no local socket or TLS file."""
+    """Returns the Redis URL with the judge's login, and without paths of this machine."""
     scheme, _, rest = url.partition("://")
     place = rest.partition("?")[0].rpartition("@")[2]
     if not scheme.startswith("redis"):

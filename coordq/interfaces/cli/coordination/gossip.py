@@ -56,7 +56,7 @@ def gossip_members(
     """List the members that are alive or suspected."""
     own = _join(cli, seeds)
     members = own.members(zone=zone, capability=capability)
-    others = [one for one in members if one.name != own.node.name]
+    others = [member for member in members if member.name != own.node.name]
     cli.print_table(others, _COLUMNS, empty="There are no such members.")
 
 
@@ -70,7 +70,8 @@ def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> N
     subscription = _join(cli, seeds).node.subscribe(wait_s=0.2)
     deadline = clock.monotonic() + (math.inf if timeout is None else timeout)
     while clock.monotonic() < deadline:
-        if not isinstance(event := subscription.receive(), GossipEvent):
+        event = subscription.receive()
+        if not isinstance(event, GossipEvent):
             continue
         if cli.json:
             print_json_line(event)
@@ -80,7 +81,7 @@ def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> N
 
 
 @gossip_command.command("rotate-key")
-@option("--timeout", "How long each step waits for the members.", type=DURATION, default="2m")
+@option("--timeout", "How long each phase waits for the members.", type=DURATION, default="2m")
 @_seeds_option
 def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None:
     """Replace the key while the members run.
@@ -97,7 +98,7 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
     cli.print({"key_id": key_id}, f"all live members use only the new key, whose id is {key_id}")
 
 
-def _join(cli: GlobalOptions, given: str) -> LocalMember:
+def _join(cli: GlobalOptions, seeds_option: str) -> LocalMember:
     """Joins until the command ends. With seeds it does not connect to Redis."""
     from coordq.base.addresses import parse_seeds
     from coordq.coordination.gossip.local_member import LocalMember
@@ -105,7 +106,7 @@ def _join(cli: GlobalOptions, given: str) -> LocalMember:
     from coordq.engine.redis_url import parse
 
     redis = parse(cli.url, namespace=cli.namespace)
-    seeds = parse_seeds(given or settings.get("GOSSIP", ""))
+    seeds = parse_seeds(seeds_option or settings.get("GOSSIP", ""))
     member = LocalMember.join_as_client(redis.namespace, seeds, lambda: read_seeds(redis))
     click.get_current_context().call_on_close(member.close)
     return member

@@ -235,7 +235,7 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
 
     data = _read(document)
     judges = _trusted_list(cli, **options)
-    if "judge" in parse_object(data):
+    if "judge" in parse_object(data):  # only evidence has this field
         evidence = Evidence.decode(data)
         evidence.verify(judges)
         cli.print(

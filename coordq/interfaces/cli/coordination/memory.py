@@ -175,9 +175,9 @@ def memory_forget(
         cli.print({"scope": scope, "count": count}, f"entries forgotten in {scope}: {count:,}")
         return
     checked = list(dict.fromkeys(map(check_forgettable_id, ids)))
-    forgotten = [one for one in checked if cli.client.memory.forget(one)]
-    cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))
-    if missing := [one for one in checked if one not in forgotten]:
+    forgotten = [entry_id for entry_id in checked if cli.client.memory.forget(entry_id)]
+    cli.print({"forgotten": forgotten}, *(f"forgot {entry_id}" for entry_id in forgotten))
+    if missing := [entry_id for entry_id in checked if entry_id not in forgotten]:
         raise NotFound(
             f"The memory has no entry {', '.join(missing)}. `coordq memory search` lists ids.",
             code="memory-entry-not-found",
@@ -195,10 +195,10 @@ def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
 
 
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
-    """The view of the memory that the options select, and the other given ones as arguments."""
-    given = given_options(options, tag="tags", tier="tiers", memory_namespace="namespace")
-    view = {name: given.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
-    return cli.client.memory.using(**view), given
+    """Returns the part of the memory that the options select, and the remaining arguments."""
+    arguments = given_options(options, tag="tags", tier="tiers", memory_namespace="namespace")
+    view = {name: arguments.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
+    return cli.client.memory.using(**view), arguments
 
 
 def _read_data(argument: str) -> Any:

@@ -46,7 +46,8 @@ def records_command(cli: GlobalOptions, *, group: str) -> None:
 
 
 def _agreement(record: dict[str, Any]) -> str:
-    share, (low, high) = record["agreement"], record["agreement_interval"]
+    share = record["agreement"]
+    low, high = record["agreement_interval"]
     return "" if share is None else f"{share:.0%} ({low:.0%} to {high:.0%})"
 
 
@@ -66,16 +67,16 @@ _RECORD_COLUMNS: Final[Columns[Any]] = (
 @consensus_option
 def evidence_command(cli: GlobalOptions, *, save: str | None, group: str) -> None:
     """List the judges that signed contradicting votes."""
-    found = cli.client.verdicts.evidence(group)
+    all_evidence = cli.client.verdicts.evidence(group)
     if save:
-        for one in found:
-            _save(Path(save, f"{one.judge}.evidence"), one.encode())
+        for evidence in all_evidence:
+            _save(Path(save, f"{evidence.judge}.evidence"), evidence.encode())
     columns: Columns[coordq.Evidence] = (
-        Column("Judge", lambda one: one.judge),
-        Column("List version", lambda one: str(one.list_version), right=True),
-        Column("Decision", lambda one: one.decision_id, truncate=True),
+        Column("Judge", lambda evidence: evidence.judge),
+        Column("List version", lambda evidence: str(evidence.list_version), right=True),
+        Column("Decision", lambda evidence: evidence.decision_id, truncate=True),
     )
-    cli.print_table(found, columns, empty="There is no evidence against any judge.")
+    cli.print_table(all_evidence, columns, empty="There is no evidence against any judge.")
 
 
 def _save(path: Path, data: bytes) -> None:

@@ -56,10 +56,10 @@ def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
     root = path if path is not None else Path(sysconfig.get_path("stdlib"))
     if not root.exists():
         raise InvalidOption(f"There is no folder {str(root)!r} to audit.", option="path")
-    found = [root.resolve()] if root.is_file() else sorted(_walk(root.resolve()))
-    if not found:
+    files = [root.resolve()] if root.is_file() else sorted(_walk(root.resolve()))
+    if not files:
         raise InvalidOption(f"There is no Python file in {str(root)!r}.", option="path")
-    return found[: limit or None]
+    return files[: limit or None]
 
 
 def _walk(root: Path) -> Iterator[Path]:

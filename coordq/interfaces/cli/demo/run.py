@@ -47,12 +47,19 @@ def run_demo(
     json: bool = False,
     url: str | None = None,
 ) -> int:
-    """Run the demo and print its report. Returns the exit code: 0 if no task was lost.
+    """Runs the demo and prints its report.
 
-    path: a Python file or a folder, by default Python's standard library. limit: the maximum number
-    of files. kill: whether a child process is killed halfway. url: the Redis to use, by default an
-    embedded one in a temporary folder. json: print only the report, as JSON. keep_open: after the
-    report, serve the dashboard until Ctrl-C. An earlier Ctrl-C ends all processes and returns 130.
+    Args:
+        path: A Python file or a folder. By default, Python's standard library.
+        processes: The number of the worker's child processes.
+        kill: Whether a child process is killed halfway.
+        limit: The maximum number of files.
+        keep_open: Serve the dashboard after the report, until Ctrl-C.
+        json: Print only the report, as JSON.
+        url: The Redis to use. By default, an embedded one in a temporary folder.
+
+    Returns:
+        The exit code: 0 if each task ended once, 130 after an early Ctrl-C, and otherwise 1.
     """
     files = find_sources(path, limit)
     screen = Screen(quiet=json)
@@ -67,7 +74,10 @@ def run_demo(
                 stack.callback(signal.signal, number, signal.SIG_IGN)
             report = demo.run(kill=kill)
             screen.close()
-            (print_json if json else show_report)(report)
+            if json:
+                print_json(report)
+            else:
+                show_report(report)
             if keep_open:
                 with suppress(KeyboardInterrupt):
                     print_text(f"the dashboard stays open until Ctrl-C: {link}", err=True)
@@ -94,7 +104,8 @@ class _DemoRun:
         namespace = f"demo-{os.getpid()}"
         screen.say(f"starting a worker with {processes} child processes")
         self.client = stack.enter_context(coordq.connect(url, namespace=namespace))
-        self.url, self.worker = url, DemoWorker(url, namespace, folder, processes)
+        self.url = url
+        self.worker = DemoWorker(url, namespace, folder, processes)
         stack.callback(self.worker.end)
         self.history = TaskHistory(frozenset())
         self.cursor = "0"
@@ -104,16 +115,16 @@ class _DemoRun:
         """Print and return the link to the flows. Raises InvalidSetting if a required one fails."""
         environment = settings.environment(COORDQ_URL=self.url)
         namespace = self.client.namespace
-        process, said = stack.enter_context(
+        process, url_or_reason = stack.enter_context(
             running_dashboard(environment, "--namespace", namespace)
         )
         if process is None:
             if required:
-                raise InvalidSetting(said)
-            self.screen.say(said)
+                raise InvalidSetting(url_or_reason)
+            self.screen.say(url_or_reason)
             return ""
         BackgroundTasks.start_thread(relay, process, self.screen.say)
-        address, slash, query = said.rpartition("/")
+        address, slash, query = url_or_reason.rpartition("/")
         link = f"{address}{slash}flows{query}"
         self.screen.say(f"watch the flow in the dashboard: {link}")
         return link
@@ -147,7 +158,7 @@ class _DemoRun:
     def _watch(self, audits: frozenset[str]) -> None:
         """Follow the events until all tasks have ended, or none has ended for STALL_S.
 
-        audits: when half of these tasks have ended, a child process is killed.
+        When half of the tasks in `audits` have ended, a child process is killed.
         """
         ended = 0
         since = clock.monotonic()
@@ -159,7 +170,7 @@ class _DemoRun:
                 ended = len(self.history.ends)
                 since = clock.monotonic()
                 self.screen.update(ended, total)
-            done = sum(one in audits for one in self.history.ends)
+            done = sum(task_id in audits for task_id in self.history.ends)
             if audits and not self.killed_ms and done >= len(audits) // 2:
                 self.killed_ms = clock.now_ms()
                 pid = self.worker.kill_one(self.client)
@@ -181,7 +192,9 @@ class _DemoRun:
 
     def _dead_letters(self) -> list[str]:
         """The error messages of the dead letters; each starts with the path of the file."""
-        errors = [self.client.tasks.get(one).error or {} for one in self.history.ended("failed")]
+        errors = [
+            self.client.tasks.get(task_id).error or {} for task_id in self.history.ended("failed")
+        ]
         return sorted(str(error.get("message", "no message")) for error in errors)
 
 
@@ -217,7 +230,7 @@ class DemoWorker:
         """The info of the child processes that run tasks: pid, running and others."""
         for view in client.workers.list():
             if view.info.get("pid") == self._process.pid:
-                return [one for one in view.info["children"] if one["state"] == "serving"]
+                return [child for child in view.info["children"] if child["state"] == "serving"]
         return []
 
     def wait_ready(self, client: Client) -> None:
@@ -231,8 +244,8 @@ class DemoWorker:
 
     def kill_one(self, client: Client) -> int | None:
         """Kill the child process with most running tasks. Returns its pid; None without one."""
-        running = {int(one["pid"]): int(one["running"]) for one in self.children(client)}
-        pid = max(running, key=lambda one: running[one], default=None)
+        running = {int(child["pid"]): int(child["running"]) for child in self.children(client)}
+        pid = max(running, key=lambda child_pid: running[child_pid], default=None)
         if pid is not None:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -23,7 +23,7 @@ FIRST_INTERVAL_S: Final = 0.1
 
 
 class Screen:
-    """Shows a progress bar on a terminal, and a line each second in a pipe. quiet: nothing."""
+    """Shows a progress bar on a terminal, and a line each second in a pipe, unless `quiet`."""
 
     def __init__(self, *, quiet: bool) -> None:
         self.quiet = quiet
@@ -102,11 +102,11 @@ def _print_metrics(items: list[dict[str, Any]], metrics: Sequence[str], root: st
     """Print a table of files or functions: the path, a name, and numbers."""
     name, *numbers = metrics
     columns: Columns[dict[str, Any]] = (
-        Column("File", lambda one: os.path.relpath(one["path"], root)),
+        Column("File", lambda item: os.path.relpath(item["path"], root)),
         Column("Function", itemgetter(name)),
         *(
-            Column(one.replace("_", " ").capitalize(), partial(_number, one), right=True)
-            for one in numbers
+            Column(metric.replace("_", " ").capitalize(), partial(_number, metric), right=True)
+            for metric in numbers
         ),
     )
     print_table(columns, items)

@@ -39,21 +39,32 @@ class TaskHistory:
             self.released[event.subject] = event.ms
 
     def ended(self, kind: str = "") -> list[str]:
-        """The tasks that have ended; kind: only those whose last end is of this kind."""
-        return [one for one, ends in self.ends.items() if kind in {"", ends[max(ends)][0]}]
+        """Returns the ids of the ended tasks; with `kind`, of those that last ended that way."""
+        return [
+            task_id
+            for task_id, (last_kind, _) in self._last_ends().items()
+            if kind in {"", last_kind}
+        ]
+
+    def _last_ends(self) -> dict[str, tuple[str, int]]:
+        """Returns the kind and the time of each task's end with the highest version."""
+        return {task_id: ends[max(ends)] for task_id, ends in self.ends.items()}
 
     def report(self, killed_ms: int = 0) -> dict[str, Any]:
-        """Counts and times in seconds. Latency is from enqueue to end, of the tasks that ran.
+        """Returns counts, and times in seconds. Latency is from enqueue to end, if a task ran.
 
-        released_s: from the kill until all tasks of the killed process were ready again.
-        recovered_s: from the kill until all of them had ended. restarted: tasks that started more
-        than once, as after a crash. executed_twice: tasks with two outcomes.
+        - `released_s` lasts from the kill until all tasks of that process were ready again.
+        - `recovered_s` lasts from the kill until all of them had ended.
+        - `restarted` counts tasks that started more than once, as after a crash.
+        - `executed_twice` counts tasks with two outcomes.
         """
-        finished = {one: ends[max(ends)][1] for one, ends in self.ends.items()}
-        ran = {one: at for one, at in finished.items() if one in self.starts}
-        waits = sorted(max(0, at - created_ms(one)) for one, at in ran.items())
+        finished = {task_id: ended_ms for task_id, (_, ended_ms) in self._last_ends().items()}
+        ran = {
+            task_id: ended_ms for task_id, ended_ms in finished.items() if task_id in self.starts
+        }
+        waits = sorted(max(0, ended_ms - created_ms(task_id)) for task_id, ended_ms in ran.items())
         duration_ms = max(finished.values(), default=0) - created_ms(min(self.ids))
-        recovered = [one for one in self.released if one in finished]
+        recovered = [task_id for task_id in self.released if task_id in finished]
         return {
             "tasks": len(self.ids),
             "succeeded": len(self.ended("succeeded")),
@@ -63,7 +74,7 @@ class TaskHistory:
             "released": len(self.released),
             "recovered": len(recovered),
             "released_s": _after(killed_ms, list(self.released.values())),
-            "recovered_s": _after(killed_ms, [finished[one] for one in recovered]),
+            "recovered_s": _after(killed_ms, [finished[task_id] for task_id in recovered]),
             "lost": len(self.ids) - len(finished),
             "restarted": sum(len(starts) > 1 for starts in self.starts.values()),
             "executed_twice": sum(len(ends) > 1 for ends in self.ends.values()),

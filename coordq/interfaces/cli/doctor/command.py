@@ -31,8 +31,8 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
         print_json({"ok": not problem, "checks": findings})
     else:
         print_fields(
-            (f"{one.grade:<4} {one.check}", Cell(one.message, _STYLES[one.grade]))
-            for one in findings
+            (f"{finding.grade:<4} {finding.check}", Cell(finding.message, _STYLES[finding.grade]))
+            for finding in findings
         )
         otherwise = "There are warnings." if "warn" in grades else "No problems found."
         print_text("There are problems." if problem else otherwise, err=True)

@@ -39,20 +39,20 @@ async def _check_store(url: str) -> list[DoctorFinding]:
     store = open_store(url)
     try:
         status = await store.status(timeout_s=TIMEOUT_S)
-        found = list(check_status(status))
+        findings = list(check_status(status))
         if not any(voter.state == "voting" for voter in status.voters):
-            return found
+            return findings
         usage = await store.usage(timeout_s=TIMEOUT_S)
         grade: Grade = "ok" if usage and not usage.needs_attention else "warn"
         message = str(usage or "no member serves /metrics, so its free space is unknown")
-        found.append(finding("etcd-space", grade, message))
+        findings.append(finding("etcd-space", grade, message))
         try:
             if status.has_majority:
                 await store.check_writable(timeout_s=TIMEOUT_S)
         except CoordqError as error:
             grade = "warn" if isinstance(error, StoreAccessDenied) else "bad"  # a reader's login
-            found.append(finding("etcd-writes", grade, f"writes fail: {error}", code=error.code))
-        return found
+            findings.append(finding("etcd-writes", grade, f"writes fail: {error}", code=error.code))
+        return findings
     finally:
         await store.close()
 
@@ -105,7 +105,7 @@ def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
         if voter.state == "unreachable" and not status.has_majority:
             advice = "Check its address, or start it with its data"
         problem = voter.problem.removeprefix(f"{voter.address}: ").rstrip(".")
-        problem = problem and f": {problem}"
+        problem = f": {problem}" if problem else ""
         message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"
         yield finding("voter", grade, message.strip(), address=voter.address, state=voter.state)
 
@@ -113,7 +113,8 @@ def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
 def _host_of(address: str) -> str:
     """Returns the same text for names that resolve to one address, and for all of loopback."""
     try:
-        found = str(min(socket.getaddrinfo(*split_address(address)))[4][0])
+        *_, socket_address = min(socket.getaddrinfo(*split_address(address)))
+        ip = str(socket_address[0])
     except (OSError, ValueError):
         return address.rpartition(":")[0]
-    return "localhost" if ipaddress.ip_address(found).is_loopback else found
+    return "localhost" if ipaddress.ip_address(ip).is_loopback else ip

@@ -44,7 +44,7 @@ def check_gossip(client: Client) -> Iterator[DoctorFinding]:
         return
     with closing(own):
         reports, silent = own.query(ANSWER_S)
-        names = {one.name for one in own.members()} - {own.node.name}
+        names = {member.name for member in own.members()} - {own.node.name}
         outside = sorted(name for name in registered if member_name(name) not in names)
         message = pluralize(len(names), "member")
         if outside:
@@ -52,28 +52,33 @@ def check_gossip(client: Client) -> Iterator[DoctorFinding]:
         yield finding("gossip", "warn" if outside else "ok", message, outside=outside)
         yield _check_udp(own, reports, silent)
         key_ids = own.node.key_ids()
-    if len(key_ids) > 1 or any(one.key_ids != key_ids for one in reports.values()):
+    if len(key_ids) > 1 or any(report.key_ids != key_ids for report in reports.values()):
         message = "a rotation has not ended on all members. See: coordq fleet gossip rotate-key -h"
         yield finding("gossip keys", "warn", message)
-    yield check_versions([kinship_version(), *(one.kinship_version for one in reports.values())])
+    yield check_versions(
+        [kinship_version(), *(report.kinship_version for report in reports.values())]
+    )
 
 
 def _check_udp(
     own: LocalMember, reports: Mapping[str, MemberReport], silent: Sequence[GossipMember]
 ) -> DoctorFinding:
-    """Probes fall back to TCP, so without UDP all members look healthy while news crawls."""
+    """Checks that UDP gets through.
+
+    Probes fall back to TCP, so without UDP all members look healthy, but news spreads slowly.
+    """
     advice = "Open the gossip ports for UDP, in both directions"
     if silent:
-        names = [one.name for one in silent]
-        if own.node.join([one.address for one in silent[:TCP_TRIED_MAX]]):
+        names = [member.name for member in silent]
+        if own.node.join([member.address for member in silent[:TCP_TRIED_MAX]]):
             message = f"TCP gets through, UDP does not: {join_names(names)}. {advice}"
             return finding("gossip UDP", "bad", message, members=names)
         message = f"no answer by UDP or TCP from {join_names(names)}: down, or behind a firewall"
         return finding("gossip UDP", "warn", message, members=names)
     names = sorted(
         name
-        for name, one in reports.items()
-        if one.tcp_probes >= max(TCP_PROBES_MIN, one.probes * TCP_PROBES_SHARE)
+        for name, report in reports.items()
+        if report.tcp_probes >= max(TCP_PROBES_MIN, report.probes * TCP_PROBES_SHARE)
     )
     if names:
         message = f"{join_names(names)} often reached other members only by TCP. {advice}"
@@ -98,7 +103,7 @@ def _release(version: str) -> tuple[int, ...]:
 
 
 def check_judges(client: Client) -> Iterator[DoctorFinding]:
-    """Whether COORDQ_JUDGES_FILE has a list that is long enough, from the known operator."""
+    """Checks that COORDQ_JUDGES_FILE lists enough judges, and is from the known operator."""
     if (file := settings.get("JUDGES_FILE")) is None:
         return
     from coordq.coordination.verdicts.judges.files import read_judge_list
@@ -118,7 +123,7 @@ def check_judges(client: Client) -> Iterator[DoctorFinding]:
 
 
 def check_sqlite(client: Client) -> Iterator[DoctorFinding]:
-    """Whether this Python's SQLite has full-text search; a problem if the fleet has a memory."""
+    """Checks that this Python's SQLite has the full-text search that the memory needs."""
     from coordq.coordination.memory.tiers.calls import tier_status
 
     try:
@@ -133,7 +138,7 @@ def check_sqlite(client: Client) -> Iterator[DoctorFinding]:
 
 
 def check_cold_store(client: Client) -> Iterator[DoctorFinding]:
-    """Whether this process reaches the fleet's cold store, and entries get there."""
+    """Checks that this process reaches the fleet's cold store, and entries get there."""
     from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
     from coordq.coordination.memory.tiers.calls import IN_REDIS, tier_status
 

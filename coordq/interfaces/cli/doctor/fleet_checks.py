@@ -18,7 +18,7 @@ SKEW_MS: Final = 1000.0
 
 
 def check_workers(client: Client) -> Iterator[DoctorFinding]:
-    """Running workers, and workers that ended without notice."""
+    """Reports running workers, and workers that ended without notice."""
     from coordq.engine import keys
 
     key = keys.workers(keys.root(client.namespace, 0))
@@ -37,7 +37,7 @@ def check_workers(client: Client) -> Iterator[DoctorFinding]:
 
 
 def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
-    """The leader and the supervisors on standby, their settings and their clocks."""
+    """Reports the leader and the supervisors on standby, their settings and their clocks."""
     from coordq.fleet.supervisor.calls import get_leader
     from coordq.fleet.supervisor.election_mode import get_binding
 
@@ -47,7 +47,7 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
     yield from _check_election(store, status.supervisors)
     if leader is None and store and status.supervisors:
         message = "none of them is elected, so schedules do not run. See: coordq consensus status"
-        standby = [one.name for one in status.supervisors]
+        standby = [supervisor.name for supervisor in status.supervisors]
         yield finding("supervisors", "warn", message, leader=None, standby=standby)
         return
     if leader is None:
@@ -58,8 +58,8 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
         )
         yield finding("supervisors", "info", message, leader=None, standby=[])
         return
-    others = [one for one in status.supervisors if one.name != leader.name]
-    standby = [one.name for one in others]
+    others = [supervisor for supervisor in status.supervisors if supervisor.name != leader.name]
+    standby = [supervisor.name for supervisor in others]
     message = f"{leader.name} leads with epoch {leader.epoch}; {len(standby)} on standby"
     if not standby:
         message += ": none can take over. Run a second one on another machine"
@@ -69,22 +69,26 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
 
 
 def _check_election(store: str, supervisors: tuple[SupervisorInfo, ...]) -> Iterator[DoctorFinding]:
-    """How leaders are elected, and supervisors that cannot take part."""
-    problems = {one.name: one.info["problem"] for one in supervisors if one.info.get("problem")}
+    """Reports how leaders are elected, and supervisors that cannot take part."""
+    problems = {
+        supervisor.name: supervisor.info["problem"]
+        for supervisor in supervisors
+        if supervisor.info.get("problem")
+    }
     if not store and not problems:
         return
     message = f"through the consensus store {store}" if store else "in lease mode"
     if problems:
-        each = ", ".join(f"{name} ({code})" for name, code in problems.items())
-        message += f"; these cannot lead: {each}. Check their --consensus, and see their logs"
+        details = ", ".join(f"{name} ({code})" for name, code in problems.items())
+        message += f"; these cannot lead: {details}. Check their --consensus, and see their logs"
     grade: Grade = "warn" if problems else "ok"
     yield finding("election", grade, one_line(message), consensus=store or None, problems=problems)
 
 
 def _check_settings(leader: Leader, others: list[SupervisorInfo]) -> Iterator[DoctorFinding]:
-    """Supervisors on standby whose settings differ from those of the leader."""
-    for one in others:
-        settings = one.info.get("settings")
+    """Reports supervisors on standby whose settings differ from those of the leader."""
+    for supervisor in others:
+        settings = supervisor.info.get("settings")
         if not isinstance(settings, dict):
             continue
         differ = sorted(
@@ -96,31 +100,36 @@ def _check_settings(leader: Leader, others: list[SupervisorInfo]) -> Iterator[Do
             values = ", ".join(
                 f"{name} {settings[name]}, not {leader.settings[name]}" for name in differ
             )
-            message = f"{one.name} has other settings than the leader {leader.name}: {values}"
-            yield finding("settings", "warn", one_line(message), supervisor=one.name, differ=differ)
+            message = (
+                f"{supervisor.name} has other settings than the leader {leader.name}: {values}"
+            )
+            yield finding(
+                "settings", "warn", one_line(message), supervisor=supervisor.name, differ=differ
+            )
 
 
 def _check_clocks(supervisors: tuple[SupervisorInfo, ...]) -> Iterator[DoctorFinding]:
-    """Supervisors whose clock differs from that of Redis."""
+    """Reports supervisors whose clock differs from that of Redis."""
     skews = {
-        one.name: clock_ms - one.last_seen_ms
-        for one in supervisors
-        if isinstance(clock_ms := one.info.get("clock_ms"), int)
+        supervisor.name: clock_ms - supervisor.last_seen_ms
+        for supervisor in supervisors
+        if isinstance(clock_ms := supervisor.info.get("clock_ms"), int)
     }
     wrong = {name: skew for name, skew in skews.items() if abs(skew) > SKEW_MS}
     if wrong:
-        each = ", ".join(
+        details = ", ".join(
             f"{name} {format_duration(abs(skew))} {'ahead' if skew > 0 else 'behind'}"
             for name, skew in wrong.items()
         )
         message = (
-            f"different from Redis: {each}. Tasks are safe, but logs are hard to compare. Use NTP"
+            f"different from Redis: {details}. "
+            "Tasks are safe, but logs are hard to compare. Use NTP"
         )
         yield finding("supervisor clocks", "warn", one_line(message), skew_ms=wrong)
 
 
 def check_read_only(client: Client) -> Iterator[DoctorFinding]:
-    """Whether the fleet is read-only."""
+    """Reports whether the fleet is read-only."""
     mode = client.fleet.status().read_only
     if mode is None:
         yield finding("read-only", "ok", "no: tasks can be enqueued and started", read_only=False)

@@ -67,7 +67,7 @@ def run_checks(
 
 
 def _check_mode(url: str | None, client: Client) -> Iterator[DoctorFinding]:
-    """The fleet may use a store that this command was not given."""
+    """Reports the fleet's guarantees, and warns if it uses a store that was not checked."""
     from coordq.fleet.supervisor.election_mode import get_binding
 
     bound = ""
@@ -159,7 +159,11 @@ def _memory(info: dict[str, str]) -> DoctorFinding:
         return finding("memory", "ok", message, used=used, limit=0)
     share = used / limit
     message = f"{format_size(used)} of {format_size(limit)} used ({100 * share:.0f} %)"
-    grade: Grade = "bad" if share >= 1 else "warn" if share > FULL_SHARE else "ok"
+    grade: Grade = "ok"
+    if share >= 1:
+        grade = "bad"
+    elif share > FULL_SHARE:
+        grade = "warn"
     return finding("memory", grade, message, used=used, limit=limit)
 
 
@@ -173,6 +177,7 @@ def _persistence(info: dict[str, str]) -> DoctorFinding:
     if info.get("aof_enabled") == "1":
         message = "append-only file is on; a crash of the machine can lose the last second"
         return finding("persistence", "ok", message, aof=True)
+    # Until its first snapshot, Redis reports its start as the time of the last save.
     has_snapshot = int(info.get("rdb_last_save_time", 0)) > _started_s(info)
     problem = "only snapshots: a crash loses all later changes" if has_snapshot else "off"
     message = f"{problem}. Run: redis-cli config set appendonly yes"
@@ -200,7 +205,9 @@ def _replicas(info: dict[str, str]) -> DoctorFinding:
 def _check_clock(client: Client) -> Iterator[DoctorFinding]:
     before = now_ms()
     seconds, micros = client.engine.execute(0, "TIME")
-    skew = int(seconds) * 1000 + int(micros) / 1000 - (before + now_ms()) / 2
+    local_ms = (before + now_ms()) / 2  # halfway through the round trip
+    redis_ms = int(seconds) * 1000 + int(micros) / 1000
+    skew = redis_ms - local_ms
     grade: Grade = "warn" if abs(skew) > SKEW_MS else "ok"
     direction = "ahead of" if skew > 0 else "behind"
     message = f"Redis is {format_duration(round(abs(skew)))} {direction} this machine"
@@ -221,7 +228,7 @@ def _check_schema(client: Client) -> Iterator[DoctorFinding]:
 
 
 def _check_scripts(client: Client) -> Iterator[DoctorFinding]:
-    """Whether the servers accept every script, and compute the same hash as we do."""
+    """Checks that the servers accept every script, and compute the same hash as we do."""
     from coordq.engine import scripts
 
     names = scripts.names()

@@ -29,11 +29,11 @@ _ID_LENGTH: Final = 22
 
 def check_tasks(client: Client) -> Iterator[DoctorFinding]:
     """Reports one task for each queue, name and requirement that no live worker serves."""
-    found = list(islice(_unserved(client), SHOWN_MAX + 1))
-    yield from found[:SHOWN_MAX]
-    if len(found) > SHOWN_MAX:
+    findings = list(islice(_unserved(client), SHOWN_MAX + 1))
+    yield from findings[:SHOWN_MAX]
+    if len(findings) > SHOWN_MAX:
         yield finding("tasks", "warn", "there are more. See: coordq list --state ready")
-    elif not found:
+    elif not findings:
         yield finding("tasks", "ok", "none was found that no worker can run")
 
 
@@ -50,7 +50,8 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):
         kind = (task.queue, task.spec.route)
-        if kind not in seen and (why := _why_unserved(*kind, stats.workers, claimants)):
+        why = "" if kind in seen else _why_unserved(*kind, stats.workers, claimants)
+        if why:
             message = f"{task.name} cannot run, such as {task.id}: {why}"
             yield finding("tasks", "warn", message, task=task.name, queue=task.queue, id=task.id)
         seen.add(kind)
@@ -59,7 +60,9 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
 def _why_unserved(
     queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
 ) -> str:
-    is_claimed = queue == PLAN_ITEMS_QUEUE or any(one.takes(queue, route) for one in claimants)
+    is_claimed = queue == PLAN_ITEMS_QUEUE or any(
+        claimant.takes(queue, route) for claimant in claimants
+    )
     return "" if is_claimed else explain_unserved(queue, route, workers)
 
 
@@ -69,7 +72,9 @@ def _unserved_ready_tasks(
     """Yields a task of each ready list that nobody takes from, however long the other lists are."""
     root = keys.root(client.namespace, shard)
     for name in _members(client, shard, keys.ready_index(root, queue)):
-        if not explain_unserved(queue, name[1:].removesuffix("~"), workers):
+        # A name is one character of priority, the route, and "~" if it has a list per tenant.
+        route = name[1:].removesuffix("~")
+        if not explain_unserved(queue, route, workers):
             continue
         tenants = [""]
         if name.endswith("~"):

@@ -129,13 +129,15 @@ def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckRes
                 return False, f"a message did not arrive within {format_duration(timeout_s * 1000)}"
             took_s.append(clock.monotonic() - began)
             delivery.ack()
-    found = f"a message took {median(took_s) * 1000:.1f} ms, and may take {limit_s * 1000:g} ms"
-    return median(took_s) < limit_s, found
+    message = f"a message took {median(took_s) * 1000:.1f} ms, and may take {limit_s * 1000:g} ms"
+    return median(took_s) < limit_s, message
 
 
 def _check_deadlocks(client: Client) -> CheckResult:
-    """Cycles of waits are broken when they arise. What is left can only be seen to stand still."""
-    stalled = [one.name for one in client.workers.list() if one.info.get("state") == "stalled"]
+    """Looks for stalled workers and stuck flows. Cycles of waits are broken when they arise."""
+    stalled = [
+        worker.name for worker in client.workers.list() if worker.info.get("state") == "stalled"
+    ]
     if stalled:
         return False, f"the event loop of {join_names(stalled)} is blocked"
     flows = client.flows.list(state="running", limit=FLOWS_MAX)

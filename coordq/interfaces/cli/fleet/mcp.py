@@ -44,7 +44,8 @@ def mcp_command(
     needs `pip install 'coordq[mcp]'`.
     """
     source = click.get_current_context().get_parameter_source
-    for name in ("me",) if http else ("host", "port", *access):
+    of_other_transport = ("me",) if http else ("host", "port", *access)
+    for name in of_other_transport:
         if source(name) is ParameterSource.COMMANDLINE:
             needs = "cannot be combined with" if http else "needs"
             raise click.UsageError(f"--{name.replace('_', '-')} {needs} --http.")
@@ -63,7 +64,8 @@ def mcp_command(
     )
     server = ToolServer(connect, read_only=read_only)
     if not http:
-        run_main(_run(server, partial(_serve_stdio, server, me and check_name("agent", me))))
+        agent = check_name("agent", me) if me else ""
+        run_main(_run(server, partial(_serve_stdio, server, agent)))
         return
     rules = access_rules(**access)
     listener, url = listen(host, port, rules)

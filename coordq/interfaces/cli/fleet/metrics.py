@@ -41,6 +41,7 @@ def metrics_command(cli: GlobalOptions, *, host: str, port: int, once: bool) -> 
 
 
 async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
+    """Serves the metrics until a signal comes, or prints them once if `port` is None."""
     from coordq.engine.async_engine import open_async_engine
     from coordq.interfaces.metrics.exporter import MetricsExporter
     from coordq.work.process.health_server import HealthServer
@@ -55,7 +56,7 @@ async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
     )
     async with await opening as engine:
         if port is None:
-            exporter = MetricsExporter(engine, "metrics", dict)
+            exporter = MetricsExporter(engine, "metrics", status=dict)
             print_text(*(await exporter.page({})).decode().splitlines())
             await exporter.close()
             return 0

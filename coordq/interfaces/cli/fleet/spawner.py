@@ -90,13 +90,13 @@ def _print_groups(cli: GlobalOptions, fleet: FleetFile, settings: FleetSettings)
 
     groups = [
         {
-            "name": one.group,
-            "min": one.scaling_rule.min_workers if one.scaling_rule else one.size,
-            "max": one.scaling_rule.max_workers if one.scaling_rule else one.size,
-            "processes": one.processes,
-            "queues": list(one.queues),
+            "name": spec.group,
+            "min": spec.scaling_rule.min_workers if spec.scaling_rule else spec.size,
+            "max": spec.scaling_rule.max_workers if spec.scaling_rule else spec.size,
+            "processes": spec.processes,
+            "queues": list(spec.queues),
         }
-        for one in launch_specs(fleet, settings)
+        for spec in launch_specs(fleet, settings)
     ]
     if cli.json:
         cli.print({"name": settings.fleet, "groups": groups}, "")

@@ -27,10 +27,19 @@ def send_fleet_command(
     timeout_s: float | None,
     on_progress: Callable[[str], None],
 ) -> tuple[str, str]:
-    """Send a command, and return the name of the fleet and the result.
+    """Sends a command, and returns the name of the fleet and the result.
 
-    fleet: may be empty if only one runs. on_progress: called with each message before the result.
-    Raises NotFound (fleet-not-found), WaitTimeout, or the error of the command.
+    Args:
+        engine: The connection to Redis.
+        command: The action under the key `do`, and its arguments.
+        fleet: The name of the fleet. It may be empty if only one runs.
+        timeout_s: How long to wait, or None for no limit.
+        on_progress: Called with each message that comes before the result.
+
+    Raises:
+        NotFound: The fleet does not run (`fleet-not-found`).
+        WaitTimeout: The fleet is still working on the command.
+        CoordqError: The command has failed.
     """
     name = _fleet_name(engine, fleet)
     command_id = secrets.token_hex(8)
@@ -62,7 +71,8 @@ def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, 
     reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
     if reply is None:
         return None
-    answer = read_json(reply[1])
+    _, encoded = reply
+    answer = read_json(encoded)
     assert isinstance(answer, dict), "only the fleet knows the random name of this key"
     return answer
 

@@ -50,20 +50,20 @@ def _parse(
 
     Raises UsageError or InvalidInput (invalid-topology).
     """
-    given = {
+    arguments = {
         _PLURALS.get(name, name): value
         for name, value in options.items()
         if value not in (None, (), False)
     }
     if file is not None:
-        if kind or given:
+        if kind or arguments:
             raise click.UsageError("--file cannot be combined with other options.")
         return _read(file), None, {}
     if kind is None:
         raise click.UsageError(f"Give the kind of topology ({', '.join(KINDS)}), or --file.")
-    if "groups" in given:
-        given["groups"] = [text.split(",") for text in given["groups"]]
-    return kind, members or None, given
+    if "groups" in arguments:
+        arguments["groups"] = [text.split(",") for text in arguments["groups"]]
+    return kind, members or None, arguments
 
 
 def _read(file: Path) -> Topology:

@@ -81,7 +81,8 @@ def take_rq_settings(options: dict[str, Any], targets: tuple[str, ...]) -> RQSet
     options["concurrency"] = 1
     if not _is_given("drain_timeout"):
         options["drain_timeout"] = DRAIN_TIMEOUT_S
-    fields = {_FIELDS.get(name[3:], name[3:]): value for name, value in own.items()}
+    unprefixed = {name.removeprefix("rq_"): value for name, value in own.items()}
+    fields = {_FIELDS.get(name, name): value for name, value in unprefixed.items()}
     if fields["django"]:
         settings.django_settings_module(fields["django"])
     elif not fields["flask"]:
@@ -155,6 +156,7 @@ class CommandWithRQAliases(CLICommand):
 
 
 def _translate(word: str, ctx: click.Context) -> list[str]:
+    """Returns our words for an argument of `rq worker`: itself, its equivalent, or none."""
     name, equals, value = word.partition("=")
     if hint := _look_up(name, _HINTS):
         raise click.UsageError(f"{name} does not go with --rq: {hint}.", ctx)

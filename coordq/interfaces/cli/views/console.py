@@ -20,8 +20,12 @@ class EscapingConsole(Console):
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterable[Segment]:
-        for one in super().render(renderable, options):
-            yield one if one.control else Segment(printable(one.text, keep="\n"), one.style)
+        for segment in super().render(renderable, options):
+            yield (
+                segment
+                if segment.control
+                else Segment(printable(segment.text, keep="\n"), segment.style)
+            )
 
 
 def styled(text: str = "", style: str = "") -> Text:

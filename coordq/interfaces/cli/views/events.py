@@ -13,7 +13,7 @@ from coordq.interfaces.text_format import one_line
 if TYPE_CHECKING:
     from coordq.work.tasks.events.model import Event
 
-FENCE_AND_WORKER: Final = re.compile(r"(\d+) (\S+)\Z")
+FENCE_AND_WORKER: Final = re.compile(r"\d+ (?P<worker>\S+)\Z")
 STYLES: Final = {
     "succeeded": "green",
     "failed": "red",
@@ -79,9 +79,10 @@ def sentence(event: Event) -> str:
 
 
 def _by_worker(event: Event, text: str) -> str:
-    """A run without an outcome. The detail of the event names the old fence and the worker."""
-    found = FENCE_AND_WORKER.match(event.detail)
-    return text.format(worker=found[2] if found else event.detail or "its worker")
+    """Fills in `{worker}` from the event's detail, which has the old fence and the worker."""
+    match = FENCE_AND_WORKER.match(event.detail)
+    worker = match["worker"] if match else event.detail
+    return text.format(worker=worker or "its worker")
 
 
 def _after_delay(event: Event, text: str) -> str:
@@ -100,7 +101,7 @@ def _released(event: Event) -> str:
 
 
 def _skipped(event: Event) -> str:
-    """A skipped task; for a skipped run of a schedule, the detail is the sentence."""
+    """Describes a skipped task. For a skipped run of a schedule, the detail is the sentence."""
     return "skipped: it will not run" if event.detail in {"", "skipped"} else event.detail
 
 

@@ -30,7 +30,7 @@ def fleet_fields(status: FleetStatus) -> Fields:
     quorum = status.quorum
     fields: Fields = [
         ("leader", _leader(status)),
-        ("supervisors", ", ".join(one.name for one in status.supervisors) or "none"),
+        ("supervisors", ", ".join(supervisor.name for supervisor in status.supervisors) or "none"),
         ("election", status.election_mode),
         ("known", format_number(quorum.known) + (" (expected)" if quorum.expected else "")),
         ("reachable", _reachable(status)),
@@ -42,7 +42,7 @@ def fleet_fields(status: FleetStatus) -> Fields:
         since = format_age(partition.since_ms, status.now_ms)
         text = f"{len(partition.missing)} unreachable for {since}, {len(partition.returned)} back"
         fields.append((f"partition {partition.zone}", Cell(text, "bold red")))
-    return fields + [(f"fleet {one.get('name', '?')}", _groups(one)) for one in status.groups]
+    return fields + [(f"fleet {fleet.get('name', '?')}", _groups(fleet)) for fleet in status.groups]
 
 
 def _leader(status: FleetStatus) -> Cell:
@@ -79,12 +79,12 @@ def _mode(status: FleetStatus) -> Cell:
 def _groups(fleet: dict[str, Any]) -> str:
     """Groups of `coordq fleet up`: `mail 3 of 3 running, crawl 1 of 2 running (drained)`."""
     groups = fleet["groups"] if isinstance(fleet.get("groups"), list) else []
-    return one_line(", ".join(_group(one) for one in groups if isinstance(one, dict))) or "-"
+    return one_line(", ".join(_group(group) for group in groups if isinstance(group, dict))) or "-"
 
 
 def _group(group: dict[str, Any]) -> str:
     workers = group["workers"] if has_shape(group.get("workers"), [dict]) else []
-    running = sum(bool(one.get("pid")) for one in workers)
+    running = sum(bool(worker.get("pid")) for worker in workers)
     state = group.get("state", "running")
     note = "" if state == "running" else f" ({state})"
     return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"

@@ -50,10 +50,13 @@ def outcome_counts(flow: FlowView) -> str:
         "cancelled": flow.cancelled,
         "skipped": flow.skipped,
     }
-    each = ", ".join(f"{format_number(amount)} {how}" for how, amount in counts.items() if amount)
+    details = ", ".join(
+        f"{format_number(amount)} {how}" for how, amount in counts.items() if amount
+    )
     ended = format_number(flow.total - flow.left)
     total = format_number(flow.total)
-    return f"{ended} of {total} have ended{each and ': '}{each}"
+    summary = f"{ended} of {total} have ended"
+    return f"{summary}: {details}" if details else summary
 
 
 def _duration(flow: FlowView) -> str:

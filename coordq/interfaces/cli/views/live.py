@@ -80,8 +80,10 @@ class TerminalDashboard:
     def _measure(self, stats: NamespaceStats) -> None:
         now = monotonic()
         ended = sum(queue.succeeded + queue.failed + queue.cancelled for queue in stats.queues)
-        if self._last is not None and now > self._last[0]:
-            self._rates.append(max(0, ended - self._last[1]) / (now - self._last[0]))
+        if self._last is not None:
+            measured_at, ended_before = self._last
+            if now > measured_at:
+                self._rates.append(max(0, ended - ended_before) / (now - measured_at))
         self._last = now, ended
 
     def _throughput(self) -> Text:
@@ -96,8 +98,8 @@ def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
     """Numbers as a row of bars; the highest number has full height."""
     bars = _ASCII_BARS if ascii_only else _BARS
     top = max(numbers, default=0)
-    steps = len(bars) - 1
-    return "".join(bars[ceil(number / top * steps) if top else 0] for number in numbers)
+    highest_bar = len(bars) - 1
+    return "".join(bars[ceil(number / top * highest_bar) if top else 0] for number in numbers)
 
 
 @contextmanager

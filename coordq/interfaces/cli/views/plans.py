@@ -41,13 +41,21 @@ CHANGE_COLUMNS: Final[Columns[PlanChange]] = (
     Column("Value", lambda change: _field_text(change.field, change.value), truncate=True),
 )
 CONFLICT_COLUMNS: Final[Columns[PlanConflict]] = (
-    Column("Time", lambda one: format_time(one.at_ms), drop=1),
-    Column("Kind", lambda one: _text(one.kind)),
-    Column("Item", lambda one: _text(one.item)),
-    Column("Field", lambda one: _text(one.field)),
-    Column("Kept", lambda one: _side(one.kind, one.kept, one.kept_by), truncate=True),
-    Column("Lost", lambda one: _side(one.kind, one.lost, one.lost_by), truncate=True),
-    Column("Other", lambda one: _text(one.other), truncate=True),
+    Column("Time", lambda conflict: format_time(conflict.at_ms), drop=1),
+    Column("Kind", lambda conflict: _text(conflict.kind)),
+    Column("Item", lambda conflict: _text(conflict.item)),
+    Column("Field", lambda conflict: _text(conflict.field)),
+    Column(
+        "Kept",
+        lambda conflict: _side(conflict.kind, conflict.kept, conflict.kept_by),
+        truncate=True,
+    ),
+    Column(
+        "Lost",
+        lambda conflict: _side(conflict.kind, conflict.lost, conflict.lost_by),
+        truncate=True,
+    ),
+    Column("Other", lambda conflict: _text(conflict.other), truncate=True),
 )
 
 
@@ -75,16 +83,16 @@ def progress_lines(name: str, progress: PlanProgress) -> list[str]:
 
 def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:
     """A line for each milestone, followed by its reasons."""
-    for one in milestones:
+    for milestone in milestones:
         parts = (
-            f"{one.done} of {len(one.needs)} done",
-            f"by {format_time(one.by_ms)}" if one.by_ms else "",
-            f"expected {format_time(one.expected_ms)}" if one.expected_ms else "",
-            one.status,
-            "at risk" if one.at_risk else "",
+            f"{milestone.done} of {len(milestone.needs)} done",
+            f"by {format_time(milestone.by_ms)}" if milestone.by_ms else "",
+            f"expected {format_time(milestone.expected_ms)}" if milestone.expected_ms else "",
+            milestone.status,
+            "at risk" if milestone.at_risk else "",
         )
-        yield f"milestone {one.name}: {', '.join(filter(None, parts))}"
-        yield from (f"  {reason}" for reason in one.reasons)
+        yield f"milestone {milestone.name}: {', '.join(filter(None, parts))}"
+        yield from (f"  {reason}" for reason in milestone.reasons)
 
 
 def _side(kind: str, value: Any, by: str | None) -> str:

@@ -35,7 +35,7 @@ def _leader_line(status: FleetStatus) -> Cell:
     leader = status.leader
     if leader is None:
         return Cell(NO_SUPERVISOR, "yellow")
-    standby = sum(one.name != leader.name for one in status.supervisors)
+    standby = sum(supervisor.name != leader.name for supervisor in status.supervisors)
     more = f"; {format_number(standby)} on standby" if standby else ""
     since = format_age(leader.since_ms, status.now_ms)
     return Cell(f"leader: {leader.name} for {since}, epoch {leader.epoch}{more}")
@@ -46,11 +46,17 @@ def _health_line(status: FleetStatus) -> Cell:
     totals: Counter[str] = Counter()
     for counts in status.zones.values():
         totals.update(counts)
-    each = "; ".join(f"zone {zone}: {health_text(counts)}" for zone, counts in status.zones.items())
+    zones = "; ".join(
+        f"zone {zone}: {health_text(counts)}" for zone, counts in status.zones.items()
+    )
     failed = totals.keys() & {"partitioned", "dead", "cut-off"}
     doubtful = totals.keys() & {"suspect", "flapping"}
-    style = "bold red" if failed else "yellow" if doubtful else ""
-    return Cell(one_line(f"workers: {health_text(totals)} ({each})"), style)
+    style = ""
+    if failed:
+        style = "bold red"
+    elif doubtful:
+        style = "yellow"
+    return Cell(one_line(f"workers: {health_text(totals)} ({zones})"), style)
 
 
 def health_text(counts: Mapping[str, int]) -> str:
@@ -66,10 +72,10 @@ def rate_lines(rates: Mapping[str, Any]) -> list[str]:
         return []
     names = ("enqueued", "ended", "failed", "retried")
     moved = ", ".join(f"{rate_text(_number(rates, f'{name}_s'))} {name}" for name in names)
-    busy, slots = (format_number(_number(rates, name)) for name in ("busy", "slots"))
-    worked, overhead = (
-        percent_text(rates.get(f"{name}_percent")) for name in ("worked", "overhead")
-    )
+    busy = format_number(_number(rates, "busy"))
+    slots = format_number(_number(rates, "slots"))
+    worked = percent_text(rates.get("worked_percent"))
+    overhead = percent_text(rates.get("overhead_percent"))
     return [
         f"last minute: {moved}, {rate_text(_number(rates, 'reclaimed_s'))} leases expired",
         f"{busy} of {slots} slots busy, {worked} at work, overhead {overhead}",
@@ -84,8 +90,9 @@ def _number(rates: Mapping[str, Any], name: str) -> float:
 
 def rate_text(per_second: float) -> str:
     """A rate: `12/s`, `0.4/s`."""
-    short = per_second >= 10 or not per_second  # noqa: PLR2004 - two digits
-    return f"{format_number(per_second) if short else f'{per_second:.2g}'}/s"
+    if per_second >= 10 or not per_second:  # noqa: PLR2004 - two digits
+        return f"{format_number(per_second)}/s"
+    return f"{per_second:.2g}/s"
 
 
 def percent_text(value: Any) -> str:
@@ -107,9 +114,9 @@ def _percentiles(times: Any) -> str:
 def worker_notes(status: FleetStatus) -> dict[str, tuple[str, str]]:
     """Health and overhead by worker, as far as they are known."""
     measured = status.rates.get("workers")
-    each = measured if isinstance(measured, dict) else {}
+    by_worker = measured if isinstance(measured, dict) else {}
     return {
-        worker.name: (worker.health.value, _overhead(each.get(worker.name)))
+        worker.name: (worker.health.value, _overhead(by_worker.get(worker.name)))
         for worker in status.workers
     }
 

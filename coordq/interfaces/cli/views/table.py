@@ -142,59 +142,72 @@ def table(columns: Columns[T], items: Iterable[T]) -> Table:
 
     listed = [_cells(columns, item) for item in items]
     space = get_terminal_size().columns
-    lengths = [[cell_len(_shown(row[at])) for row in listed] for at in range(len(columns))]
+    lengths = [[cell_len(_shown(row[index])) for row in listed] for index in range(len(columns))]
     widths = column_widths(columns, lengths, space)
-    made = _borderless()
-    made.show_header = True
-    for at, width in widths.items():
-        made.add_column(
-            _cut_or_wrap(columns[at].title, width, truncate=True),
-            justify="right" if columns[at].right else "left",
+    grid = _borderless()
+    grid.show_header = True
+    for index, width in widths.items():
+        grid.add_column(
+            _cut_or_wrap(columns[index].title, width, truncate=True),
+            justify="right" if columns[index].right else "left",
             no_wrap=True,
             header_style="bold dim",
         )
     for row in listed:
-        made.add_row(
-            *(_cut_or_wrap(row[at], widths[at], truncate=columns[at].truncate) for at in widths)
+        grid.add_row(
+            *(
+                _cut_or_wrap(row[index], widths[index], truncate=columns[index].truncate)
+                for index in widths
+            )
         )
-    return made
+    return grid
 
 
 def column_widths(
     columns: Columns[T], lengths: Sequence[Sequence[int]], space: int
 ) -> dict[int, int]:
-    """The widths of the shown columns by index. lengths: of the cells of each column.
+    """Returns the widths of the columns that are shown, by their index.
 
     Left to itself, rich takes the space for one long text from all columns, until they are gone.
+
+    Args:
+        columns: All columns of the table.
+        lengths: For each column, the lengths of its cells.
+        space: The width of the terminal.
     """
     pairs = list(zip(columns, lengths, strict=True))
     needed = [_width(column, cells) for column, cells in pairs]
     wanted = [max([len(column.title), *cells]) for column, cells in pairs]
-    widths = {at: min(needed[at], wanted[at]) for at in fitting_columns(columns, needed, space)}
+    widths = {
+        index: min(needed[index], wanted[index])
+        for index in fitting_columns(columns, needed, space)
+    }
     free = space - sum(widths.values()) - GAP * (len(widths) - 1)
 
-    def rank(at: int) -> tuple[bool, int]:
-        return columns[at].truncate or widths[at] >= NAME_WIDTH, widths[at]
+    def rank(index: int) -> tuple[bool, int]:
+        return columns[index].truncate or widths[index] >= NAME_WIDTH, widths[index]
 
+    # Spare characters go one by one to the narrowest column, first to those that would wrap.
     for _ in range(free):
-        if too_narrow := [at for at in widths if widths[at] < wanted[at]]:
+        if too_narrow := [index for index in widths if widths[index] < wanted[index]]:
             widths[min(too_narrow, key=rank)] += 1
+    # If even the essential columns do not fit, the widest ones shrink.
     for _ in range(-free):
-        widest = max(widths, key=lambda at: widths[at])
+        widest = max(widths, key=lambda index: widths[index])
         widths[widest] = max(2, widths[widest] - 1)
     return widths
 
 
 def _cells(columns: Columns[T], item: T) -> list[str | Cell]:
     values = (column.value(item) for column in columns)
-    return [format_number(one) if isinstance(one, int) else one for one in values]
+    return [format_number(value) if isinstance(value, int) else value for value in values]
 
 
 def _width(column: Column[T], lengths: Sequence[int]) -> int:
     """The smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
-    short = (one if one <= column.short_max else TRUNCATED_WIDTH_MIN for one in lengths)
+    short = (length if length <= column.short_max else TRUNCATED_WIDTH_MIN for length in lengths)
     return max([len(column.title), *short])
 
 
@@ -219,8 +232,8 @@ def _shown(cell: str | Cell) -> str:
 def fitting_columns(columns: Columns[T], widths: Sequence[int], space: int) -> list[int]:
     """Indexes of the columns that fit into `space` characters."""
     kept = list(range(len(columns)))
-    while sum(widths[at] + GAP for at in kept) - GAP > space:
-        least_important = max(kept, key=lambda at: columns[at].drop)
+    while sum(widths[index] + GAP for index in kept) - GAP > space:
+        least_important = max(kept, key=lambda index: columns[index].drop)
         if not columns[least_important].drop:
             break
         kept.remove(least_important)

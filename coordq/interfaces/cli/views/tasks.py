@@ -69,7 +69,9 @@ TASK_COLUMNS: Final[Columns[Task]] = (
 
 def note(error: dict[str, Any] | None, worker: str | None) -> str:
     """The error of a task, or else the worker that runs it."""
-    return error_line(error) if error else f"on {worker}" if worker else ""
+    if error:
+        return error_line(error)
+    return f"on {worker}" if worker else ""
 
 
 def error_line(error: dict[str, Any]) -> str:
@@ -109,7 +111,7 @@ def task_fields(task: Task) -> Fields:
         "due in": _duration(task.due_in_ms),
         "position": "" if task.position is None else f"{format_number(task.position)} tasks before",
         "requires": " ".join(word for word in (spec.role, *spec.capabilities) if word),
-        "time limits": ", ".join(f"{what} {format_duration(ms)}" for what, ms in limits if ms),
+        "time limits": ", ".join(f"{kind} {format_duration(ms)}" for kind, ms in limits if ms),
         "headers": json_text(headers) if headers else "",
         "schedule": _schedule(spec),
         "parent": spec.parent,
@@ -172,7 +174,7 @@ def progress_line(progress_json: dict[str, Any] | None) -> str:
         text = f"{progress.done:g} of {progress.total:g}{unit} ({share:.0f} %)"
     if progress.message:
         text = f"{text}: {one_line(progress.message)}"
-    more = [f"waits for {one_line(one)}" for one in progress.blockers]
+    more = [f"waits for {one_line(blocker)}" for blocker in progress.blockers]
     if progress.remaining_s is not None:
         more.append(f"{format_duration(int(progress.remaining_s * 1000))} left, it estimates")
     return "; ".join((text, *more))
@@ -250,26 +252,37 @@ HEALTH_STYLES: Final = {
 
 
 def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
-    """The table of workers. notes: health and overhead by worker, as far as they are known."""
+    """The table of workers. `notes` has the health and overhead that are known."""
+
+    def overhead(worker: WorkerView) -> str:
+        _, text = notes.get(worker.name, ("-", "-"))
+        return text
 
     def health(worker: WorkerView) -> Cell:
-        text = notes.get(worker.name, ("-", "-"))[0]
+        text, _ = notes.get(worker.name, ("-", "-"))
         return Cell(text, HEALTH_STYLES.get(text, ""))
 
     return (
-        Column("Worker", lambda one: one.name),
+        Column("Worker", lambda worker: worker.name),
         Column("State", _worker_state),
         Column("Health", health, drop=3),
-        Column("Busy", lambda one: format_number(_number(one.info.get("running"))), right=True),
-        Column("Slots", lambda one: format_number(_slots(one.info)), right=True, drop=2),
-        Column("Overhead", lambda one: notes.get(one.name, ("-", "-"))[1], right=True, drop=4),
-        Column("Children", lambda one: len(_list(one.info.get("children"))), right=True, drop=8),
         Column(
-            "Heartbeat", lambda one: f"{_duration(one.heartbeat_age_ms)} ago", right=True, drop=7
+            "Busy", lambda worker: format_number(_number(worker.info.get("running"))), right=True
         ),
-        Column("Zone", lambda one: one_line(str(one.info.get("zone") or "-")), drop=6),
-        Column("Queues", lambda one: _names(one.info.get("queues")), drop=1, truncate=True),
-        Column("Agents", lambda one: _names(one.info.get("agents")), drop=5, truncate=True),
+        Column("Slots", lambda worker: format_number(_slots(worker.info)), right=True, drop=2),
+        Column("Overhead", overhead, right=True, drop=4),
+        Column(
+            "Children", lambda worker: len(_list(worker.info.get("children"))), right=True, drop=8
+        ),
+        Column(
+            "Heartbeat",
+            lambda worker: f"{_duration(worker.heartbeat_age_ms)} ago",
+            right=True,
+            drop=7,
+        ),
+        Column("Zone", lambda worker: one_line(str(worker.info.get("zone") or "-")), drop=6),
+        Column("Queues", lambda worker: _names(worker.info.get("queues")), drop=1, truncate=True),
+        Column("Agents", lambda worker: _names(worker.info.get("agents")), drop=5, truncate=True),
     )
 
 
@@ -294,7 +307,9 @@ def _list(value: Any) -> list[Any]:
 
 def _names(listed: Any) -> str:
     """The names in a list of names, or of objects that have one."""
-    names = (one.get("name", "?") if isinstance(one, dict) else one for one in _list(listed))
+    names = (
+        entry.get("name", "?") if isinstance(entry, dict) else entry for entry in _list(listed)
+    )
     return one_line(",".join(map(str, names))) or "-"
 
 
@@ -305,8 +320,8 @@ def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:
 
 
 AUDIT_COLUMNS: Final[Columns[AuditFinding]] = (
-    Column("Subject", lambda one: one_line(one.subject)),
-    Column("Problem", lambda one: one_line(one.problem), truncate=True),
+    Column("Subject", lambda finding: one_line(finding.subject)),
+    Column("Problem", lambda finding: one_line(finding.problem), truncate=True),
 )
 
 

@@ -42,8 +42,9 @@ def draw(topology: Topology) -> list[Line]:
             lines = _tree(topology)
     drawn = list(islice(lines, DRAWN_MAX))
     left = len(topology.members) - DRAWN_MAX
-    more = [("", f"... and {format_number(left)} more agents", "")] if left > 0 else []
-    return drawn + more if len(drawn) == DRAWN_MAX else drawn
+    if left > 0 and len(drawn) == DRAWN_MAX:
+        drawn.append(("", f"... and {format_number(left)} more agents", ""))
+    return drawn
 
 
 def _tree(topology: Topology) -> Iterator[Line]:
@@ -52,50 +53,61 @@ def _tree(topology: Topology) -> Iterator[Line]:
     managers = dict(topology.reporting_lines())
     for agent, manager in managers.items():
         below.setdefault(manager, []).append(agent)
-    todo = [(one, "", "") for one in reversed(topology.members) if one not in managers]
+    todo = [(member, "", "") for member in reversed(topology.members) if member not in managers]
     while todo:
-        one, indent, branch = todo.pop()
-        yield branch, one, ""
-        reports = below.get(one, [])
-        for at in range(len(reports) - 1, -1, -1):
-            last = at == len(reports) - 1
+        member, indent, branch = todo.pop()
+        yield branch, member, ""
+        reports = below.get(member, [])
+        for index in reversed(range(len(reports))):  # so that the first is popped first
+            last = index == len(reports) - 1
             inner = indent + ("   " if last else "│  ")
-            todo.append((reports[at], inner, indent + ("└─ " if last else "├─ ")))
+            todo.append((reports[index], inner, indent + ("└─ " if last else "├─ ")))
 
 
 def _mesh(members: Sequence[str]) -> Iterator[Line]:
     """All agents, connected with each other."""
-    for at, one in enumerate(members):
-        mark = "─" if len(members) == 1 else "┬" if at == 0 else "┴" if one == members[-1] else "┼"
-        yield f"─{mark}─ ", one, "all talk to each other" if at == 0 and len(members) > 1 else ""
+    for index, member in enumerate(members):
+        if len(members) == 1:
+            yield "─── ", member, ""
+        elif index == 0:
+            yield "─┬─ ", member, "all talk to each other"
+        elif member == members[-1]:
+            yield "─┴─ ", member, ""
+        else:
+            yield "─┼─ ", member, ""
 
 
 def _ring(members: Sequence[str]) -> Iterator[Line]:
     """Each agent connected with the next one, the last with the first."""
-    for at, one in enumerate(members):
-        mark = "┌► " if at == 0 else "└─ " if at == len(members) - 1 else "│  "
-        yield mark, one, ""
+    for index, member in enumerate(members):
+        if index == 0:
+            mark = "┌► "
+        elif index == len(members) - 1:
+            mark = "└─ "
+        else:
+            mark = "│  "
+        yield mark, member, ""
 
 
 def _groups(groups: Iterable[Sequence[str]]) -> Iterator[Line]:
     """The leads of the groups, each with its group below."""
-    for at, group in enumerate(groups):
-        yield "◆ ", group[0], "leads talk to each other" if at == 0 else ""
-        for place, one in enumerate(group[1:], 2):
-            yield ("   └─ " if place == len(group) else "   ├─ "), one, ""
+    for index, group in enumerate(groups):
+        yield "◆ ", group[0], "leads talk to each other" if index == 0 else ""
+        for place, member in enumerate(group[1:], 2):
+            yield ("   └─ " if place == len(group) else "   ├─ "), member, ""
 
 
 def _graph(topology: Topology) -> Iterator[Line]:
     """Each agent with those that it may send to."""
     arrow = "─► " if topology.one_way else "── "
-    peers: dict[str, list[str]] = {one: [] for one in topology.members}
-    for one, other in dict.fromkeys(topology.links):
-        peers[one].append(other)
+    peers: dict[str, list[str]] = {member: [] for member in topology.members}
+    for member, other in dict.fromkeys(topology.links):
+        peers[member].append(other)
         if not topology.one_way:
-            peers[other].append(one)
-    width = max((len(one) for one in topology.members), default=0)
-    for one, others in peers.items():
-        yield "", one.ljust(width), f"{arrow}{join_names(others, NAMES_SHOWN)}" if others else ""
+            peers[other].append(member)
+    width = max((len(member) for member in topology.members), default=0)
+    for member, others in peers.items():
+        yield "", member.ljust(width), f"{arrow}{join_names(others, NAMES_SHOWN)}" if others else ""
 
 
 # -- fields ----------------------------------------------------------------------------------------

@@ -22,9 +22,9 @@ def verdict_fields(verdict: Verdict) -> Fields:
     for judge in verdict.judges:
         about = f"role {judge.role or '-'}, owner {judge.owner}, model {judge.model or '-'}"
         fields.append(("judge", f"{judge.name}: {about}"))
-    for one in verdict.dissent:
-        value = "" if one.kind == "failed" else f" {json_text(one.value):.200}"
-        fields.append(("dissent", f"{one.judge} {one.kind}{value}"))
+    for dissent in verdict.dissent:
+        value = "" if dissent.kind == "failed" else f" {json_text(dissent.value):.200}"
+        fields.append(("dissent", f"{dissent.judge} {dissent.kind}{value}"))
     return [*fields, *(("warning", text) for text in verdict.warnings)]
 
 

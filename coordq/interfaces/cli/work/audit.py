@@ -24,7 +24,7 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
 
     engine = cli.client.engine
     reports = [Audit(engine, shard, dry_run=not repair).run() for shard in range(engine.shards)]
-    findings = [one for report in reports for one in report.findings]
+    findings = [finding for report in reports for finding in report.findings]
     unsettled = sorted({name for report in reports for name in report.unsettled})
     tasks = sum(report.tasks for report in reports)
     if cli.json:

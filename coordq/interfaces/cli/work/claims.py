@@ -88,8 +88,8 @@ def beat_command(
             total = before.get("total") if total is None else total
         solutions = task.progress(done, total, message, blockers=blocker)
     task.beat(lease)
-    advice = {"solutions": [one.to_json() for one in solutions]} if blocker else {}
-    lines = (f"may help: {one.content[:500]}" for one in solutions)
+    advice = {"solutions": [solution.to_json() for solution in solutions]} if blocker else {}
+    lines = (f"may help: {solution.content[:500]}" for solution in solutions)
     cli.print({"id": task.id, "held": True, **advice}, f"{task.id} is held", *lines)
 
 
@@ -119,7 +119,8 @@ def finish_command(
     TOKEN is from `coordq task claim`. Repeating the command has no second effect; another result,
     error or outcome is refused (stale-claim). Other errors are those of `coordq task beat`.
     """
-    if sum(one is not None for one in (result, text, error)) + release > 1:
+    outcomes = [result is not None, text is not None, error is not None, release]
+    if outcomes.count(True) > 1:
         raise click.UsageError("Give only one of --result, --text, --error and --release.")
     if error is None and (no_retry or (delay is not None and not release)):
         raise click.UsageError("--no-retry needs --error; --delay needs --error or --release.")
@@ -139,8 +140,10 @@ def finish_command(
     cli.print({"id": task.id, "outcome": outcome}, f"{task.id}: {outcome}")
 
 
-def _read_result(given: str) -> Any:
-    text = read_input(given[1:], code="invalid-message") if given.startswith("@") else given
+def _read_result(argument: str) -> Any:
+    text = (
+        read_input(argument[1:], code="invalid-message") if argument.startswith("@") else argument
+    )
     try:
         return read_json(text)
     except ValueError as error:

@@ -83,7 +83,8 @@ def _confirmed(
 @_selection
 def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
     """Run dead letters again, with all their attempts."""
-    options["yes"] |= bool(ids) or not sys.stdin.isatty()  # nothing is lost, so scripts may go on
+    if ids or not sys.stdin.isatty():  # nothing is lost, so scripts may go on
+        options["yes"] = True
     selected = _confirmed(cli, "Requeue", ids, **options)
     with printing_warnings(cli):
         requeued = cli.client.dead_letters.requeue(*ids, **selected)

@@ -61,18 +61,20 @@ def dev_command(
     is ./workers, or else the agents that come with coordq. With `coordq[web]` it also serves the
     dashboard, and prints its link. Press Ctrl-C to end everything.
     """
-    found = _find_targets(targets)
+    resolved = _find_targets(targets)
     export_consensus_url(cli)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     environment = _environment(cli, cli.client)
-    command = _worker_command(found, processes=processes, queues=queues)
+    command = _worker_command(resolved, processes=processes, queues=queues)
     with (
         running(["supervisor"], environment) as supervisor,
         running(command, environment) as worker,
         running_dashboard(environment) as (dashboard, link),
     ):
-        print_text(f"coordq dev: {', '.join(found)} on {cli.client.engine.address.shown}", err=True)
+        print_text(
+            f"coordq dev: {', '.join(resolved)} on {cli.client.engine.address.shown}", err=True
+        )
         print_text(f"Dashboard: {link}" if dashboard else link, err=True)
         same = " Give other commands the same --url and --namespace."
         print_text("Ctrl-C ends all." + (same if cli.url or cli.namespace else ""), err=True)
@@ -86,11 +88,11 @@ def _find_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
 
     if not (targets or Path("workers").is_dir() or django_settings_module()):
         return (str(builtin_workers()),)
-    found = worker_targets(targets)
-    for target in found:
+    resolved = worker_targets(targets)
+    for target in resolved:
         if not source_files([target]):
             raise InvalidInput(f"There is no file, folder or module {target!r} to run.")
-    return found
+    return resolved
 
 
 def _interrupt(number: int, _frame: object) -> None:
@@ -149,7 +151,8 @@ def _watch_live(worker: Process, others: list[Process], client: Client) -> None:
     print_above = partial(screen.print, markup=False, soft_wrap=True)
     with keys_pressed() as key, Live(dashboard.draw(), console=screen, auto_refresh=False) as live:
         threads = [
-            BackgroundTasks.start_thread(relay, one, print_above) for one in (worker, *others)
+            BackgroundTasks.start_thread(relay, process, print_above)
+            for process in (worker, *others)
         ]
         while worker.poll() is None and key(UPDATE_EVERY_S) not in QUIT_KEYS:
             live.update(dashboard.draw(), refresh=True)

@@ -107,12 +107,8 @@ def _fields(view: LimitView) -> Fields:
         ("next start", _next_start(view)),
     ]
     if view.limit is not None and view.limit.quota is not None:
-        fields.append(
-            (
-                "spent",
-                f"{format_decimal(view.spent)} of {format_decimal(view.limit.quota[0])} units",
-            )
-        )
+        units, _ = view.limit.quota
+        fields.append(("spent", f"{format_decimal(view.spent)} of {format_decimal(units)} units"))
     return fields
 
 

@@ -212,7 +212,7 @@ def schedule_fields(view: ScheduleView, next_runs: Sequence[datetime]) -> Fields
     }
     fields += [(name, text) for name, text in optional.items() if text]
     label = "next, if resumed" if view.paused else "next"
-    return fields + [(label, one.isoformat(" ", "seconds")) for one in next_runs]
+    return fields + [(label, time.isoformat(" ", "seconds")) for time in next_runs]
 
 
 def print_runs(view: ScheduleView) -> None:

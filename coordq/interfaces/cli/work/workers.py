@@ -82,12 +82,12 @@ def _print_workers(cli: GlobalOptions) -> None:
     notes = worker_notes(status)
     listed = {worker.name for worker in workers}
     workers += [  # they run too, but Redis has no info of them
-        WorkerView(one.name, one.silence_ms, {"state": "cut-off", "zone": one.zone})
-        for one in status.workers
-        if one.health == "cut-off" and one.name not in listed
+        WorkerView(worker.name, worker.silence_ms, {"state": "cut-off", "zone": worker.zone})
+        for worker in status.workers
+        if worker.health == "cut-off" and worker.name not in listed
     ]
     if cli.json:
-        health = {name: {"health": notes[name][0]} for name in notes}
+        health = {name: {"health": text} for name, (text, _) in notes.items()}
         print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])
     else:
         print_table(worker_columns(notes), workers, empty="There are no workers.")

@@ -117,18 +117,18 @@ def log_command(
             print_text(f"{entry.index} {json_text(entry.value)}")
 
 
-def _read_value(given: str, *, text: bool) -> Any:
+def _read_value(argument: str, *, text: bool) -> Any:
     """Returns the value that an argument stands for. Raises InvalidInput (invalid-value)."""
-    if given == "-":
-        given = read_input("-", code="invalid-value").removesuffix("\n")
+    if argument == "-":
+        argument = read_input("-", code="invalid-value").removesuffix("\n")
     try:
-        return given if text else read_json(given)
+        return argument if text else read_json(argument)
     except ValueError as error:
-        if given.lstrip().startswith(("{", "[", '"')):
+        if argument.lstrip().startswith(("{", "[", '"')):
             raise InvalidInput(
                 f"The value is not JSON: {error}. For text add --text.", code="invalid-value"
             ) from error
-        return given
+        return argument
 
 
 def _no_key(key: str) -> NotFound:

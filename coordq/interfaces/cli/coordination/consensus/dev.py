@@ -64,7 +64,8 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
                 f"etcd cannot start in {directory}: {error}. Is it running already?",
                 path=str(directory),
             ) from error
-        url = "etcd://" + ",".join(f"{LOOPBACK}:{one}" for one in ports[::2])
+        client_ports = ports[::2]
+        url = "etcd://" + ",".join(f"{LOOPBACK}:{number}" for number in client_ports)
         _wait_until_ready(url, members)
         pids = [member.pid for member in members.values()]
         cli.print({"url": url, "data_dir": str(directory), "pids": pids}, url)
@@ -105,10 +106,13 @@ def _reserve_ports(directory: Path, first: int | None) -> list[int]:
                 "another --data-dir.",
                 option="port",
             )
+    elif first == 0:
+        ports = [0] * PORTS
     else:
-        ports = [0 if first == 0 else (first or DEFAULT_PORT) + n for n in range(PORTS)]
+        start = first or DEFAULT_PORT
+        ports = list(range(start, start + PORTS))
     with ExitStack() as probes:  # else another server could answer in place of a member
-        bound = [probes.enter_context(socket.create_server((LOOPBACK, one))) for one in ports]
+        bound = [probes.enter_context(socket.create_server((LOOPBACK, port))) for port in ports]
         ports = [probe.getsockname()[1] for probe in bound]
     directory.mkdir(0o700, parents=True, exist_ok=True)
     file.write_text(" ".join(map(str, ports)))

@@ -81,12 +81,14 @@ def remove_command(
     Four of seven can remove the other three; three of seven cannot remove anybody.
     """
     store = open_consensus(cli, timeout)
-    confirm(f"Remove {', '.join(one.rpartition('@')[2] for one in addresses)}?", yes=yes)
+    without_logins = [address.rpartition("@")[2] for address in addresses]
+    confirm(f"Remove {', '.join(without_logins)}?", yes=yes)
     before = store.members()
     store.remove_voters(*addresses, timeout=timeout)
     status = store.status()
     _print_change(cli, status)
-    if (removed := len(before) - len(status.voters)) < len(addresses):
+    removed = len(before) - len(status.voters)
+    if removed < len(addresses):
         print_text(f"Removed {removed} of {len(addresses)}: the others were no voters.", err=True)
 
 

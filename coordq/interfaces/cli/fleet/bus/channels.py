@@ -60,9 +60,9 @@ _GROUP_COLUMNS: Final[Columns[GroupView]] = (
     ),
 )
 _CAPACITY_COLUMNS: Final[Columns[ChannelCapacity]] = (
-    Column("Channel", lambda one: one.channel, truncate=True),
-    Column("Messages", lambda one: one.max_entries, right=True),
-    Column("Size", lambda one: format_size(one.max_bytes), right=True),
+    Column("Channel", lambda capacity: capacity.channel, truncate=True),
+    Column("Messages", lambda capacity: capacity.max_entries, right=True),
+    Column("Size", lambda capacity: format_size(capacity.max_bytes), right=True),
 )
 NEARLY_FULL: Final = 0.8
 
@@ -100,7 +100,9 @@ def _channel_fields(view: ChannelView) -> Fields:
         ("groups", ", ".join(view.groups) or "none"),
         ("last used", _ago(view.used_ms)),
     ]
-    return fields + ([("leaving", ", ".join(view.leaving))] if view.leaving else [])
+    if view.leaving:
+        fields.append(("leaving", ", ".join(view.leaving)))
+    return fields
 
 
 @click.command("groups", cls=CLICommand)
@@ -142,17 +144,17 @@ def bus_capacity(
         )
 
 
-_COLUMNS: Final[Columns[GroupDelivery]] = (
-    Column("Group", lambda one: one.group),
-    Column("State", lambda one: one.state),
-    Column("Consumer", lambda one: one.consumer or "-", truncate=True),
+_DELIVERY_COLUMNS: Final[Columns[GroupDelivery]] = (
+    Column("Group", lambda delivery: delivery.group),
+    Column("State", lambda delivery: delivery.state),
+    Column("Consumer", lambda delivery: delivery.consumer or "-", truncate=True),
     Column(
         "Deliveries",
-        lambda one: "-" if one.deliveries is None else one.deliveries,
+        lambda delivery: "-" if delivery.deliveries is None else delivery.deliveries,
         right=True,
         drop=1,
     ),
-    Column("Reason", lambda one: one_line(one.reason) or "-", truncate=True),
+    Column("Reason", lambda delivery: one_line(delivery.reason) or "-", truncate=True),
 )
 
 
@@ -169,6 +171,6 @@ def bus_delivery(cli: GlobalOptions, *, message_id: str, wait: float | None) -> 
     if cli.json:
         print_json(report)
     else:
-        cli.print_table(report.groups, _COLUMNS, empty="")
+        cli.print_table(report.groups, _DELIVERY_COLUMNS, empty="")
     if wait is not None and report.missing:
         raise click.exceptions.Exit(1)

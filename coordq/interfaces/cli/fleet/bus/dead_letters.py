@@ -74,8 +74,8 @@ def bus_dead_letter_purge(
     cli: GlobalOptions, *, ids: tuple[str, ...], group: str, channel: str, all: bool, yes: bool
 ) -> None:
     """Delete dead letters of the bus permanently."""
-    what = pluralize(len(set(ids)), "dead letter") if ids else "all matching dead letters"
-    confirm(f"Delete {what} permanently?", yes=yes)
+    selection = pluralize(len(set(ids)), "dead letter") if ids else "all matching dead letters"
+    confirm(f"Delete {selection} permanently?", yes=yes)
     selected = _select(cli.client, ids, group, channel, everything=all)
     deleted = cli.client.bus.dead_letters.purge(*selected) if selected else 0
     print_changed(cli, "deleted", deleted, ids)

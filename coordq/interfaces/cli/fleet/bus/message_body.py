@@ -22,9 +22,15 @@ body_options = option_group(
 
 
 def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """The body of a message, and what its envelope needs so that listeners decide on types.
+    """Removes the options for the body from `options`, and reads the body.
 
-    Raises UsageError, InvalidArguments or InvalidInput (invalid-message).
+    Returns:
+        The body, and further arguments for sending it. A pair such as `id=7` may be a number or
+            text, and these arguments let the listener's type hints decide.
+
+    Raises:
+        UsageError: The body is given in several ways.
+        InvalidInput: The body cannot be read.
     """
     pairs, body, text = map(options.pop, ("pairs", "body", "text"))
     if sum((bool(pairs), body is not None, text is not None)) > 1:
@@ -33,8 +39,9 @@ def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         return text, {}
     if body is None:
         fields, extra = read_arguments(pairs, None, {}, option="--body")
-        readings = extra and {"other_readings": extra["headers"][ambiguous_values.HEADER]}
-        return fields, readings
+        if not extra:
+            return fields, {}
+        return fields, {"other_readings": extra["headers"][ambiguous_values.HEADER]}
     source = "--body"
     if body.startswith("@"):
         source = body[1:]
@@ -52,7 +59,7 @@ def read_lines(file: str) -> list[str]:
 
 
 def read_json(text: str, source: str) -> Any:
-    """Parse JSON. source: where it is from, for errors. Raises InvalidInput (invalid-message)."""
+    """Parses JSON. Raises InvalidInput (invalid-message), which names `source`."""
     try:
         return json_fields.read_json(text)
     except ValueError as error:

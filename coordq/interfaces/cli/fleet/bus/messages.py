@@ -78,11 +78,12 @@ def bus_publish(cli: GlobalOptions, *, channel: str, file: str | None, **options
     bodies = _read_lines(file) if file is not None else [content]
     ids: list[str] = []
     unread = 0
-    for at in range(0, len(bodies), BATCH_SIZE):
-        items = [(channel, each) for each in bodies[at : at + BATCH_SIZE]]
-        for one in cli.client.bus.publish_many(items, **envelope):
-            ids.append(one.id)
-            unread += one.receivers == 0
+    for start in range(0, len(bodies), BATCH_SIZE):
+        items = [(channel, body) for body in bodies[start : start + BATCH_SIZE]]
+        for sent in cli.client.bus.publish_many(items, **envelope):
+            ids.append(sent.id)
+            if sent.receivers == 0:
+                unread += 1
     cli.print({"ids": ids, "unread": unread}, *ids)
     if unread:
         text = f"coordq: {channel} has no consumers: {pluralize(unread, 'message')} dropped"
@@ -136,7 +137,10 @@ def bus_tail(
         raise click.UsageError("Give topics, such as 'orders.*', or a --group.")
     with cli.connect() as client, client.bus.subscribe(*patterns, group=group) as subscription:
         cli.print_note(f"reading {' '.join(patterns) or group}")
-        while count != 0 and (delivery := subscription.receive(options["for"])) is not None:
+        while count != 0:
+            delivery = subscription.receive(options["for"])
+            if delivery is None:
+                break
             _print_message(cli, delivery.message)
             delivery.ack()
             count = None if count is None else count - 1

@@ -165,19 +165,21 @@ def _fields(view: SessionView) -> Fields:
         fields.append(("next speaker", view.next_speaker))
     if view.deadline_ms:
         fields.append(("deadline", format_time(view.deadline_ms)))
-    return fields + [_participant(one) for one in view.participants]
+    return fields + [_participant(participant) for participant in view.participants]
 
 
-def _participant(one: Participant) -> tuple[str, str]:
-    name = f"{one.name} ({one.role})" if one.role else one.name
-    if one.state != "joined":
-        return name, f"{one.state} at turn {one.since_turn}"
-    pending = f", {format_number(one.pending)} not acknowledged" if one.pending else ""
-    return name, f"received all turns up to {one.delivered}{pending}"
+def _participant(participant: Participant) -> tuple[str, str]:
+    name = f"{participant.name} ({participant.role})" if participant.role else participant.name
+    if participant.state != "joined":
+        return name, f"{participant.state} at turn {participant.since_turn}"
+    pending = (
+        f", {format_number(participant.pending)} not acknowledged" if participant.pending else ""
+    )
+    return name, f"received all turns up to {participant.delivered}{pending}"
 
 
 class _TranscriptView:
-    """Formats turns as number, time, speaker and text. last: the highest possible number."""
+    """Formats turns as number, time, speaker and text. `last` is the highest number."""
 
     def __init__(self, last: int) -> None:
         self._width = len(str(last))

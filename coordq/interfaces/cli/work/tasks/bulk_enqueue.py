@@ -178,15 +178,18 @@ def _send(client: Client, file: IO[bytes], parser: LineParser, checked: CheckedF
     valid = ((number, line) for number, line in _numbered(file) if number not in invalid)
     sent = 0
     created = 0
-    last = 0
+    last_line = 0
     try:
         for batch in chunks(valid, BATCH_SIZE):
             handles = client.tasks.enqueue_many([parser.parse(line) for _, line in batch])
             created += sum(handle.created for handle in handles)
-            sent, last = sent + len(batch), batch[-1][0]
+            sent += len(batch)
+            last_line, _ = batch[-1]
     except CoordqError:
         tasks = pluralize(sent, "task")
-        print_text(f"coordq: enqueued {tasks}, up to line {last}, before this error:", err=True)
+        print_text(
+            f"coordq: enqueued {tasks}, up to line {last_line}, before this error:", err=True
+        )
         raise
     return created
 
@@ -196,9 +199,10 @@ def _print_summary(
 ) -> None:
     existing = checked.valid - created
     text = f"enqueued {pluralize(created, 'task')} in {format_duration(duration_s * 1000)}"
-    text += f" ({format_number(checked.valid / duration_s)}/s)" if duration_s else ""
-    text += f", {format_number(existing)} existed already" if existing else ""
-    text += (
-        f", skipped {pluralize(len(checked.invalid), 'invalid line')}" if checked.invalid else ""
-    )
+    if duration_s:
+        text += f" ({format_number(checked.valid / duration_s)}/s)"
+    if existing:
+        text += f", {format_number(existing)} existed already"
+    if checked.invalid:
+        text += f", skipped {pluralize(len(checked.invalid), 'invalid line')}"
     cli.print({"enqueued": created, "existing": existing, "invalid": checked.errors()}, text)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordq.base.wording import pluralize
-from coordq.errors import CoordqError, TaskNotFound
+from coordq.errors import CoordqError, NotFound, Refused, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -63,9 +63,12 @@ def cancel_command(
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
         filters = filters if yes else until_now(cli, filters)
-        states = [one for one in UNFINISHED if filters.get("state", one) == one]
-        counts = [cli.client.tasks.count(**dict[str, Any](filters, state=one)) for one in states]
-        ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)
+        states = [state for state in UNFINISHED if filters.get("state", state) == state]
+        counts = [
+            cli.client.tasks.count(**dict[str, Any](filters, state=state)) for state in states
+        ]
+        total = sum(counted.count for counted in counts)
+        ask(total, exact=all(counted.exact for counted in counts), yes=yes)
         cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)
         cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
         return
@@ -132,7 +135,7 @@ def _for_each(
         try:
             text, fields = change(cli.client, task_id)
         except CoordqError as error:
-            if error.exit_code not in {3, 5}:
+            if error.exit_code not in {NotFound.exit_code, Refused.exit_code}:
                 raise
             exit_code = max(exit_code, report(error, as_json=cli.json))
             results.append({"id": task_id, "error": error.code})

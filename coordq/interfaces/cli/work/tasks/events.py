@@ -81,7 +81,7 @@ def _last_events(client: Client, amount: int, matches: Filter, positions: Positi
         positions[event.shard] = position(event)
         if matches(event):
             last.setdefault(event.shard, deque(maxlen=amount)).append(event)
-    merged = sorted((event for part in last.values() for event in part), key=lambda one: one.ms)
+    merged = sorted((event for part in last.values() for event in part), key=lambda event: event.ms)
     return merged[-amount:] if amount else []
 
 
@@ -89,8 +89,8 @@ def _new_events(client: Client, positions: Positions) -> Iterator[Event]:
     """The events after `positions`, without end."""
     # The client reads all shards from the same position, so events of some shards come again.
     complete = len(positions) == client.engine.shards
-    first = min(positions.values(), default=(0, 0)) if complete else (0, 0)
-    for event in client.events(after=f"{first[0]}-{first[1]}", follow=True):
+    ms, sequence = min(positions.values(), default=(0, 0)) if complete else (0, 0)
+    for event in client.events(after=f"{ms}-{sequence}", follow=True):
         if position(event) > positions.get(event.shard, (0, 0)):
             yield event
 

@@ -85,16 +85,16 @@ def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
 
     if empty := [name for name, value in options.items() if value == "" and name != "cursor"]:
         raise click.UsageError(f"--{empty[0]} is empty. Give a value, or leave the option out.")
-    given = {name: value for name, value in options.items() if value not in {None, ""}}
-    for name, value in given.items():
+    filters = {name: value for name, value in options.items() if value not in {None, ""}}
+    for name, value in filters.items():
         if isinstance(value, timedelta):
             now_ms = read_time(cli.client.engine.execute(0, "TIME"))
-            given[name] = round(now_ms / 1000 - value.total_seconds(), 3)
+            filters[name] = round(now_ms / 1000 - value.total_seconds(), 3)
         elif isinstance(value, datetime):
-            given[name] = value.timestamp()
-    if "older_than" in given:
-        given["until"] = min(given.pop("older_than"), given.get("until", math.inf))
-    return given
+            filters[name] = value.timestamp()
+    if "older_than" in filters:
+        filters["until"] = min(filters.pop("older_than"), filters.get("until", math.inf))
+    return filters
 
 
 def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
     cli.print_table(page, TASK_COLUMNS, empty="There are no tasks.")
     if page.cursor:
         # A cursor needs the same filters, and `--since 2h` would be another time in the next call.
-        times = [f"--{key} {at} " for key, at in options.items() if isinstance(at, float)]
+        times = [f"--{key} {value} " for key, value in options.items() if isinstance(value, float)]
         more = f"For the next page add: {''.join(times)}--cursor {page.cursor}"
         print_text(f"Stopped after {page.scanned:,} entries. {more}", err=True)
 
@@ -139,8 +139,11 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         more["approvals"] = asked
         print_json(task.to_json() | {name: value for name, value in more.items() if value})
         return
-    spent = [("budget", budget_line(one, task_id)) for one in budgets]
-    print_fields([*task_fields(task), *spent, *([("why", printable(reason))] if reason else [])])
+    fields = task_fields(task)
+    fields += [("budget", budget_line(budget, task_id)) for budget in budgets]
+    if reason:
+        fields.append(("why", printable(reason)))
+    print_fields(fields)
     print_block("args", value_text(task.args or {}))
     if steps:
         print_block("steps", "\n".join(map(step_line, steps)))

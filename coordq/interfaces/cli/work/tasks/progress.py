@@ -62,11 +62,11 @@ def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], lis
         return [client.flows.progress(flow.id) for flow in running], list(_single_tasks(client))
     flows = []
     tasks = []
-    for one in ids:
+    for task_or_flow_id in ids:
         try:
-            flows.append(client.flows.progress(one))
+            flows.append(client.flows.progress(task_or_flow_id))
         except FlowNotFound:
-            tasks.append(client.tasks.get(one, load_blobs=False))
+            tasks.append(client.tasks.get(task_or_flow_id, load_blobs=False))
     return flows, tasks
 
 
