@@ -67,7 +67,7 @@ def error_codes() -> str:
         yield f"## {kind.__name__}"
         for code, meaning in {kind.code: kind.__doc__, **errors.CODES.get(kind, {})}.items():
             yield f"`{code}` (exit code {kind('', code=code).exit_code})\n:   {first_line(meaning)}"
-        for child in sorted(kind.__subclasses__(), key=lambda one: one.__name__):
+        for child in sorted(kind.__subclasses__(), key=lambda subclass: subclass.__name__):
             if child.__module__ == errors.__name__:
                 yield from sections(child)
 
@@ -77,19 +77,21 @@ def error_codes() -> str:
 def metrics() -> str:
     """Every metric with its labels, by who reports it."""
     of_processes = inspect.getsource(definitions).partition("the fleet,")[0]
-    scraped = {name: one for name, one in vars(definitions).items() if isinstance(one, Metric)}
-    own = [one for name, one in scraped.items() if f"{name}:" in of_processes]
+    scraped = {
+        name: metric for name, metric in vars(definitions).items() if isinstance(metric, Metric)
+    }
+    own = [metric for name, metric in scraped.items() if f"{name}:" in of_processes]
     groups = {
-        "The fleet": [one for one in scraped.values() if one not in own],
+        "The fleet": [metric for metric in scraped.values() if metric not in own],
         "Each worker and supervisor": own,
         "Each process, also with `MetricsCollector`": list(RECORDED.values()),
     }
     parts = []
     for title, members in groups.items():
         parts.append(f"## {title}")
-        for one in members:
-            labels = f", with the labels {', '.join(one.labels)}" if one.labels else ""
-            parts.append(f"`{one.name}` ({one.kind}{labels})\n:   {one.description}")
+        for metric in members:
+            labels = f", with the labels {', '.join(metric.labels)}" if metric.labels else ""
+            parts.append(f"`{metric.name}` ({metric.kind}{labels})\n:   {metric.description}")
     return "\n\n".join(parts)
 
 
@@ -114,7 +116,7 @@ def lua_scripts() -> str:
 
 
 LISTS: Final[dict[str, Callable[[], str]]] = {
-    one.__name__.replace("_", " "): one
-    for one in (task_options, settings, events, error_codes, metrics, redis_keys, lua_scripts)
+    build.__name__.replace("_", " "): build
+    for build in (task_options, settings, events, error_codes, metrics, redis_keys, lua_scripts)
 }
 """By the words with which a page asks for them."""

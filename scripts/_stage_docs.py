@@ -127,7 +127,7 @@ def class_paths() -> dict[str, str]:
 def returned_names(path: str) -> list[str]:
     """The words in the return types of the public methods of a class."""
     methods = inspect.getmembers(pkgutil.resolve_name(path), inspect.isfunction)
-    hints = (one.__annotations__.get("return", "") for name, one in methods if name[0] != "_")
+    hints = (method.__annotations__.get("return", "") for name, method in methods if name[0] != "_")
     return sorted(set(re.findall(r"\w+", " ".join(hints))))
 
 
@@ -136,7 +136,9 @@ def api_pages() -> dict[str, str]:
     pages = {name: f"# {title}\n" for name, (title, _) in NAME_PAGES.items()}
     for name, module in sorted(coordq._MODULE_OF.items()):  # noqa: SLF001 - the public names
         if not name.startswith("Async") and module != "coordq.errors":
-            page = next(one for one, (_, parts) in NAME_PAGES.items() if module.startswith(parts))
+            page = next(
+                title for title, (_, parts) in NAME_PAGES.items() if module.startswith(parts)
+            )
             pages[page] += f"\n::: coordq.{name}\n" + HIDDEN_MEMBERS.get(name, "")
     apis = {}
     for name, path in features.CLIENT_ATTRIBUTES.items():
@@ -183,7 +185,7 @@ def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, c
 def escaped(text: str) -> str:
     """Plain text, in which Markdown finds no links, tags or emphasis outside of backticks."""
     special = re.compile(r"(`[^`]*`)|[\[\]<*]")
-    return special.sub(lambda found: found[1] or f"&#{ord(found[0])};", text)
+    return special.sub(lambda match: match[1] or f"&#{ord(match[0])};", text)
 
 
 def paragraphs(text: str | None) -> Iterator[str]:
@@ -200,8 +202,12 @@ def command_section(path: str, command: click.Command) -> str:
     """What `--help` says about a command, without the options that all commands have."""
     context = click.Context(command, info_name=path, **command.context_settings)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
-    own = [one for one in command.params if isinstance(one, click.Option) and one not in OPTIONS]
-    records = (one.get_help_record(context) for one in own)
+    own = [
+        param
+        for param in command.params
+        if isinstance(param, click.Option) and param not in OPTIONS
+    ]
+    records = (option.get_help_record(context) for option in own)
     options = [f"`{names}`\n:   {escaped(text)}" for names, text in filter(None, records)]
     parts = [f"## {path}", f"```text\n{usage}\n```", *paragraphs(command.help), *options]
     return "\n\n".join([*parts, *paragraphs(command.epilog)])
@@ -213,7 +219,9 @@ def command_pages() -> dict[str, str]:
     every = list(commands(cli))
     pages = {}
     for title, names in SECTIONS.items():
-        sections = [command_section(path, one) for path, one in every if path.split()[1] in names]
+        sections = [
+            command_section(path, command) for path, command in every if path.split()[1] in names
+        ]
         pages[next(iter(names))] = "\n\n".join([f"# {title}", shared, *sections]) + "\n"
     return pages
 

@@ -63,11 +63,11 @@ def shared_definitions(text: str) -> Iterator[str]:
 
 def sync_modules(sources: Collection[Path]) -> dict[str, str]:
     """Returns for each async module the name of its twin, or of its hand-written counterpart."""
-    found = {path: path.parent / "_sync" / path.name for path in sources}
+    twins = {path: path.parent / "_sync" / path.name for path in sources}
     for path in PACKAGE.rglob("async_*.py"):
         if (other := path.with_name(path.name.removeprefix("a"))).exists():
-            found[path] = other
-    return {module_name(path): module_name(other) for path, other in found.items()}
+            twins[path] = other
+    return {module_name(path): module_name(other) for path, other in twins.items()}
 
 
 def to_sync(text: str, modules: dict[str, str]) -> str:
@@ -79,7 +79,7 @@ def to_sync(text: str, modules: dict[str, str]) -> str:
             return f"{indent}from {modules[source]} import {names}"
         (statement,) = ast.parse(match[0].strip()).body
         assert isinstance(statement, ast.ImportFrom)
-        if all(f"{source}.{one.name}" not in modules for one in statement.names):
+        if all(f"{source}.{alias.name}" not in modules for alias in statement.names):
             return match[0]
         lines = []
         for one in statement.names:
@@ -107,7 +107,7 @@ def generate() -> dict[Path, str]:
     modules = sync_modules(sources)
     generated = {}
     with tempfile.TemporaryDirectory() as folder:
-        drafts = {path: Path(folder, f"twin_{at}.py") for at, path in enumerate(sources)}
+        drafts = {path: Path(folder, f"twin_{index}.py") for index, path in enumerate(sources)}
         for path, draft in drafts.items():
             draft.write_text(to_sync(sources[path], modules))
         _ruff("check", "--select=I,F401,UP028,UP034", "--fix", "--unsafe-fixes", folder)

@@ -55,10 +55,10 @@ def _topology() -> Figures:
         start = clock.monotonic()
         view = AccessView(1, topology)
         figures[f"topology of 1,000, {kind}: compile, ms"] = _ms(start)
-        pairs = [(names[at % AGENTS], names[at * 7 % AGENTS]) for at in range(ASKED)]
+        pairs = [(names[index % AGENTS], names[index * 7 % AGENTS]) for index in range(ASKED)]
         start = clock.monotonic()
-        for one, other in pairs:
-            view.can_send(one, other)
+        for sender, other in pairs:
+            view.can_send(sender, other)
         spent_s = clock.monotonic() - start
         figures[f"topology of 1,000, {kind}: can_send, us"] = spent_s / ASKED * 1e6
     return figures

@@ -57,7 +57,7 @@ def _read(arguments: tuple[str, int]) -> tuple[float, float, int]:
             if not done:
                 return start, end, amount
             start = start or clock.monotonic()
-            amount += sum(each.body["i"] >= 0 for each in done)
+            amount += sum(delivery.body["i"] >= 0 for delivery in done)
             end = clock.monotonic()
 
 
@@ -115,8 +115,8 @@ def _latency(server: BenchmarkServer) -> Figures:
         while not ended:
             done = messages.receive_many(READ, 10.0, ack=done)
             now = clock.monotonic()
-            ended = not done or any(each.body == LAST for each in done)
-            waits += [now - each.body for each in done if each.body != LAST]
+            ended = not done or any(delivery.body == LAST for delivery in done)
+            waits += [now - delivery.body for delivery in done if delivery.body != LAST]
         publisher.join()
     server.flush()
     assert len(waits) == RATE * PACED_S, "some were lost"
@@ -163,11 +163,11 @@ def _take_all(client: Client, groups: list[str], nonces: Any) -> int:
         call = ack_and_receive(
             0, consumer, groups, limit=READ, nonce=next(nonces), settlements=settled
         )
-        given = client.engine.run(call).entries
-        if not given:
+        entries = client.engine.run(call).entries
+        if not entries:
             return seen
-        seen += len([each.message() for each in given])
-        settled = settle_all("a", given)
+        seen += len([entry.message() for entry in entries])
+        settled = settle_all("a", entries)
 
 
 def _mesh(server: BenchmarkServer) -> Figures:
@@ -213,7 +213,7 @@ def _overflow(server: BenchmarkServer) -> Figures:
     """Two processes fill a channel whose consumer is ten times slower, until everything is read."""
     waits: list[float] = []
     read = 0
-    most = 0
+    peak = 0
     with connect(server.url) as client, client.bus.subscribe("bench.*", group="g") as messages:
         client.bus.set_channel_capacity("**", max_entries=BOUND, max_bytes=BOUND_BYTES)
         empty = server.snapshot().memory
@@ -225,10 +225,10 @@ def _overflow(server: BenchmarkServer) -> Figures:
                 busy = not (flood.ready() and alarm.ready())
                 done = messages.receive_many(20, 1.0, ack=done)
                 now = clock.monotonic()
-                waits += [now - each.body["at"] for each in done if "at" in each.body]
+                waits += [now - delivery.body["at"] for delivery in done if "at" in delivery.body]
                 read += len(done)
                 if busy:
-                    most = max(most, server.snapshot().memory)
+                    peak = max(peak, server.snapshot().memory)
                     time.sleep(SLOW_S)
                 elif not done:
                     break
@@ -237,7 +237,7 @@ def _overflow(server: BenchmarkServer) -> Figures:
     return {
         "bus: overflow, lost of what was published": sent - read,
         "bus: overflow, published": sent,
-        "bus: overflow, Redis memory : bound": (most - empty) / BOUND_BYTES,
+        "bus: overflow, Redis memory : bound": (peak - empty) / BOUND_BYTES,
         "bus: overflow, critical p99, ms": quantile(waits, 99) * 1000,
     }
 

@@ -67,7 +67,7 @@ def _assign_slots(nodes: Sequence[BenchmarkServer]) -> list[list[int]]:
     root = [keys.root(DEFAULT_NAMESPACE, shard) for shard in range(len(nodes))]
     shard_slots = [int(nodes[0].raw.command("CLUSTER", "KEYSLOT", key)) for key in root]
     others = [slot for slot in range(SLOTS) if slot not in shard_slots]
-    return [[shard_slots[at], *others[at :: len(nodes)]] for at in range(len(nodes))]
+    return [[shard_slots[index], *others[index :: len(nodes)]] for index in range(len(nodes))]
 
 
 def _is_ready(node: BenchmarkServer, primaries: int) -> bool:

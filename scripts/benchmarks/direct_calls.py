@@ -29,12 +29,14 @@ def claim_tasks(client: Client, want: int) -> tuple[Claim, ...]:
 
 def run_all(client: Client, at_once: int = BATCH) -> list[Claim]:
     """Claims and finishes until nothing is left; returns the claims in order."""
-    got = client.engine.run(claim(0, claim_request(at_once)))
+    reply = client.engine.run(claim(0, claim_request(at_once)))
     done: list[Claim] = []
-    while got.claims or got.more or got.next_due_ms == 0:  # the edges of a flow fire in pages
-        done += got.claims
-        outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in got.claims]
-        got = client.engine.run(finish(0, outcomes, claim_request(at_once))).claimed
+    while reply.claims or reply.more or reply.next_due_ms == 0:  # the edges of a flow fire in pages
+        done += reply.claims
+        outcomes = [
+            TaskOutcome("succeeded", claimed.id, claimed.fence, b"1") for claimed in reply.claims
+        ]
+        reply = client.engine.run(finish(0, outcomes, claim_request(at_once))).claimed
     return done
 
 

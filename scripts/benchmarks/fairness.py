@@ -23,14 +23,14 @@ TASKS = 10_000
 TENANTS = (100, 10_000)
 
 
-def enqueue(client: Client, tenants: Iterable[str | None], each: int) -> None:
+def enqueue(client: Client, tenants: Iterable[str | None], per_tenant: int) -> None:
     """Enqueues so many tasks for each tenant, 500 in a call; None: without a tenant."""
     orders = []
     for tenant in tenants:
-        made = make_template("noop", DEFAULTS.merge(tenant=tenant))
-        for number in range(each):
+        template = make_template("noop", DEFAULTS.merge(tenant=tenant))
+        for number in range(per_tenant):
             args = dump_args("noop", {"i": number, "payload": PAYLOAD})
-            orders.append(TaskRequest(new_id(), made, args))
+            orders.append(TaskRequest(new_id(), template, args))
     for first in range(0, len(orders), BULK):
         client.engine.run(enqueue_many(orders[first : first + BULK], on_full="wait"))
 
@@ -43,10 +43,10 @@ def _shares(server: BenchmarkServer) -> Figures:
         enqueue(client, ["large"], LARGE)
         enqueue(client, small, EACH)
         while len(claimed) < 2 * ROUNDS:
-            claimed += [one.spec.tenant for one in claim_tasks(client, AT_ONCE)]
+            claimed += [task.spec.tenant for task in claim_tasks(client, AT_ONCE)]
     server.flush()
     claims = Counter(claimed[:ROUNDS])
-    last = max(at for at, tenant in enumerate(claimed, 1) if tenant != "large")
+    last = max(position for position, tenant in enumerate(claimed, 1) if tenant != "large")
     return {
         "fair: worst share of 99 small tenants, % off": max(
             abs(claims[tenant] - EACH) / EACH * 100 for tenant in small

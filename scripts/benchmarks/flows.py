@@ -110,7 +110,7 @@ def _latency_ms(server: BenchmarkServer) -> list[float]:
         with connect(server.url) as client, worker(server.url, run_times):
             client.tasks.run("noop", {"i": 0}, wait_timeout=30)
             client.flows.run(chain(STEPS))
-            moments = [at for at, _ in run_times.wait_for(STEPS)]
+            moments = [moment for moment, _ in run_times.wait_for(STEPS)]
     finally:
         run_times.close()
     server.flush()

@@ -34,13 +34,13 @@ def _accuracy(server: BenchmarkServer, window: str) -> Figures:
             with worker(server.url, run_times, children=WORKERS):
                 begun = len(run_times.wait_for(3 * RATE))  # by then all workers run
                 time.sleep(WINDOW_S + 3)
-                moments = sorted(at for at, _ in run_times.records())
+                moments = sorted(moment for moment, _ in run_times.records())
         finally:
             run_times.close()
     server.flush()
     # a sliding window starts tasks in bursts, and the minute has to begin with one
     start = max(pairwise(moments[begun : begun + 2 * RATE]), key=lambda pair: pair[1] - pair[0])[1]
-    started = sum(start <= at < start + WINDOW_S for at in moments)
+    started = sum(start <= moment < start + WINDOW_S for moment in moments)
     off = (started / (RATE * WINDOW_S) - 1) * 100
     return {
         f"rate ({window}): {RATE} /s over {WINDOW_S} s, {WORKERS} workers, % off": abs(off),
@@ -51,11 +51,11 @@ def _accuracy(server: BenchmarkServer, window: str) -> Figures:
 def most_at_once(spans: list[tuple[float, float]]) -> int:
     """Returns how many of these periods overlap at most."""
     steps = [(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans]
-    running = most = 0
+    running = peak = 0
     for _, step in sorted(steps):
         running += step
-        most = max(most, running)
-    return most
+        peak = max(peak, running)
+    return peak
 
 
 def _kill_one(run_times: RunTimesFile) -> None:
@@ -82,7 +82,7 @@ def _concurrency(server: BenchmarkServer) -> Figures:
                 for turn in range(KILLS):
                     run_times.wait_for(2 * TASKS * turn // (KILLS + 1) + 1)
                     _kill_one(run_times)
-                ends = [at for at, _ in run_times.wait_for(2 * TASKS)]
+                ends = [moment for moment, _ in run_times.wait_for(2 * TASKS)]
         finally:
             run_times.close()
     server.flush()

@@ -51,12 +51,12 @@ def _drain(server: BenchmarkServer, children: int) -> Figures:
 
 
 def _throughput(server: BenchmarkServer) -> Figures:
-    one = _drain(server, 1)
-    two = _drain(server, 2)
+    with_one = _drain(server, 1)
+    with_two = _drain(server, 2)
     raw = raw_rate(server.raw, server.port, MESSAGES)
     server.flush()
-    rate = two["listeners: handled, 2 processes /s"]
-    return {**one, **two, "listeners: handled : raw XREADGROUP": rate / raw}
+    rate = with_two["listeners: handled, 2 processes /s"]
+    return {**with_one, **with_two, "listeners: handled : raw XREADGROUP": rate / raw}
 
 
 def _pace(arguments: tuple[str, int, float]) -> None:

@@ -62,7 +62,7 @@ def scrape(server: BenchmarkServer, tasks: int = TASKS, queues: int = QUEUES) ->
             began = clock.monotonic()
             _get(url)
             took.append((clock.monotonic() - began) * 1000)
-            longest.append(max(one["duration"] for one in plain.slowlog_get(100_000)) / 1000)
+            longest.append(max(entry["duration"] for entry in plain.slowlog_get(100_000)) / 1000)
         plain.config_set("slowlog-log-slower-than", 10_000)
     server.flush()
     return {
@@ -78,7 +78,9 @@ def _fill(client: Client, tasks: int, queues: int) -> None:
     run_times = RunTimesFile(1)
     with worker(client.engine.address.with_shards, run_times):
         info = wait_until(
-            lambda: [one.info for one in client.workers.list() if one.info["agents"]] or None,
+            lambda: (
+                [worker.info for worker in client.workers.list() if worker.info["agents"]] or None
+            ),
             "a worker",
         )[0]
     run_times.close()
@@ -86,7 +88,7 @@ def _fill(client: Client, tasks: int, queues: int) -> None:
         execute(0, "ZADD", keys.workers(root), clock.now_ms(), f"worker-{number}")
         execute(0, "SET", keys.worker(root, f"worker-{number}"), json.dumps(info))
     for number in range(queues):
-        names = (f"job-{at % 5}" for at in range(-(-tasks // queues)))
+        names = (f"job-{index % 5}" for index in range(-(-tasks // queues)))
         client.tasks.enqueue_many([(name, {}) for name in sorted(names)], queue=f"queue-{number}")
     with client.bus.subscribe("orders.*", group="billing"):
         client.bus.publish_many([(f"orders.{number}", 1) for number in range(CHANNELS)])
@@ -141,11 +143,11 @@ def _race(server: BenchmarkServer, tasks: int) -> float:
         for client, _ in racers:
             client.queues.resume("default")
         stack.enter_context(_scraping(port))
-        moments = [[at for at, _ in run_times.wait_for(tasks)] for _, run_times in racers]
+        moments = [[moment for moment, _ in run_times.wait_for(tasks)] for _, run_times in racers]
     server.flush()
     begin = max(map(min, moments))
     end = min(map(max, moments))
-    plain, scraped = (sum(begin < at <= end for at in one) for one in moments)
+    plain, scraped = (sum(begin < moment <= end for moment in ends) for ends in moments)
     return scraped / plain
 
 

@@ -112,8 +112,8 @@ class ProcessGroup:
         self, name: str, url: str, agent: str, *words: str, prefix: Sequence[str] = ()
     ) -> BenchmarkProcess:
         """Starts a worker for the agents in a file of the folder."""
-        given = ["--name", name, "--log-level", "info", *words]
-        return self.coordq(name, url, "worker", str(self.folder / agent), *given, prefix=prefix)
+        arguments = ["--name", name, "--log-level", "info", *words]
+        return self.coordq(name, url, "worker", str(self.folder / agent), *arguments, prefix=prefix)
 
     def supervisor(
         self, name: str, url: str, *words: str, prefix: Sequence[str] = ()

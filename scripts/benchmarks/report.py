@@ -102,8 +102,8 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "plans, 10,000 items: open, ms": ("<=", 100),
     "plans, 10,000 items: open, 2,500 deltas after a trim, ms": ("<=", 100),
     **{
-        f"plans, 1,000,000 edits: {what}, peak, second : first half": ("<=", 1.2)
-        for what in ("stream", "snapshot", "stored conflicts", "process")
+        f"plans, 1,000,000 edits: {part}, peak, second : first half": ("<=", 1.2)
+        for part in ("stream", "snapshot", "stored conflicts", "process")
     },
     "plans, 30,000 edits: stored conflicts, peak, MB": ("<=", 1),
     "plans, 1,000,000 edits: stored conflicts, peak, MB": ("<=", 1),
@@ -247,10 +247,10 @@ def as_table(facts: dict[str, Any], runs: Mapping[str, Sequence[float]]) -> str:
 def as_goal_table(facts: dict[str, Any], figures: Sequence[Figure]) -> str:
     """The table of figures that were measured once, with their goals, as Markdown."""
     rows = [("figure", "value", "goal", "")]
-    for one in figures:
-        verdict = {True: "ok", False: "MISSED", None: ""}[one.meets_goal]
-        goal = f"<= {one.goal:g}" if one.goal is not None else ""
-        rows.append((one.name, format_value(one.value), goal, verdict))
+    for figure in figures:
+        verdict = {True: "ok", False: "MISSED", None: ""}[figure.meets_goal]
+        goal = f"<= {figure.goal:g}" if figure.goal is not None else ""
+        rows.append((figure.name, format_value(figure.value), goal, verdict))
     return "\n".join(
         [*(f"{key}: {value}" for key, value in facts.items()), "", *markdown_table(rows)]
     )
@@ -258,12 +258,12 @@ def as_goal_table(facts: dict[str, Any], figures: Sequence[Figure]) -> str:
 
 def markdown_table(rows: Sequence[Sequence[str]]) -> list[str]:
     """The lines of a table with aligned columns; the first row is the header."""
-    widths = [max(len(row[at]) for row in rows) for at in range(len(rows[0]))]
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     lines = []
     for number, row in enumerate(rows):
         cells = [
-            cell.ljust(width) if at == 0 else cell.rjust(width)
-            for at, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.ljust(width) if column == 0 else cell.rjust(width)
+            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
         ]
         lines.append(f"| {' | '.join(cells)} |")
         if number == 0:

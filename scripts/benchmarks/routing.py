@@ -48,8 +48,8 @@ def many(labelled: LabelledSet, count: int) -> dict[str, list[str]]:
     texts = [text for route in labelled.file.routes.values() for text in route.texts]
     return {
         f"route-{number}": [
-            f"{texts[(number * PHRASES + at) % len(texts)]} in district {number}"
-            for at in range(PHRASES)
+            f"{texts[(number * PHRASES + index) % len(texts)]} in district {number}"
+            for index in range(PHRASES)
         ]
         for number in range(count)
     }
@@ -115,14 +115,14 @@ def _stream(embedder: Embedder, held: LabelledSet) -> Figures:
 
         streams = [evaluate(request_stream(held, STREAM, seed)) for seed in range(STREAMS)]
         rewordings = [evaluate(each_wording(held, seed)) for seed in range(STREAMS)]
-        at = f"at {similarity}"
+        suffix = f"at {similarity}"
         figures |= {
-            f"held out: hits {at}, %": _share(streams, "hits", "texts"),
-            f"held out: hits {at} of new texts, %": _share(streams, "new_hits", "new"),
-            f"held out: hits {at} of other wordings alone, %": _share(
+            f"held out: hits {suffix}, %": _share(streams, "hits", "texts"),
+            f"held out: hits {suffix} of new texts, %": _share(streams, "new_hits", "new"),
+            f"held out: hits {suffix} of other wordings alone, %": _share(
                 rewordings, "reworded_hits", "reworded"
             ),
-            f"held out: false routes {at} of similar hits, %": _share(
+            f"held out: false routes {suffix} of similar hits, %": _share(
                 [*streams, *rewordings], "false", "similar"
             ),
         }
@@ -131,7 +131,9 @@ def _stream(embedder: Embedder, held: LabelledSet) -> Figures:
 
 def _share(results: Sequence[CacheEvaluation], part: str, whole: str) -> float:
     """The share over all streams together, in %."""
-    parts, wholes = (sum(int(getattr(one, name)) for one in results) for name in (part, whole))
+    parts, wholes = (
+        sum(int(getattr(result, name)) for result in results) for name in (part, whole)
+    )
     return 100.0 * parts / max(1, wholes)
 
 
@@ -142,7 +144,7 @@ def _speed(name: str, labelled: LabelledSet) -> Figures:
         routes, embedder=name, caching=RouteCacheOptions(check_every=0, margin=0)
     )
     built_s = clock.monotonic() - start
-    texts = [one.text for one in islice(request_stream(labelled, STREAM, seed=5), _TEXTS)]
+    texts = [request.text for request in islice(request_stream(labelled, STREAM, seed=5), _TEXTS)]
     uncached = _timed(texts, lambda text: router.route(text, fresh=True))
     for text in texts:
         router.route(text)
@@ -190,9 +192,9 @@ def _timed(
     for text in texts:
         start = clock.monotonic()
         busy = thread_time()
-        found = function(text)
+        result = function(text)
         took = (clock.monotonic() - start) * 1000, (thread_time() - busy) * 1000
-        if is_counted(found):
+        if is_counted(result):
             spent.append(took)
     return spent[min(_WARM, len(spent) // 2) :]
 

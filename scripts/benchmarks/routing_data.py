@@ -42,21 +42,21 @@ def request_stream(labelled: LabelledSet, length: int, seed: int = 0) -> Iterato
     """
     rng = Random(seed)
     asked: dict[int, list[LabelledText]] = {}
-    for one in labelled.texts:
-        if one.kind == REQUESTS:
-            asked.setdefault(one.request, []).append(one)
+    for sample in labelled.texts:
+        if sample.kind == REQUESTS:
+            asked.setdefault(sample.request, []).append(sample)
     requests = list(asked.values())
     rng.shuffle(requests)
     often = [1 / rank for rank in range(1, len(requests) + 1)]
     for wordings in rng.choices(requests, often, k=length):
-        one = rng.choice(wordings)
-        text = rng.choice(_PREFIXES) + one.text.rstrip(".?!") + rng.choice(_SUFFIXES)
-        yield LabelledText(text, one.route, one.kind, one.request)
+        sample = rng.choice(wordings)
+        text = rng.choice(_PREFIXES) + sample.text.rstrip(".?!") + rng.choice(_SUFFIXES)
+        yield LabelledText(text, sample.route, sample.kind, sample.request)
 
 
 def each_wording(labelled: LabelledSet, seed: int = 0) -> Iterator[LabelledText]:
     """Each wording of each request once, in random order."""
-    once = [one for one in labelled.texts if one.kind == REQUESTS]
+    once = [sample for sample in labelled.texts if sample.kind == REQUESTS]
     Random(seed).shuffle(once)
     yield from once
 
@@ -104,12 +104,12 @@ def evaluate_cache(router: SemanticRouter, texts: Iterable[LabelledText]) -> Cac
     seen: set[str] = set()
     requests: set[int] = set()
     counts: Counter[str] = Counter()
-    for one in texts:
-        new = one.text not in seen
-        again = one.request in requests
-        seen.add(one.text)
-        requests.add(one.request)
-        decision = router.route(one.text)
+    for sample in texts:
+        new = sample.text not in seen
+        again = sample.request in requests
+        seen.add(sample.text)
+        requests.add(sample.request)
+        decision = router.route(sample.text)
         counts["texts"] += 1
         counts["reworded"] += new and again
         counts["hits"] += decision.cached != "no"
@@ -117,8 +117,8 @@ def evaluate_cache(router: SemanticRouter, texts: Iterable[LabelledText]) -> Cac
             counts["similar"] += 1
             counts["new_hits"] += new
             counts["reworded_hits"] += new and again
-            counts["false"] += decision.route != router.route(one.text, fresh=True).route
-            counts["mislabelled"] += matched_route(decision) != one.route
+            counts["false"] += decision.route != router.route(sample.text, fresh=True).route
+            counts["mislabelled"] += matched_route(decision) != sample.route
     names = ("texts", "new_hits", "reworded", "reworded_hits", "hits", "similar", "false")
     return CacheEvaluation(
         new=len(seen), mislabelled=counts["mislabelled"], **{name: counts[name] for name in names}

@@ -29,7 +29,7 @@ def _cycle_us(server: BenchmarkServer, client: Client) -> float:
     for nonce in range(ROUNDS):
         client.tasks.enqueue_many(_items(0, BATCH))
         claims = _claim(client, 1_000_000 + nonce, BATCH)
-        outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in claims]
+        outcomes = [TaskOutcome("succeeded", claimed.id, claimed.fence, b"1") for claimed in claims]
         client.engine.run(finish(0, outcomes))
     after = server.snapshot()
     return (after.cpu_s - before.cpu_s) / (ROUNDS * BATCH) * 1e6

@@ -94,25 +94,27 @@ class BenchmarkSentinelSetup:
         self.master = SentinelNode(processes, "redis-1", master, next(ports), quick)
         quick.append(f"replicaof {master.host} {self.master.port}")
         self.replicas = [
-            SentinelNode(processes, f"redis-{at}", place, next(ports), quick)
-            for at, place in enumerate(replicas, start=2)
+            SentinelNode(processes, f"redis-{number}", place, next(ports), quick)
+            for number, place in enumerate(replicas, start=2)
         ]
         for replica in self.replicas:
-            wait_until(lambda one=replica: "link_status:up" in one.info(), "a replica follows")  # type: ignore[misc]
+            wait_until(
+                lambda server=replica: "link_status:up" in server.info(), "a replica follows"
+            )  # type: ignore[misc]
         self.sentinels = [
-            SentinelNode(processes, f"sentinel-{at}", place, next(ports), self._watch(place))
-            for at, place in enumerate(watchers, start=1)
+            SentinelNode(processes, f"sentinel-{number}", place, next(ports), self._watch(place))
+            for number, place in enumerate(watchers, start=1)
         ]
         wait_until(self._is_known, "the Sentinels know each other and the replica")
 
     def url(self, nearest: ServerPlacement = HERE) -> str:
         """Returns the URL for a client at that place, with the nearest Sentinels first."""
-        order = sorted(self.sentinels, key=lambda one: one.place != nearest)
-        return f"redis+sentinel://{','.join(one.address for one in order)}/{MASTER}"
+        order = sorted(self.sentinels, key=lambda sentinel: sentinel.place != nearest)
+        return f"redis+sentinel://{','.join(sentinel.address for sentinel in order)}/{MASTER}"
 
     def promoted(self) -> SentinelNode | None:
         """The replica that was promoted to master."""
-        return next((one for one in self.replicas if "role:master" in one.info()), None)
+        return next((server for server in self.replicas if "role:master" in server.info()), None)
 
     def _watch(self, place: ServerPlacement) -> list[str]:
         return [
@@ -123,9 +125,9 @@ class BenchmarkSentinelSetup:
         ]
 
     def _is_known(self) -> bool:
-        for one in self.sentinels:
-            others = one.ask("SENTINEL", "SENTINELS", MASTER) or []
-            replicas = one.ask("SENTINEL", "REPLICAS", MASTER) or []
+        for sentinel in self.sentinels:
+            others = sentinel.ask("SENTINEL", "SENTINELS", MASTER) or []
+            replicas = sentinel.ask("SENTINEL", "REPLICAS", MASTER) or []
             if len(others) + 1 < len(self.sentinels) or len(replicas) < len(self.replicas):
                 return False
         return True

@@ -58,7 +58,7 @@ async def _measure(url: str, amount: int, agents: int, turns: int) -> tuple[floa
         await asyncio.gather(*(talk.say(first) for talk in talks))
         while await client.sessions.list(agent=NAMES[0], limit=1):  # noqa: ASYNC110 - polls Redis
             await asyncio.sleep(0.1)
-        times = [[one.body["at"] for one in await talk.transcript(limit=turns)] for talk in talks]
+        times = [[turn.body["at"] for turn in await talk.transcript(limit=turns)] for talk in talks]
     took = [later - before for some in times for before, later in pairwise(some)]
     return len(took) / (max(some[-1] for some in times) - began), quantile(took, 99) * 1000
 
@@ -71,7 +71,7 @@ def _in_new_worker(url: str, amount: int, agents: int) -> tuple[float, float]:
         file.write_text("\n".join(("from benchmarks.sessions import speaker", *lines)))
         with worker(url, unused, children=2, agents=file):
             wait_until(
-                lambda: sum(len(one.consumers) == 2 for one in client.bus.groups()) == agents,
+                lambda: sum(len(group.consumers) == 2 for group in client.bus.groups()) == agents,
                 "both processes to read all mailboxes",
             )
             asyncio.run(_measure(url, 4, 2, 10))  # opens connections, and loads the scripts

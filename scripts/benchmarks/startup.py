@@ -39,16 +39,16 @@ def startup(server: BenchmarkServer, other_python: str | None = None) -> Figures
     if other_python is None:
         return _measure(server, sys.executable)
     if next(_pairs) % 2:
-        theirs = _measure(server, other_python)
+        other = _measure(server, other_python)
         ours = _measure(server, sys.executable)
     else:
         ours = _measure(server, sys.executable)
-        theirs = _measure(server, other_python)
+        other = _measure(server, other_python)
     figures = {}
     for name, value in ours.items():
         figures[name] = value
-        figures[f"{name}: other"] = theirs[name]
-        figures[f"{name}: this / other"] = value / theirs[name]
+        figures[f"{name}: other"] = other[name]
+        figures[f"{name}: this / other"] = value / other[name]
     return figures
 
 

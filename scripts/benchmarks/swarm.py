@@ -112,7 +112,7 @@ class SimulatedWorkers:
         request = ClaimRequest(
             who, nonce, self._options.tasks, "default", join_routes(["hold"]), self._lease_ms
         )
-        return tuple(one.key for one in (await connection.run(claim(0, request))).claims)
+        return tuple(claimed.key for claimed in (await connection.run(claim(0, request))).claims)
 
     async def _send_regularly(self, send: Callable[[], Awaitable[object]]) -> None:
         """Calls `send` again and again, on the schedule of one worker."""
@@ -173,8 +173,8 @@ class SimulatedWorkers:
             await connection.close()
 
     async def _stop_loops(self) -> None:
-        for one in self._loops:
-            one.cancel()
+        for loop in self._loops:
+            loop.cancel()
         await asyncio.gather(*self._loops, return_exceptions=True)
         self._loops.clear()
 
@@ -208,7 +208,7 @@ class UsageMeter:
 
     def _read(self) -> dict[str, float]:
         fields = read_info(self._server.raw.command("INFO", "everything"))
-        spent = [cpu_seconds(one.pid) for one in self._supervisors]
+        spent = [cpu_seconds(process.pid) for process in self._supervisors]
         return {
             "at": clock.monotonic(),
             "redis": float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"]),
@@ -226,14 +226,14 @@ def take_info(server: BenchmarkServer, processes: ProcessGroup) -> dict[str, Any
     """Returns the info of a real worker that has done some work."""
     processes.write("agent.py", AGENT)
     with coordq.connect(server.url) as client:
-        one = processes.worker("model", server.url, "agent.py", "--concurrency", "100")
+        model = processes.worker("model", server.url, "agent.py", "--concurrency", "100")
         for handle in client.tasks.enqueue_many([("hold", {"i": i}) for i in range(500)]):
             handle.result(timeout=60)
         results = wait_until(
             lambda: next((w.info for w in client.workers.list() if w.info["succeeded"] > 0), None),
             "the worker reports its work",
         )
-        one.end()
+        model.end()
     server.flush()
     return results
 

@@ -50,23 +50,23 @@ def _agent(name: str, interests: tuple[str, ...]) -> Agent:
 
 
 async def _deliver(
-    client: AsyncClient, number: int, one: LabelledText, way: str, decline_ms: int
+    client: AsyncClient, number: int, labelled: LabelledText, way: str, decline_ms: int
 ) -> tuple[float, int]:
     """Returns the ms until the capable agent had the text, and how many agents were asked."""
     names = list(await client.routing.routes())
     start = clock.monotonic()
     if way == "routing":
-        decision = await client.routing.route(one.text, top=TOP_MAX, fresh=True)
+        decision = await client.routing.route(labelled.text, top=TOP_MAX, fresh=True)
         first = [candidate.route for candidate in decision.candidates]
     elif way == "chance":
         first = Random(number).sample(names, len(names))
     else:
         first = names[number % len(names) :]
-    body = {"text": one.text, "capable": one.route, "decline_ms": decline_ms}
+    body = {"text": labelled.text, "capable": labelled.route, "decline_ms": decline_ms}
     for asked, name in enumerate(dict.fromkeys([*first, *names]), 1):
         if had_at := await client.bus.ask(name, body, timeout=60):
             return (had_at - start) * 1000, asked
-    raise AssertionError(f"no agent took {one.text!r}")
+    raise AssertionError(f"no agent took {labelled.text!r}")
 
 
 async def _deliver_all(
@@ -82,7 +82,7 @@ async def _deliver_all(
 
 
 async def _measure(url: str, embedder: str) -> Figures:
-    texts = Random(0).sample([one for one in held_out().texts if one.route], TEXTS)
+    texts = Random(0).sample([labelled for labelled in held_out().texts if labelled.route], TEXTS)
     figures: Figures = {}
     async with connect_async(url) as client:
         await client.routing.configure(embedder=embedder)
@@ -108,7 +108,7 @@ def time_to_agent(server: BenchmarkServer) -> Figures:
         group.write("agents.py", _WORKER)
         group.worker("agents", server.url, "agents.py", "--processes=1", "--concurrency=100")
         mailboxes = {f"@{name}" for name in names}
-        wait_until(lambda: mailboxes <= {one.name for one in client.bus.groups()}, "mailboxes")
+        wait_until(lambda: mailboxes <= {group.name for group in client.bus.groups()}, "mailboxes")
         wait_until(lambda: names <= set(client.routing.routes()), "agents")
         figures = asyncio.run(_measure(server.url, available()[-1]))
     server.flush()

@@ -33,7 +33,7 @@ class RunTimesFile:
 
     def records(self) -> list[tuple[float, int]]:
         """(time, pid) of the tasks that have run."""
-        return [(at, pid) for at, pid in self.read() if pid]
+        return [(moment, pid) for moment, pid in self.read() if pid]
 
     def wait_for(self, amount: int) -> list[tuple[float, int]]:
         """Returns the records once `amount` tasks have run. Raises TimeoutError."""
@@ -83,10 +83,10 @@ def worker(
 
 def drain_rate(records: list[tuple[float, int]], children: int) -> float:
     """Tasks a second from the first to the last; with several children, once all had begun."""
-    moments = sorted(at for at, _ in records)
+    moments = sorted(moment for moment, _ in records)
     first_of: dict[int, float] = {}
-    for at, pid in records:
-        first_of[pid] = min(at, first_of.get(pid, at))
+    for moment, pid in records:
+        first_of[pid] = min(moment, first_of.get(pid, moment))
     begin = max(first_of.values()) if children > 1 else moments[0]
-    after = sum(at > begin for at in moments)
+    after = sum(moment > begin for moment in moments)
     return after / (moments[-1] - begin)

@@ -51,11 +51,11 @@ class Report:
             "engine": self.engine,
             "faults": dict(self.faults),
             "figures": dict(self.figures),
-            "violations": [one.to_json() for one in self.violations],
-            "excused": [one.to_json() for one in self.excused],
+            "violations": [violation.to_json() for violation in self.violations],
+            "excused": [violation.to_json() for violation in self.excused],
             "timelines": {subject: list(lines) for subject, lines in self.timelines.items()},
             "folder": str(self.folder),
-            "injected": [one.to_json() for one in self.injected],
+            "injected": [injection.to_json() for injection in self.injected],
         }
 
     def lines(self) -> list[str]:
@@ -66,10 +66,11 @@ class Report:
         output += [f"{'all':<18}{total:>6,}   of {len(self.faults)} kinds", ""]
         output += [f"{name:<36}{value:>12,}" for name, value in self.figures.items()]
         output += ["", f"seed {self.seed}, engine {self.engine}: {self._summary()}"]
-        by_rule = Counter(one.rule for one in self.violations)
+        by_rule = Counter(violation.rule for violation in self.violations)
         output += [f"  {rule}: {times:,}" for rule, times in by_rule.most_common()]
         output += [
-            f"  {one.rule} {one.subject}: {one.evidence}" for one in self.violations[:SHOWN_MAX]
+            f"  {violation.rule} {violation.subject}: {violation.evidence}"
+            for violation in self.violations[:SHOWN_MAX]
         ]
         for subject, lines in self.timelines.items():
             output += ["", f"{subject}:", *(f"  {line}" for line in lines)]
@@ -99,7 +100,7 @@ def make_report(
     return Report(
         settings.seed,
         settings.engine,
-        Counter(one.fault.kind for one in injected),
+        Counter(injection.fault.kind for injection in injected),
         _figures(history, result)
         | _recovery(history, injected)
         | {"replies lost on purpose": dropped_replies, "seconds": round(seconds, 1)},
@@ -112,33 +113,36 @@ def make_report(
 
 
 def _timelines(history: History, result: CheckResult) -> dict[str, list[str]]:
-    subjects = list(dict.fromkeys(one.subject for one in result.violations))[:TIMELINES_MAX]
-    found: dict[str, list[tuple[int, str]]] = {subject: [] for subject in subjects}
+    subjects = list(dict.fromkeys(violation.subject for violation in result.violations))[
+        :TIMELINES_MAX
+    ]
+    timelines: dict[str, list[tuple[int, str]]] = {subject: [] for subject in subjects}
     for shard, events in history.events.items():
         for event in events:
-            if event.subject in found:
+            if event.subject in timelines:
                 text = f"{event.kind} version {event.version} fence {event.fence} {event.detail}"
-                found[event.subject].append((event.ms, f"{event.at} shard {shard}: {text}"))
+                timelines[event.subject].append((event.ms, f"{event.at} shard {shard}: {text}"))
     runs: list[TaskRun | ListenerRun] = [*history.runs.values(), *history.bus.runs]
     for run in runs:
-        if run.id in found:
-            found[run.id].append(_describe_run(run, history.offset_ms))
+        if run.id in timelines:
+            timelines[run.id].append(_describe_run(run, history.offset_ms))
     for subject in subjects:
         if ack := history.acknowledged.get(subject):
-            at = ack.ms + history.offset_ms
-            found[subject].append((at, f"{at}: {ack.name} was acknowledged"))
+            at_ms = ack.ms + history.offset_ms
+            timelines[subject].append((at_ms, f"{at_ms}: {ack.name} was acknowledged"))
     return {
-        subject: [line for _, line in sorted(lines)[:LINES_MAX]] for subject, lines in found.items()
+        subject: [line for _, line in sorted(lines)[:LINES_MAX]]
+        for subject, lines in timelines.items()
     }
 
 
 def _describe_run(run: TaskRun | ListenerRun, offset_ms: int) -> tuple[int, str]:
-    at = run.began_ms + offset_ms
+    at_ms = run.began_ms + offset_ms
     description = (
         f"a handler ran under fence {run.fence}" if isinstance(run, TaskRun) else run.description
     )
     ended = f"{run.outcome} after {run.ended_ms - run.began_ms} ms" if run.outcome else "not ended"
-    return at, f"{at}: {description}, {ended}"
+    return at_ms, f"{at_ms}: {description}, {ended}"
 
 
 def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
@@ -146,7 +150,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
     ended = Counter(timeline.ended or "not ended" for timeline in timelines)
     complete = Counter(run.id for run in history.runs.values() if run.outcome == "done")
     kinds = Counter(event.kind for events in history.events.values() for event in events)
-    by_rule = Counter(one.rule for one in result.violations)
+    by_rule = Counter(violation.rule for violation in result.violations)
     done, proven = count_proven(history.bus)
     return {
         "tasks acknowledged": len(history.acknowledged),
@@ -197,7 +201,9 @@ def _agent_run_figures(runs: Sequence[AgentRun]) -> dict[str, int]:
         "agent runs": len(runs),
         "agent runs: read to their end": len(reviews),
         "agent runs: steps executed": sum(len(run.executions) for run in runs),
-        "agent runs: steps stored": sum(len({one[:2] for one in run.results}) for run in runs),
+        "agent runs: steps stored": sum(
+            len({result[:2] for result in run.results}) for run in runs
+        ),
         "agent runs: approvals": sum(len(run.accepted) for run in runs),
         "agent runs: chunks read": items["chunk"],
         "agent runs: drops read": items["drop"],
@@ -210,10 +216,10 @@ def _state_figures(state: StateHistory) -> dict[str, int]:
     tiers = [tier for final in state.memories[:1] for _, _, tier in final.entries]
     return {
         "plan: rounds of edits acknowledged": sum(
-            {one.replica: one.rounds for one in state.syncs}.values()
+            {sync.replica: sync.rounds for sync in state.syncs}.values()
         ),
-        "plan: trims": max((one.trims for one in state.replicas), default=0),
-        "plan: conflicts": max((len(one.conflicts) for one in state.replicas), default=0),
+        "plan: trims": max((replica.trims for replica in state.replicas), default=0),
+        "plan: conflicts": max((len(replica.conflicts) for replica in state.replicas), default=0),
         "plan: replicas compared": len(state.replicas),
         "memory: adds acknowledged": calls["add"],
         "memory: forgets acknowledged": calls["forget"],
@@ -229,11 +235,11 @@ def _recovery(history: History, injected: Sequence[InjectedFault]) -> dict[str, 
     figures: dict[str, float] = {}
     for kind, event_kind in (("kill-child", "crashed"), ("kill-worker", "lease-expired")):
         seconds = []
-        for one in injected:
-            if one.fault.kind == kind:
-                known = moments_of.get((event_kind, one.target.split(" ")[0]), ())
-                if moments := _after(known, one, injected):
-                    seconds.append((max(moments) - one.at_ms) / 1000)
+        for injection in injected:
+            if injection.fault.kind == kind:
+                known = moments_of.get((event_kind, injection.target.split(" ")[0]), ())
+                if moments := _after(known, injection, injected):
+                    seconds.append((max(moments) - injection.at_ms) / 1000)
         if seconds:
             figures[f"{kind}: tasks back p50, s"] = round(statistics.median(seconds), 3)
             figures[f"{kind}: tasks back max, s"] = round(max(seconds), 3)
@@ -256,8 +262,10 @@ def _after(
     moments: Sequence[int], injected: InjectedFault, all_injected: Sequence[InjectedFault]
 ) -> list[int]:
     """The moments after a fault, and before the next one of the same target."""
-    later = (one.at_ms for one in all_injected if one.fault.target == injected.fault.target)
-    until = min((at for at in later if at > injected.at_ms), default=injected.at_ms + WITHIN_MS)
+    later = (other.at_ms for other in all_injected if other.fault.target == injected.fault.target)
+    until = min(
+        (at_ms for at_ms in later if at_ms > injected.at_ms), default=injected.at_ms + WITHIN_MS
+    )
     if injected.fault.kind == "kill-worker":  # its pid never comes back
         until = injected.at_ms + WITHIN_MS
-    return [at for at in moments if injected.at_ms <= at <= until]
+    return [at_ms for at_ms in moments if injected.at_ms <= at_ms <= until]

@@ -74,9 +74,9 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     history.offset_ms = _clock_offset_ms()
     history.add_unseen_rollbacks()
     history.state.full = [
-        (one.at_ms - history.offset_ms, one.undone_ms - history.offset_ms)
-        for one in runner.injected
-        if one.fault.kind == "redis-full"
+        (injection.at_ms - history.offset_ms, injection.undone_ms - history.offset_ms)
+        for injection in runner.injected
+        if injection.fault.kind == "redis-full"
     ]
     # together with the journals this is everything that the checks look at
     state = pickle.dumps((final_state, live_pids, history.offset_ms, history.state.full))
@@ -185,7 +185,7 @@ class _ScheduleRunner:
 
     def _begin(self, fault: Fault) -> None:
         """Injects a fault, once the previous fault of its target has been undone."""
-        busy = (one.fault.target for one in self.injected if not one.undone_ms)
+        busy = (injection.fault.target for injection in self.injected if not injection.undone_ms)
         if fault.target in busy:
             self._call_at(clock.monotonic() + RETRY_S, partial(self._begin, fault))
             return
@@ -207,13 +207,13 @@ class _ScheduleRunner:
             left = self._system.count_waiting() + open_messages
         except CoordqError:
             return
-        ended = sum(one.succeeded + one.failed + one.cancelled for one in queues)
-        enqueued = sum(one.enqueued for one in queues)
+        ended = sum(queue.succeeded + queue.failed + queue.cancelled for queue in queues)
+        enqueued = sum(queue.enqueued for queue in queues)
         if (enqueued, ended, ended_messages) != self._progress:
             self._progress = enqueued, ended, ended_messages
             self._progress_at = clock.monotonic()
         # not `enqueued - ended`: tasks that a flow skips have ended without being enqueued
-        left += sum(one.ready + one.scheduled + one.running for one in queues)
+        left += sum(queue.ready + queue.scheduled + queue.running for queue in queues)
         self._times_empty = self._times_empty + 1 if left <= 0 and self._system.all_produced else 0
         faults = f"{len(self.injected)} of {len(self._schedule)} faults"
         self._say(f"{ended:>9,} of {enqueued:,} ended, {faults}")

@@ -24,10 +24,10 @@ INTERRUPTED = 130
 
 def seconds(text: str) -> float:
     """Converts "90", "250ms" or "5m" to seconds."""
-    found = parse_duration(text)
-    if found is None:
+    seconds = parse_duration(text)
+    if seconds is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration: use 90, 250ms or 5m.")
-    return found
+    return seconds
 
 
 def names(text: str) -> tuple[str, ...]:

@@ -90,8 +90,11 @@ def fill(client: coordq.Client, options: argparse.Namespace) -> None:
     _run_tasks(client, "succeeded", options.dead_letters)
     _run_tasks(client, "running", options.workers)
     for number in range(options.queues):
-        mine = range(number, options.tasks, options.queues)
-        items = [(f"job-{at * NAMES // len(mine)}", {"order": one}) for at, one in enumerate(mine)]
+        orders = range(number, options.tasks, options.queues)
+        items = [
+            (f"job-{index * NAMES // len(orders)}", {"order": order})
+            for index, order in enumerate(orders)
+        ]
         tenant = f"tenant-{number % TENANTS}"
         client.tasks.enqueue_many(items, queue=f"queue-{number}", tenant=tenant)
     sample.add_history(client)
@@ -100,15 +103,17 @@ def fill(client: coordq.Client, options: argparse.Namespace) -> None:
 def _run_tasks(client: coordq.Client, state: str, amount: int) -> None:
     """Brings new tasks into a state by the calls of a worker."""
     for batch in chunks(range(amount), BATCH):
-        client.tasks.enqueue_many([("charge", {"order": at}) for at in batch], queue="queue-0")
+        client.tasks.enqueue_many(
+            [("charge", {"order": index}) for index in batch], queue="queue-0"
+        )
         left = list(batch)
         while left:
             routes = join_routes(["charge"])
             nonce = coordq.new_id()
             request = ClaimRequest("worker-0/0.0:a", nonce, len(left), "queue-0", routes, LEASE_MS)
             outcomes = [
-                TaskOutcome(state, one.id, one.fence, _body(state, left.pop()))
-                for one in client.engine.run(claim(0, request)).claims
+                TaskOutcome(state, claimed.id, claimed.fence, _body(state, left.pop()))
+                for claimed in client.engine.run(claim(0, request)).claims
             ]
             if state != "running":
                 client.engine.run(finish(0, outcomes))
@@ -127,12 +132,12 @@ def _body(state: str, order: int) -> bytes:
 
 def add_other_things(client: coordq.Client) -> dict[str, list[str]]:
     """Adds the demo's flow, a session and a plan. Returns the queries of their pages."""
-    flow = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(FLOW_FILES)]))
+    flow = client.flows.run(audit_flow([Path(f"{index}.py") for index in range(FLOW_FILES)]))
     session = client.sessions.open("review", agent="ada")
     with client.plans.open("release", me="ada") as plan:
-        for at in range(BATCH):
-            session.say(f"Turn {at}")
-            plan.add(f"item-{at}", title=f"Item {at}")
+        for index in range(BATCH):
+            session.say(f"Turn {index}")
+            plan.add(f"item-{index}", title=f"Item {index}")
     return {
         "/flows/show": [f"id={flow.id}"],
         "/agents/session": [f"id={session.id}"],
@@ -155,7 +160,10 @@ def addresses(client: coordq.Client, more: dict[str, list[str]]) -> list[str]:
         "/tasks/output": [f"id={failed}"],
         "/dead-letters": ["", f"group={group}", "error=order+777", "since=1h"],
         "/workers": ["", "zone=zone-7"],
-        "/agents": ["", *(f"view={one}" for one in ("topology", "breakers", "topics", "sessions"))],
+        "/agents": [
+            "",
+            *(f"view={view}" for view in ("topology", "breakers", "topics", "sessions")),
+        ],
         "/plans": ["", "view=memory", "view=consensus"],
         **more,
     }
@@ -265,18 +273,22 @@ def measure_pages(
             visits[address].append(meter.visit(address, calls))
     rows = [["page", "first byte, ms", "worst", "content, ms", "commands", "Redis CPU, ms"]]
     for address, taken in visits.items():
-        first_bytes = [one.first_byte_ms for one in taken]
-        others = zip(*((one.content_ms, one.commands, one.redis_ms) for one in taken), strict=True)
+        first_bytes = [visit.first_byte_ms for visit in taken]
+        others = zip(
+            *((visit.content_ms, visit.commands, visit.redis_ms) for visit in taken), strict=True
+        )
         values = (median(first_bytes), max(first_bytes), *map(median, others))
         name = re.sub(r"(id|group)=\w+", r"\1=...", address)
         rows.append([name, *(f"{value:,.0f}" for value in values)])
-    slowest_ms = max(median(one.first_byte_ms for one in taken) for taken in visits.values())
+    slowest_ms = max(median(visit.first_byte_ms for visit in taken) for taken in visits.values())
     longest = {  # a round in which a call was too short for the log counts as 0
         name: max(median([*times, *[0] * (rounds - len(times))]) for times in same.values())
         for name, same in calls.items()
     }
     once_ms = max(max(times) for name in OWN_CALLS for times in calls[name].values())
-    older = sorted(longest.keys() - {*OWN_CALLS, "INFO", "SLOWLOG"}, key=lambda at: -longest[at])
+    older = sorted(
+        longest.keys() - {*OWN_CALLS, "INFO", "SLOWLOG"}, key=lambda name: -longest[name]
+    )
     return markdown_table(rows), [
         Figure("first byte of the slowest page, ms", slowest_ms, FIRST_BYTE_GOAL_MS),
         *(Figure(f"longest {name}, ms", longest.get(name, 0), CALL_GOAL_MS) for name in OWN_CALLS),
@@ -293,16 +305,16 @@ def measure_tabs(
     figures = []
     for name, pages in {
         "the overview": ["/"],
-        "all pages": [one.path for one in NAVIGATION],
+        "all pages": [page.path for page in NAVIGATION],
     }.items():
         few, many = (
             meter.poll(list(islice(cycle(pages), amount)), seconds) for amount in (len(pages), tabs)
         )
         rows.append([f"{len(pages)} on {name}", *map(format_value, few)])
         rows.append([f"{tabs} on {name}", *map(format_value, many)])
-        for unit, one, other in zip(("commands", "Redis CPU"), few, many, strict=True):
+        for unit, with_few, other in zip(("commands", "Redis CPU"), few, many, strict=True):
             figures.append(
-                Figure(f"{name}, {tabs} : {len(pages)} tabs, {unit}", other / one, TABS_GOAL)
+                Figure(f"{name}, {tabs} : {len(pages)} tabs, {unit}", other / with_few, TABS_GOAL)
             )
     return markdown_table(rows), figures
 
@@ -356,4 +368,4 @@ def main() -> int:
     end_on_signals()
     report, figures = run(options)
     print(report)
-    return 1 if any(one.meets_goal is False for one in figures) else 0
+    return 1 if any(figure.meets_goal is False for figure in figures) else 0

@@ -54,13 +54,15 @@ def add_tasks(client: Client) -> dict[str, str]:
     draw = random.Random(7)
     client.limits.set("openai", rate="600/min", concurrency=8)
     client.queues.set("mail", max_backlog=10_000)
-    charges = [(41_000 + at, draw.uniform(5, 200)) for at in range(GATEWAY_ERRORS)]
-    charges += [(42_000 + at, -12.5 * at) for at in range(1, 13)]
-    items = [("charge_card", {"order": at, "amount": round(cost, 2)}) for at, cost in charges]
+    charges = [(41_000 + index, draw.uniform(5, 200)) for index in range(GATEWAY_ERRORS)]
+    charges += [(42_000 + index, -12.5 * index) for index in range(1, 13)]
+    items = [("charge_card", {"order": order, "amount": round(cost, 2)}) for order, cost in charges]
     tasks.enqueue_many(items, queue="payments")
     tasks.enqueue_many([("sync_contact", {"contact": {"name": "Ada"}})] * 3)
-    for at, tenant in enumerate(TENANTS):
-        receipts = [("send_receipt", {"order": 100 * at + one}) for one in range(12 - 3 * at)]
+    for index, tenant in enumerate(TENANTS):
+        receipts = [
+            ("send_receipt", {"order": 100 * index + number}) for number in range(12 - 3 * index)
+        ]
         tasks.enqueue_many(receipts, queue="mail", tenant=tenant)
     handles = {
         "resize_image": tasks.enqueue("resize_image", {"path": "a/7.jpg"}, queue="images"),
@@ -81,7 +83,7 @@ def add_flows(client: Client) -> dict[str, str]:
     """Adds a flow that runs, one that has failed and one that has succeeded. Returns their ids."""
     launch = Flow("launch", description="The spring catalogue for three markets")
     catalogue = launch.task("prepare", key="fetch_catalogue")
-    products = [f"product-{at}" for at in range(48)]
+    products = [f"product-{index}" for index in range(48)]
     texts = launch.map("prepare", products, into="item", key="translate", after=catalogue)
     prices = launch.task("check_facts", {"market": "Spain"}, key="check_prices", after=catalogue)
     export = launch.task("export_orders", {"month": "March"}, key="export_stock", after=catalogue)
@@ -140,7 +142,7 @@ def add_agents(client: Client) -> str:
     client.bus.add_group(ConsumerGroup("warehouse", ("orders.created", "stock.*")))
     client.bus.set_channel_capacity("orders.created", max_entries=500, max_bytes=2**20)
     for topic, amount in (("stock.low", 7), ("orders.refunded", 24), ("orders.created", 310)):
-        client.bus.publish_many((topic, {"number": at}) for at in range(amount))
+        client.bus.publish_many((topic, {"number": index}) for index in range(amount))
     people = {"planner": "chair", "writer": "author", "critic": "reviewer"}
     planner = client.sessions.open(
         "Which market do we launch first?", participants=people, agent="planner"

@@ -76,7 +76,7 @@ async def write_report(ctx: Context, topic: str) -> str:
         ctx.step("search sales", _call_model, ctx, 0.3, 1_900),
     )
     draft = await ctx.step("draft", _call_model, ctx, 0.9, 11_200, ANSWER)
-    checks = [await ctx.spawn("check_facts", {"market": one}, key=one) for one in MARKETS]
+    checks = [await ctx.spawn("check_facts", {"market": market}, key=market) for market in MARKETS]
     for check in checks:
         await ctx.wait_for(check)
     proposal = {"title": topic, "channel": "#market-research", "text": draft}

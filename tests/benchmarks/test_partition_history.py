@@ -18,7 +18,7 @@ from chaos.drills.partition_history import (
     check_supervisors,
     read_calls,
 )
-from chaos.drills.partition_verdict import PartitionTimes
+from chaos.drills.partition_tasks import PartitionTimes
 from coordq.work.tasks.events.model import Event
 
 TIMES = PartitionTimes(split=10_000, cut=10_010, healed=20_000)

@@ -99,7 +99,7 @@ def measure(
 
 def uncalled_scripts(calls: Iterable[CallCost]) -> list[str]:
     """The scripts that have no call among these."""
-    return sorted(set(scripts.names()) - {one.name for one in calls})
+    return sorted(set(scripts.names()) - {call.name for call in calls})
 
 
 def _copy_ms(meter: CallMeter) -> float:
@@ -117,11 +117,15 @@ def _as_table(columns: list[dict[str, CallCost]], goals: list[float]) -> tuple[s
     """The table, with the worst rows first, and how many rows miss their goal."""
     rows = []
     for name in {name for column in columns for name in column}:
-        found = [column.get(name) for column in columns]
-        shares = [(one.ms / goal, one) for one, goal in zip(found, goals, strict=True) if one]
-        causes = [one for share, one in shares if share > 1][-2:] or [max(shares)[1]]
-        why = "; ".join(f"`{one.operation}` ({one.work:,}, {one.size // 1000:,})" for one in causes)
-        times = [f"{one.ms:.1f}" if one else "" for one in found]
+        measured = [column.get(name) for column in columns]
+        shares = [
+            (call.ms / goal, call) for call, goal in zip(measured, goals, strict=True) if call
+        ]
+        causes = [call for share, call in shares if share > 1][-2:] or [max(shares)[1]]
+        why = "; ".join(
+            f"`{call.operation}` ({call.work:,}, {call.size // 1000:,})" for call in causes
+        )
+        times = [f"{call.ms:.1f}" if call else "" for call in measured]
         rows.append((max(shares)[0], [name, *times, "MISSED" * (max(shares)[0] > 1), why]))
     head = ["call", "empty, ms", "large, ms", "1 MB, ms", "", "caused by (commands, kB)"]
     table = "\n".join(markdown_table([head, *(row for _, row in sorted(rows, reverse=True))]))
@@ -135,7 +139,9 @@ def parse_options(description: str) -> tuple[argparse.Namespace, dict[str, Scena
     parser.add_argument("--scale", type=float, default=1.0, help="share of the data; default: 1")
     parser.add_argument("--rounds", type=int, default=3, help="runs of each scenario; default: 3")
     options = parser.parse_args()
-    chosen = {name: one for name, one in SCENARIOS.items() if re.search(options.only, name)}
+    chosen = {
+        name: scenario for name, scenario in SCENARIOS.items() if re.search(options.only, name)
+    }
     if not chosen:
         parser.error(f"--only matches none of the scenarios {', '.join(SCENARIOS)}")
     return options, chosen
@@ -154,7 +160,7 @@ def main() -> int:
         for sizes in (empty, full):
             replace_data(server, sizes)
             runs.append(measure(meter, sizes, chosen, rounds=options.rounds))
-        valued = {name: one for name, one in chosen.items() if name in WITH_VALUES}
+        valued = {name: scenario for name, scenario in chosen.items() if name in WITH_VALUES}
         runs.append(measure(meter, full, valued, rounds=options.rounds, large=True))
     columns = [longest_calls(calls) for calls, _ in runs]
     table, missed = _as_table(columns, [GOAL_MS, GOAL_MS, GOAL_MS + copy_ms])

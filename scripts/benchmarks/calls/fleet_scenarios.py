@@ -41,7 +41,7 @@ async def leader(run: ScenarioRun) -> None:
     won = await run.call(calls.acquire_leadership(calls.LeaderCandidate("leader", HOUR_S * 1000)))
     term = LeadershipTerm(run.client.engine, name="leader", epoch=won.leader.epoch)
     await run.call(calls.publish_epoch(0, term.epoch))
-    beats = {f"member-{at}": 0 for at in range(CHANGES_PAGE - 1)} | {run.name: 0}
+    beats = {f"member-{index}": 0 for index in range(CHANGES_PAGE - 1)} | {run.name: 0}
     await run.call(member_list.forget_on_shard(0, term.epoch, beats))
     for service in services(SupervisorSettings(stuck_after_s=0.001)):
         service.reset(term)
@@ -65,7 +65,7 @@ async def consensus_election(run: ScenarioRun) -> None:
     store: Any = {"server": known.server, "store_id": "store", "url": "etcd://host"}
     await run.call(election_mode.confirm_leader(0, me, epoch=known.epoch + 1, **store))
     await run.call(election_mode.report_majority(0, "store", reached=True, by="leader"))
-    names = [f"member-{at}" for at in range(stored_settings.OVERRIDES_PAGE)]
+    names = [f"member-{index}" for index in range(stored_settings.OVERRIDES_PAGE)]
     settings = stored_settings.StoredSettings(overrides=dict.fromkeys(names, '{"weight":2}'))
     version = (await run.call(election_mode.get_binding())).copying + 1
     await run.call(stored_settings.copy_settings("store", version, settings))
@@ -90,7 +90,7 @@ async def agents(run: ScenarioRun) -> None:
     await run.client.agents.heartbeat(run.name)
     await run.client.agents.update(run.name, weight=2)
     await run.client.agents.set_stand_in(run.name, "bench")
-    names = [one.name for one in await run.client.agents.list()]
+    names = [agent.name for agent in await run.client.agents.list()]
     await run.client.topology.set("mesh", names)
     await run.client.topology.get()
     await run.client.topology.history()
@@ -109,17 +109,19 @@ async def messages(run: ScenarioRun) -> None:
     bus = run.client.bus
     await bus.set_channel_capacity(f"{run.name}.*", max_entries=100_000, max_bytes=2**30)
     async with bus.subscribe(f"{run.name}.*", group=run.name, prefetch=500) as inbox:
-        await bus.publish_many([(f"{run.name}.{at}", run.value()) for at in run.batch])
+        await bus.publish_many([(f"{run.name}.{index}", run.value()) for index in run.batch])
         await inbox.ack_many(await inbox.receive_many(500))
         await bus.publish_many([(f"{run.name}.one", run.value()) for _ in run.batch])
         sent = await bus.publish(f"{run.name}.one", run.value())
         await bus.delivery(sent.id)
         held = await inbox.receive_many(500)
         await held[0].extend_visibility()
-        await run.call(receive.start_deliveries(0, run.name, [one.entry.received for one in held]))
+        await run.call(
+            receive.start_deliveries(0, run.name, [delivery.entry.received for delivery in held])
+        )
         await run.call(receive.extend_consumer(0, run.name, keep_s=60))
-        await run_concurrently(one.reject("wrong") for one in held)
-    dead = [one.id for one in await bus.dead_letters.list(group=run.name, limit=1000)]
+        await run_concurrently(delivery.reject("wrong") for delivery in held)
+    dead = [letter.id for letter in await bus.dead_letters.list(group=run.name, limit=1000)]
     await bus.dead_letters.requeue(*dead[::2])
     await bus.dead_letters.purge(*dead[1::2])
     await bus.delete_group(run.name)
@@ -130,9 +132,9 @@ async def topics(run: ScenarioRun) -> None:
     """Topics that all groups read, that none reads, and the lists of groups and channels."""
     bus = run.client.bus
     some = run.batch[: len(run.batch) // 20]
-    await bus.publish_many([(f"orders.{run.name}-{at}", at) for at in some])
-    await bus.publish_many([(f"unread.{run.name}-{at}", at) for at in run.batch])
-    await bus.add_group(new_group(run.name, *(f"*.{run.name}-{at}" for at in range(64))))
+    await bus.publish_many([(f"orders.{run.name}-{index}", index) for index in some])
+    await bus.publish_many([(f"unread.{run.name}-{index}", index) for index in run.batch])
+    await bus.add_group(new_group(run.name, *(f"*.{run.name}-{index}" for index in range(64))))
     sent = await bus.publish(f"orders.{run.name}-0", 0)
     await bus.delivery(sent.id)
     await bus.delete_group(run.name)
@@ -166,12 +168,12 @@ async def full_topic(run: ScenarioRun) -> None:
 @scenario
 async def many_groups(run: ScenarioRun) -> None:
     """One worker reads many groups, which all get one message."""
-    names = [f"@{run.name}-{at}" for at in run.batch]
+    names = [f"@{run.name}-{index}" for index in run.batch]
     await run_concurrently(
-        run.client.bus.add_group(new_group(one, f"{run.name}.*")) for one in names
+        run.client.bus.add_group(new_group(name, f"{run.name}.*")) for name in names
     )
     await run.client.bus.publish(f"{run.name}.all", 0)
-    limits = {one: {"route": 10} for one in names}
+    limits = {name: {"route": 10} for name in names}
     left = len(names)
     held: Sequence[receive.ReceivedEntry] = ()
     while left or held:
@@ -179,7 +181,7 @@ async def many_groups(run: ScenarioRun) -> None:
         call = receive.ack_and_receive(0, run.name, names, limit=500, nonce=str(left), **options)
         held = (await run.call(call)).entries
         left -= len(held)
-    await run_concurrently(run.call(unsubscribe(0, one)) for one in names)
+    await run_concurrently(run.call(unsubscribe(0, name)) for name in names)
 
 
 @with_values
@@ -195,8 +197,8 @@ async def listeners(run: ScenarioRun) -> None:
         await run_concurrently(
             run.client.bus.ask(run.name, run.value(), timeout=600) for _ in run.batch
         )
-    groups = [new_group(f"group-{at}") for at in range(min(100, run.sizes.groups))]
-    versions = [listener_registry.group_version(one, []) for one in groups]
+    groups = [new_group(f"group-{index}") for index in range(min(100, run.sizes.groups))]
+    versions = [listener_registry.group_version(group, []) for group in groups]
     await run.call(listener_registry.renew_listeners(0, run.name, versions))
     await run.call(listener_registry.get_listeners(0, f"@{run.name}"))
     await run.call(publish.expire_nonces(0, [coordq.new_id() for _ in run.batch[:500]]))
@@ -210,8 +212,8 @@ async def listeners(run: ScenarioRun) -> None:
 @with_values
 async def sessions(run: ScenarioRun) -> None:
     """A session with many participants and turns."""
-    people = [f"guest-{at}" for at in run.batch[: PEOPLE_MAX - 1]]
-    await run_concurrently(run.client.bus.add_group(new_group(f"@{one}")) for one in people)
+    people = [f"guest-{index}" for index in run.batch[: PEOPLE_MAX - 1]]
+    await run_concurrently(run.client.bus.add_group(new_group(f"@{name}")) for name in people)
     limits: Any = {"max_participants": PEOPLE_MAX, "max_bytes": 2**30, "max_turns": 100_000}
     session = await run.client.sessions.open(participants=people[1:], agent=run.name, **limits)
     await session.invite(people[0])
@@ -220,7 +222,7 @@ async def sessions(run: ScenarioRun) -> None:
     await session.transcript()
     await run.client.sessions.list(limit=1000)
     await session.close()
-    await run_concurrently(run.call(unsubscribe(0, f"@{one}")) for one in people)
+    await run_concurrently(run.call(unsubscribe(0, f"@{name}")) for name in people)
 
 
 @with_values
@@ -232,10 +234,10 @@ async def memory(run: ScenarioRun) -> None:
     added = [await api.add(f"lesson {run.value()}", scope=scope) for _ in run.batch[: tiers.BATCH]]
     await api.search("lesson learned", limit=1000)
     await api.stats()
-    lines = [one async for one in api.export(scope)]
+    lines = [line async for line in api.export(scope)]
     await api.import_(lines)
-    entries = [await api.get(one.id) for one in added]
-    await run.call(memory_calls.set_vectors("model", {one.id: bytes(1536) for one in entries}))
+    entries = [await api.get(entry.id) for entry in added]
+    await run.call(memory_calls.set_vectors("model", {entry.id: bytes(1536) for entry in entries}))
     await run.call(tiers.bind_store("", "another", "", ""))
     await run.call(tiers.promote("", StoredEntry(entries[2])))
     await api.forget(entries[3].id)
@@ -250,8 +252,8 @@ async def memory(run: ScenarioRun) -> None:
 async def plans(run: ScenarioRun) -> None:
     """A shared plan whose items are edited, started and saved in the memory."""
     async with await run.client.plans.open(run.name, me="planner") as plan:
-        for one in run.batch:
-            plan.add(f"item-{one}", title=str(one), description=run.value(200_000))
+        for number in run.batch:
+            plan.add(f"item-{number}", title=str(number), description=run.value(200_000))
         plan.add("task", task="echo", options={"queue": run.name})
         plan.add("flow", flow={"name": "one", "tasks": {"only": {"task": "other"}}})
         await plan.sync()
@@ -260,10 +262,12 @@ async def plans(run: ScenarioRun) -> None:
         await plan.start("flow")
         await plan.refresh()
         await plan.detach("task")
-    at = plan_calls.PlanCursor(run.name, 0)
-    at = (await run.call(plan_calls.exchange(at))).cursor
-    await run.call(plan_calls.add_conflicts(at, [(str(one), "{}") for one in run.batch[:100]]))
-    await run.call(plan_calls.compare_digest(at, "digest", "planner"))
+    cursor = plan_calls.PlanCursor(run.name, 0)
+    cursor = (await run.call(plan_calls.exchange(cursor))).cursor
+    await run.call(
+        plan_calls.add_conflicts(cursor, [(str(number), "{}") for number in run.batch[:100]])
+    )
+    await run.call(plan_calls.compare_digest(cursor, "digest", "planner"))
     await run.client.memory.snapshot_plan(run.name)
     await run.client.plans.list()
     await run.client.plans.delete(run.name)
@@ -278,20 +282,24 @@ async def integrations(run: ScenarioRun) -> None:
     await run.client.engine.execute(0, "RPUSH", queue.list, "first", *run.batch)
     await run.client.engine.execute(0, "HSET", "rq:job:first", "data", run.value())
     keys: Any = {"job_prefix": "rq:job:", "suspended_key": "rq:suspended"}
-    got = await run.call(rq.claim_job(run.name, [queue], claimant="rq", lease_ms=60_000, **keys))
-    assert got.claim is not None
+    claimed = await run.call(
+        rq.claim_job(run.name, [queue], claimant="rq", lease_ms=60_000, **keys)
+    )
+    assert claimed.claim is not None
     await run.call(rq.renew_started("rq:job:", queue.started))
-    await run.call(rq.finish_job(got.claim, b"s1"))
-    for at in run.batch[:200]:
+    await run.call(rq.finish_job(claimed.claim, b"s1"))
+    for index in run.batch[:200]:
         await run.call(
-            Call("a2a/reserve_task", 0, (run.name, f"{run.name}{at}", run.name, at, 60_000), id)
+            Call(
+                "a2a/reserve_task", 0, (run.name, f"{run.name}{index}", run.name, index, 60_000), id
+            )
         )
     await run.call(Call("a2a/send_input", 0, (run.name, run.name, "input", "{}", 60_000), id))
     await run.call(Call("a2a/list_tasks", 0, (run.name, 0), id))
     register = RegisterWrite(run.value().encode(), 0, bytes(8)).apply(Register.decode(b"", key=""))
     await run.call(Call("consensus/compare_and_set", 0, (0, run.name, 0, register.encode()), id))
     await run.call(Call("consensus/read_register", 0, (0, run.name, 0), id))
-    counts = " ".join(f"judge-{at // 4} counter-{at % 4} 1" for at in range(256))
+    counts = " ".join(f"judge-{index // 4} counter-{index % 4} 1" for index in range(256))
     await run.call(
         Call("verdicts/record", 0, (run.name, run.name, "[]", counts, 60, "decided"), id)
     )

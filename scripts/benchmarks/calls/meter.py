@@ -173,7 +173,7 @@ def longest_calls(calls: list[CallCost]) -> dict[str, CallCost]:
     repeats of each other, and their median stands for them.
     """
     repeats = defaultdict(list)
-    for one in calls:
-        alike = (one.work**2).bit_length(), (one.size**2).bit_length()
-        repeats[one.name, one.operation, alike].append(one)
-    return {one.name: one for one in sorted(map(median_low, repeats.values()))}
+    for call in calls:
+        alike = (call.work**2).bit_length(), (call.size**2).bit_length()
+        repeats[call.name, call.operation, alike].append(call)
+    return {call.name: call for call in sorted(map(median_low, repeats.values()))}

@@ -114,4 +114,4 @@ def main() -> int:
                     Figure(title, ms - alone[kind], None if kind == CONTROL else GOAL_MS)
                 )
     print(as_goal_table(describe_machine(server.version), figures))
-    return 1 if any(one.meets_goal is False for one in figures) else 0
+    return 1 if any(figure.meets_goal is False for figure in figures) else 0

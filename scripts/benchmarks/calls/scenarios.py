@@ -41,7 +41,7 @@ class Sizes(NamedTuple):
 
     def scaled(self, scale: float) -> Sizes:
         """A share of the data. Batches stay as they are, and flows have at least as many steps."""
-        tasks, queues, groups, workers, steps = (round(one * scale) for one in self[:5])
+        tasks, queues, groups, workers, steps = (round(size * scale) for size in self[:5])
         return Sizes(tasks, queues, groups, workers, max(steps, self.batch), *self[5:])
 
 
@@ -121,7 +121,9 @@ def with_values(function: Scenario) -> Scenario:
 
 async def run_concurrently(operations: Iterable[Awaitable[T]]) -> list[T]:
     """Runs operations at once, so that the client sends them in its largest batches."""
-    return [one for some in chunks(list(operations), 2000) for one in await asyncio.gather(*some)]
+    return [
+        result for some in chunks(list(operations), 2000) for result in await asyncio.gather(*some)
+    ]
 
 
 async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
@@ -132,29 +134,33 @@ async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
     await client.limits.set("keyed", concurrency=1)
     await client.limits.pause("keyed")
     await run_concurrently(
-        tasks.enqueue("echo", queue="limited", limits=[f"keyed:{at}"]) for at in many
+        tasks.enqueue("echo", queue="limited", limits=[f"keyed:{index}"]) for index in many
     )
     for queue in ("failed", "limited"):
         await ScenarioRun(client, sizes).work(queue=queue)
     for some in chunks(range(sizes.tasks // 2), 10_000):
-        await tasks.enqueue_many([("other", {"at": at}) for at in some], queue="backlog")
-        await tasks.enqueue_many([("other", {"at": at}) for at in some], delay=24 * HOUR_S)
+        await tasks.enqueue_many([("other", {"at": index}) for index in some], queue="backlog")
+        await tasks.enqueue_many([("other", {"at": index}) for index in some], delay=24 * HOUR_S)
     await run_concurrently(
-        tasks.enqueue("other", queue=f"queue-{at}", tenant=f"t{at}") for at in many
+        tasks.enqueue("other", queue=f"queue-{index}", tenant=f"t{index}") for index in many
     )
-    await run_concurrently(tasks.enqueue("other", queue="tenants", tenant=f"t{at}") for at in many)
-    await tasks.enqueue_many([(f"name-{at}", {}) for at in many], queue="names", priority="low")
-    for at in range(sizes.groups):
-        shared = "orders.*" if at < sizes.readers else "refunds.*"
-        await client.bus.add_group(new_group(f"group-{at}", shared, f"topic-{at}.*"))
-        await client.bus.publish(f"topic-{at}.created", at)
+    await run_concurrently(
+        tasks.enqueue("other", queue="tenants", tenant=f"t{index}") for index in many
+    )
+    await tasks.enqueue_many(
+        [(f"name-{index}", {}) for index in many], queue="names", priority="low"
+    )
+    for index in range(sizes.groups):
+        shared = "orders.*" if index < sizes.readers else "refunds.*"
+        await client.bus.add_group(new_group(f"group-{index}", shared, f"topic-{index}.*"))
+        await client.bus.publish(f"topic-{index}.created", index)
     await _add_fleet(client, sizes.workers)
 
 
 async def _add_fleet(client: coordq.AsyncClient, amount: int) -> None:
     async with InProcessWorker(client, agent):
         info = (await client.workers.list())[0].info | {"beat_ms": 1000 * HOUR_S}
-    for name in (f"member-{at}" for at in range(amount)):
+    for name in (f"member-{index}" for index in range(amount)):
         text = json.dumps(info | {"worker": name, "lease_ms": 5000 * HOUR_S}).encode()
         await client.engine.run(heartbeat(0, HeartbeatRequest(name, (), text, 5000 * HOUR_S)))
         await client.engine.run(set_hosted_agents(name, {f"of-{name}": AgentProfile()}))

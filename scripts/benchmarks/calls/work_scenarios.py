@@ -36,14 +36,14 @@ durable = coordq.Agent("durable")
 @durable.task
 async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -> None:
     """Uses all that a task can store and wait for."""
-    for at in range(amount // 2 if child == "echo" else 0):
-        await ctx.step(f"step-{at}", str, f"{at}{value}")
+    for index in range(amount // 2 if child == "echo" else 0):
+        await ctx.step(f"step-{index}", str, f"{index}{value}")
         ctx.log(value[:8000])
-        ctx.progress(at, amount)
+        ctx.progress(index, amount)
         await ctx.emit(value[:60_000])
     ctx.spend(1)
     spawn = partial(ctx.spawn, child, {"value": value}, queue=ctx.queue)
-    await ctx.wait_for([await spawn(key=f"child-{at}") for at in range(amount)])
+    await ctx.wait_for([await spawn(key=f"child-{index}") for index in range(amount)])
     await ctx.wait_approval("go", proposal=value[:250_000])
     await ctx.wait_signal(ctx.queue)
     await ctx.checkpoint(value)
@@ -60,10 +60,10 @@ async def tasks(run: ScenarioRun) -> None:
     """Batches of tasks, from their enqueue to their results."""
     handles = await run.client.tasks.enqueue_many(run.items(), queue=run.name)
     await run.client.tasks.list(queue=run.name, limit=1000)
-    waiting = asyncio.ensure_future(run_concurrently(one.result() for one in handles))
+    waiting = asyncio.ensure_future(run_concurrently(handle.result() for handle in handles))
     await run.work()
     await waiting
-    await run_concurrently(run.client.tasks.result(one.id) for one in handles)
+    await run_concurrently(run.client.tasks.result(handle.id) for handle in handles)
     await run.client.tasks.list(state="succeeded", queue=run.name, limit=1000)
     await run.client.tasks.get(handles[0].id)
 
@@ -76,9 +76,13 @@ async def tasks_with_options(run: ScenarioRun) -> None:
     options: Any = {"queue": run.name, "expires": HOUR_S, "headers": {"h": "x" * 3000}}
     await run_concurrently(
         run.client.tasks.enqueue(
-            *item, tenant=f"u{at}", limits=[f"{run.name}:{at}"], unique=f"{run.name}{at}", **options
+            *item,
+            tenant=f"u{index}",
+            limits=[f"{run.name}:{index}"],
+            unique=f"{run.name}{index}",
+            **options,
         )
-        for at, item in enumerate(run.items())
+        for index, item in enumerate(run.items())
     )
     await run.work()
     await run.client.limits.get(run.name)
@@ -115,7 +119,7 @@ async def durable_task(run: ScenarioRun) -> None:
     await run.client.tasks.signal(run.name, run.value(60_000), ttl=60)
     await run.client.tasks.budgets(task.id)
     await run.work(durable)
-    _ = [one async for one in task.stream(children=True)]
+    _ = [item async for item in task.stream(children=True)]
     await run.client.tasks.logs(task.id)
     task = await run.client.tasks.enqueue("steps", args | {"child": "other"}, queue=run.name)
     await run.work(durable)
@@ -126,10 +130,12 @@ async def durable_task(run: ScenarioRun) -> None:
 async def lost_workers(run: ScenarioRun) -> None:
     """Claims of workers that stop or die."""
     claims = await run.claim(me := f"{run.name}/0.0:a")
-    request = heartbeat.HeartbeatRequest(run.name, tuple(one.key for one in claims), b"{}")
+    request = heartbeat.HeartbeatRequest(run.name, tuple(claim.key for claim in claims), b"{}")
     await run.call(heartbeat.heartbeat(0, request))
     await run.call(start_suspect(claims[0].key))
-    await run.call(heartbeat.release(0, [one.key for one in claims[:SMALL_PAGE]], claimants=[me]))
+    await run.call(
+        heartbeat.release(0, [claim.key for claim in claims[:SMALL_PAGE]], claimants=[me])
+    )
     await run.claim(me)
     await run.call(heartbeat.release_worker_claims(0, run.name))
     await run.call(heartbeat.unregister_worker(0, run.name))
@@ -159,7 +165,12 @@ async def claims(run: ScenarioRun) -> None:
 @scenario
 async def idle_worker(run: ScenarioRun) -> None:
     """A worker of all queues, which has a handler for none of their tasks."""
-    queues = ["names", "tenants", *(f"queue-{at}" for at in range(run.sizes.queues)), run.name]
+    queues = [
+        "names",
+        "tenants",
+        *(f"queue-{index}" for index in range(run.sizes.queues)),
+        run.name,
+    ]
     async with InProcessWorker(run.client, agent, queues=queues):
         await run.client.tasks.run("echo", queue=run.name)
 
@@ -186,7 +197,7 @@ async def large_queues(run: ScenarioRun) -> None:
 @scenario
 async def shedding(run: ScenarioRun) -> None:
     """Urgent tasks for a full queue of many names, and for one far above its bound."""
-    names: Any = [(f"name-{at}", {}) for at in range(max(run.sizes.queues, len(run.batch)))]
+    names: Any = [(f"name-{index}", {}) for index in range(max(run.sizes.queues, len(run.batch)))]
     await run.client.tasks.enqueue_many(names, queue=run.name, priority="low")
     for bound, items in ((len(names), run.items()), (len(names) // 2, run.items()[:1])):
         await run.client.queues.set(run.name, max_backlog=bound)
@@ -213,7 +224,7 @@ async def overviews(run: ScenarioRun) -> None:
     for state in coordq.TaskState:
         await run.client.tasks.list(state=state, limit=1000, max_scanned=5000)
         await run.client.tasks.count(state=state, name="missing")
-    _ = [one async for one in run.client.events()]
+    _ = [event async for event in run.client.events()]
     await run.client.agents.stats()
 
 
@@ -226,9 +237,9 @@ async def whole_audit(run: ScenarioRun) -> None:
 @scenario
 async def repairs(run: ScenarioRun) -> None:
     """One page of each script of the audit, which calls some only for large or damaged data."""
-    await run.call(audit.recount_queue(0, [f"queue-{at}" for at in range(SMALL_PAGE)]))
-    ids = [one.id for one in await run.client.tasks.list(queue="backlog", limit=SMALL_PAGE)]
-    await run.call(audit.repair_inconsistency(0, [("task", one) for one in ids]))
+    await run.call(audit.recount_queue(0, [f"queue-{index}" for index in range(SMALL_PAGE)]))
+    ids = [task.id for task in await run.client.tasks.list(queue="backlog", limit=SMALL_PAGE)]
+    await run.call(audit.repair_inconsistency(0, [("task", task_id) for task_id in ids]))
     await run.call(audit.set_queue_counters(0, "backlog", "outdated", Counter()))
     await run.call(audit.count_queue_page(0, "default", "due", "", "0"))
 
@@ -240,8 +251,8 @@ async def flows(run: ScenarioRun) -> None:
     width = len(run.batch) if run.large else run.sizes.steps
     first = flow.task("echo", {"value": {"a": run.value(490_000), "b": [1] * 1000}})
     wide = [
-        flow.task("echo", {"value": run.value()}, key=f"s{at}", after=first, when="a != b")
-        for at in range(width - 2)
+        flow.task("echo", {"value": run.value()}, key=f"s{index}", after=first, when="a != b")
+        for index in range(width - 2)
     ]
     flow.task("fail", after=wide)
     handle = await run.client.flows.run(flow)
@@ -283,9 +294,9 @@ async def conditions(run: ScenarioRun) -> None:
     """Conditions on a result that consists of many small values."""
     flow = coordq.Flow(run.name, queue=run.name)
     rows = range(len(run.value()) // 30)
-    first = flow.task("echo", {"value": [{"id": at, "name": f"n{at}"} for at in rows]})
-    for at in range(run.sizes.batch):
-        flow.task("echo", key=f"s{at}", after=first, when="len(result) == 0")
+    first = flow.task("echo", {"value": [{"id": index, "name": f"n{index}"} for index in rows]})
+    for index in range(run.sizes.batch):
+        flow.task("echo", key=f"s{index}", after=first, when="len(result) == 0")
     handle = await run.client.flows.run(flow)
     await run.work()
     await run.client.flows.delete(handle.id)
@@ -296,7 +307,7 @@ async def cycle_search(run: ScenarioRun) -> None:
     """A step waits for one that comes after it, with many waiting steps between them."""
     flow = coordq.Flow(run.name, queue=run.name)
     first = flow.task("wait_for_last")
-    wide = [flow.task("other", key=f"s{at}", after=first) for at in range(run.sizes.steps)]
+    wide = [flow.task("other", key=f"s{index}", after=first) for index in range(run.sizes.steps)]
     flow.task("other", key="last", after=wide)
     handle = await run.client.flows.run(flow)
     async with InProcessWorker(run.client, durable, queues=[run.name]):
@@ -324,7 +335,8 @@ async def shards(run: ScenarioRun) -> None:
         await client.limits.set(run.name, concurrency=len(run.batch))
         options: Any = {"queue": run.name, "limits": [run.name]}
         await run_concurrently(
-            client.tasks.enqueue("echo", unique=f"{run.name}{at}", **options) for at in run.batch
+            client.tasks.enqueue("echo", unique=f"{run.name}{index}", **options)
+            for index in run.batch
         )
         await ScenarioRun(client, run.sizes).work(queue=run.name)
         await flush_outboxes(client.engine, 0)

@@ -74,7 +74,9 @@ class PeerRun:
         self._stamps.write_text("")
         command = (self._bin + self._peer.worker.format(url=self._url)).split()
         prefix = ["env", "-C", str(self._group.folder), "PYTHONPATH=."]
-        started = [self._group.start(f"{at}", command, prefix=prefix) for at in range(workers)]
+        started = [
+            self._group.start(f"{index}", command, prefix=prefix) for index in range(workers)
+        ]
 
         def is_drained() -> bool:
             for worker in started:
@@ -96,18 +98,18 @@ def measure(peer: Peer, home: Path, server: BenchmarkServer, scale: float) -> di
         server.flush()
         enqueue_s = mean(run.call("enqueue", amount)[1:])  # the first call connects
         before_s = server.snapshot().cpu_s
-        one = run.drain(1, amount)
+        one_worker = run.drain(1, amount)
         cpu_s = server.snapshot().cpu_s - before_s
         round_trip_s = median(run.call("run", max(10, round(ROUND_TRIPS * scale))))
         group.kill_all()
         server.flush()
         run.call("enqueue", amount)
-        two = run.drain(2, amount)
+        two_workers = run.drain(2, amount)
         group.kill_all()
     return {
         "enqueued one by one /s": 1 / enqueue_s,
-        "drained by 1 process /s": one,
-        "drained by 2 processes /s": two,
+        "drained by 1 process /s": one_worker,
+        "drained by 2 processes /s": two_workers,
         "Redis CPU per drained task, us": cpu_s / amount * 1e6,
         "enqueue to result p50, ms": round_trip_s * 1000,
     }

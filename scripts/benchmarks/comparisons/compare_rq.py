@@ -81,9 +81,9 @@ class RQFleet:
 
 def descendants(pid: int) -> list[int]:
     """All processes below one; a work horse is not in its worker's process group."""
-    found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False)
-    children = [int(word) for word in found.stdout.split()]
-    return [one for child in children for one in (*descendants(child), child)]
+    listing = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False)
+    children = [int(word) for word in listing.stdout.split()]
+    return [process for child in children for process in (*descendants(child), child)]
 
 
 @contextmanager
@@ -163,7 +163,7 @@ def under_kills(queue: rq.Queue, fleet: RQFleet, jobs: int) -> Figures:
     title = f"{KILLS} kills in {jobs:,} jobs"
     return {
         f"{title}: lost": lost,
-        f"{title}: run twice": sum(int(one) > 1 for one in runs),
+        f"{title}: run twice": sum(int(count) > 1 for count in runs),
         f"{title}: last kill to last job, s": float("inf")
         if lost
         else clock.monotonic() - killed_at,

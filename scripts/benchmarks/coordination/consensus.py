@@ -82,7 +82,7 @@ def measure_pauses(cluster: EtcdCluster, faults: Sequence[str], fault_s: float) 
             done.set()
     for writer in writers:
         writer.result()
-    figures = _longest_pauses([at for at, _ in acknowledged], windows)
+    figures = _longest_pauses([moment for moment, _ in acknowledged], windows)
     with coordq.connect_consensus(cluster.url, timeout=60) as store:
         lost = count_lost([count for _, count in acknowledged], store.get("counter").value)
     return figures | {"acknowledged writes": len(acknowledged), "lost writes": lost}

@@ -68,7 +68,9 @@ class CandidateProcess:
         self._number = number
         targets = [int(address.rpartition(":")[2]) for address in cluster.addresses]
         ports = dict(zip(targets, reserve_ports(len(targets), stack), strict=True))
-        self._proxies = [stack.enter_context(VoterProxy(ports[one], one)) for one in targets]
+        self._proxies = [
+            stack.enter_context(VoterProxy(ports[target], target)) for target in targets
+        ]
         self._group = stack.enter_context(ProcessGroup())
         settings = json.dumps({"url": cluster.url, "ports": ports, **options})
         self._command = [sys.executable, "-m", f"{__package__}.election_candidate", settings]
@@ -132,7 +134,9 @@ class ElectionRun:
         self._random = random.Random(0)
         self._seconds: dict[str, list[float]] = {}
         self._rounds = 0
-        wait_until(lambda: all(one.is_ready() for one in self._candidates), "candidates start")
+        wait_until(
+            lambda: all(candidate.is_ready() for candidate in self._candidates), "candidates start"
+        )
 
     def terms(self) -> list[ObservedTerm]:
         """Returns the terms of all candidates, oldest first."""
@@ -177,7 +181,7 @@ class ElectionRun:
                 writes.append(threads.submit(write, number))
                 if wait(writes, PROBE_EVERY_S, FIRST_COMPLETED).done:
                     break
-        return min(one.result() for one in writes)
+        return min(write.result() for write in writes)
 
     def _successor(self, old: ObservedTerm) -> ObservedTerm | None:
         later = (term for term in self.terms() if term.start > old.start)

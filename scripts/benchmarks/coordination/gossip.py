@@ -43,8 +43,8 @@ class GossipCluster:
         self._size = 0
         self.hosts = [stack.enter_context(MemberProcess(self.key)) for _ in range(processes)]
         self._first_members = [
-            (self.hosts[at % processes], f"f{at}")
-            for at in range(max(sizes) // JOIN_AT_ONCE + len(sizes))
+            (self.hosts[index % processes], f"f{index}")
+            for index in range(max(sizes) // JOIN_AT_ONCE + len(sizes))
         ]
         for host, name in self._first_members:
             host.call("reserve", name)
@@ -72,8 +72,10 @@ class GossipCluster:
             numbers = range(self._size, min(size, self._size + JOIN_AT_ONCE))
             first_host, name = self._first_members.pop()
             first = first_host.call("add", name, "")
-            for at, host in enumerate(self.hosts):
-                names = [f"m{number}" for number in numbers[1:] if number % len(self.hosts) == at]
+            for index, host in enumerate(self.hosts):
+                names = [
+                    f"m{number}" for number in numbers[1:] if number % len(self.hosts) == index
+                ]
                 host.send("add_all", names, first)
             for host in self.hosts:
                 host.result()
@@ -107,7 +109,8 @@ class GossipCluster:
         after = self.call_all("usage")
         member_s = (clock.monotonic() - began) * self._size
         return [
-            (sum(x[at] for x in after) - sum(x[at] for x in before)) / member_s for at in range(3)
+            (sum(x[index] for x in after) - sum(x[index] for x in before)) / member_s
+            for index in range(3)
         ]
 
 
@@ -128,9 +131,11 @@ def convergence(
             figures[f"{title}: idle member, % of a core"] = 100 * cluster.usage()[2]
             times = [_round(cluster, f"victim-{size}-{turn}") for turn in range(rounds)]
             _report(f"{size} members: metadata and death, in s: {times}")
-            for what, each in zip(("metadata", "a death"), zip(*times, strict=True), strict=True):
-                figures[f"{title}: all know {what}, p50, s"] = median(each)
-                figures[f"{title}: all know {what}, max, s"] = max(each)
+            for news, durations in zip(
+                ("metadata", "a death"), zip(*times, strict=True), strict=True
+            ):
+                figures[f"{title}: all know {news}, p50, s"] = median(durations)
+                figures[f"{title}: all know {news}, max, s"] = max(durations)
     return figures
 
 

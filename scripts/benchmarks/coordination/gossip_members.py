@@ -108,7 +108,7 @@ class MemberHost:
                 time.sleep(POLL_S)
 
         with ThreadPoolExecutor(JOIN_THREADS) as pool:
-            list(pool.map(join_one, [one for one in self._nodes if one.name in names]))
+            list(pool.map(join_one, [node for node in self._nodes if node.name in names]))
 
     def complete(self, size: int, seed: str) -> bool:
         """Whether each member knows `size` members; those that do not ask the seed."""
@@ -149,14 +149,18 @@ class MemberHost:
         deadline = clock.monotonic() + seconds
         while (left := deadline - clock.monotonic()) > 0:
             time.sleep(min(left, 10))
-            counts.update(event.kind for one in subscriptions for event in one.pending_events())
+            counts.update(
+                event.kind
+                for subscription in subscriptions
+                for event in subscription.pending_events()
+            )
         return counts
 
 
 def main() -> None:
     """Runs commands until the pipe is closed."""
-    files, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(files, min(most, 8192)), most))
+    files, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(files, min(hard_limit, 8192)), hard_limit))
     host = MemberHost()
     for line in sys.stdin:
         name, *arguments = json.loads(line)

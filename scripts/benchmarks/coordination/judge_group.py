@@ -79,8 +79,10 @@ class JudgeGroup:
                 JudgeInfo(name, key.public_key, f"owner of {name}", f"role {name}", "model-1")
                 for name, key in self.keys.items()
             ]
-            made = JudgeList.create(self.operator, namespace=self.client.namespace, judges=judges)
-            write_judge_list(self.list_file, made)
+            judge_list = JudgeList.create(
+                self.operator, namespace=self.client.namespace, judges=judges
+            )
+            write_judge_list(self.list_file, judge_list)
             self.create_users()
             self.start_worker()
             self.start(*self.names)

@@ -101,7 +101,7 @@ class GossipMembers:
         """Waits for up to SPREAD_S; returns the share of members that have all the last results."""
 
         def knows_all(node: GossipNode) -> bool:
-            return {one.name: one.metadata for one in node.members()} == newest
+            return {member.name: member.metadata for member in node.members()} == newest
 
         newest = {node.name: results for node, results in self._members}
         behind = [node for node, _ in self._members]
@@ -238,8 +238,8 @@ def overhead(
         async with AsyncExitStack() as stack:
             strategy = await STRATEGIES[name](stack, server.url)
             for agents in sizes:
-                for what, value in (await measure(strategy, agents, STEPS, work_s)).items():
-                    figures[f"overhead, {what}: {name}, {agents} agents"] = value
+                for figure, value in (await measure(strategy, agents, STEPS, work_s)).items():
+                    figures[f"overhead, {figure}: {name}, {agents} agents"] = value
 
     for name in names:
         asyncio.run(run_strategy(name))

@@ -32,4 +32,6 @@ def failed_voter(cluster: EtcdCluster, index: int, fault: str) -> Iterator[None]
     yield
     {"kill": cluster.restart, "stop": cluster.resume, "cut": cluster.heal}[fault](index)
     with coordq.connect_consensus(cluster.url) as store:
-        wait_until(lambda: all(one.state == "voting" for one in store.members()), "all voters vote")
+        wait_until(
+            lambda: all(voter.state == "voting" for voter in store.members()), "all voters vote"
+        )

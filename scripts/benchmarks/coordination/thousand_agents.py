@@ -68,14 +68,14 @@ def thousand_agents(server: BenchmarkServer, agents: int = 1000, workers: int = 
         trees = [pid for parent in pids for pid in process_tree.tree(parent)]
         figures["memory of all workers, MiB"] = sum(map(pss_mb, trees))
     server.flush()
-    return {f"{agents:,} agents, {what}": value for what, value in figures.items()}
+    return {f"{agents:,} agents, {label}": value for label, value in figures.items()}
 
 
 def _wait_until_registered(client: Client, names: Sequence[str]) -> None:
     def is_complete() -> bool:
         time.sleep(0.1)  # the workers need the cores
-        hosted = {one.name for one in client.agents.list() if one.state == "hosted"}
-        return hosted == set(names) and mailboxes <= {one.name for one in client.bus.groups()}
+        hosted = {agent.name for agent in client.agents.list() if agent.state == "hosted"}
+        return hosted == set(names) and mailboxes <= {group.name for group in client.bus.groups()}
 
     mailboxes = {f"@{name}" for name in names}
     wait_until(is_complete, "all agents are registered", within_s=TIMEOUT_S)
@@ -87,16 +87,16 @@ def _on_workers(client: Client, names: Sequence[str]) -> Figures:
         pairs = zip(names, handles, strict=True)
         return sum(handle.result(TIMEOUT_S) == [name, *received] for name, handle in pairs)
 
-    def timed(what: str, call: Callable[[], Any]) -> Any:
+    def timed(label: str, call: Callable[[], Any]) -> Any:
         began = clock.monotonic()
         result = call()
-        figures[f"{what}: on workers, ms"] = 1000 * (clock.monotonic() - began)
+        figures[f"{label}: on workers, ms"] = 1000 * (clock.monotonic() - began)
         return result
 
     figures: Figures = {}
     figures["task: done by"] = timed("task", count_reports)
     pings = timed("ping", lambda: client.fleet.ping(60))
-    figures["ping: answered by"] = len({one.name for one in pings if one.ok} & set(names))
+    figures["ping: answered by"] = len({ping.name for ping in pings if ping.ok} & set(names))
     timed("broadcast", lambda: client.bus.broadcast(NEWS, wait=TIMEOUT_S))
     figures["broadcast: heard once by"] = count_reports(NEWS)  # as the agents themselves say
     return figures
@@ -106,9 +106,9 @@ async def _plain_calls(
     agents: Collection[Mapping[str, Callable[..., Awaitable[object]]]],
 ) -> Figures:
     figures = {}
-    for what, args in (("task", ()), ("ping", ()), ("broadcast", (NEWS,))):
+    for label, args in (("task", ()), ("ping", ()), ("broadcast", (NEWS,))):
         began = clock.monotonic()
         for functions in agents:
-            await functions[what](*args)
-        figures[f"{what}: plain calls, ms"] = 1000 * (clock.monotonic() - began)
+            await functions[label](*args)
+        figures[f"{label}: plain calls, ms"] = 1000 * (clock.monotonic() - began)
     return figures

@@ -97,10 +97,10 @@ def traffic(group: JudgeGroup, faults: int, *, count: int) -> dict[str, float]:
         # judges may still be writing about the last one
         ids = {verdict.certificate.decision.id for verdict in runs[:-1]}
         sent = [
-            one
+            message
             for name in group.names
-            for one in group.messages(name)
-            if decision_id_of(one) in ids
+            for message in group.messages(name)
+            if decision_id_of(message) in ids
         ]
         title = f"verdicts, n={3 * faults + 1}, {form}"
         figures[f"{title}: messages written, each read n times"] = len(sent) / count

@@ -67,10 +67,10 @@ def threshold_for(
     """
     target = _check_rate(false_rate)
     scored: list[Scored] = []
-    for one in texts:
-        nearest = router.route(one.text, fresh=True).candidates[:1]
+    for sample in texts:
+        nearest = router.route(sample.text, fresh=True).candidates[:1]
         scored += [
-            (found.score, found.route == one.route) for found in nearest if not found.negated
+            (match.score, match.route == sample.route) for match in nearest if not match.negated
         ]
     return _calibrate(scored, target, len(scored))
 
@@ -94,7 +94,7 @@ def similarity_for(
         raise InvalidOption(
             f"{len(labelled):,} pairs are too many: pass at most {PAIRS_MAX:,}.", option="pairs"
         )
-    texts = list(dict.fromkeys(text for one, other, _ in labelled for text in (one, other)))
+    texts = list(dict.fromkeys(text for first, other, _ in labelled for text in (first, other)))
     similarities = _similarities(texts, embedder)
     places = {text: place for place, text in enumerate(texts)}
     signatures = [similarity_guards.signature(text, names) for text in texts]
@@ -125,7 +125,7 @@ def _calibrate(scored: list[Scored], target: float, considered: int) -> Calibrat
     """The lowest score at which the error rate is accepted."""
     best = Calibration(None, target, considered, 0, 0)
     taken = wrong = 0
-    for score, equals in groupby(sorted(scored, reverse=True), key=lambda one: one[0]):
+    for score, equals in groupby(sorted(scored, reverse=True), key=lambda pair: pair[0]):
         rights = [right for _, right in equals]
         taken += len(rights)
         wrong += rights.count(False)

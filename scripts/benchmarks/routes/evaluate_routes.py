@@ -72,11 +72,11 @@ def evaluation_lines(router: SemanticRouter, evaluation: RouterEvaluation) -> It
     yield f"in the best three: {evaluation.among_three:.1%}"
 
 
-def describe(result: Calibration, what: str) -> str:
+def describe(result: Calibration, subject: str) -> str:
     """A suggested threshold with its rate of errors."""
     if result.threshold is None:
-        return f"none has at most {result.target:.1%} errors in {result.considered:,} {what}"
+        return f"none has at most {result.target:.1%} errors in {result.considered:,} {subject}"
     return (
-        f"{result.threshold:.4f}; {result.wrong} of {result.taken:,} matching {what} are wrong "
+        f"{result.threshold:.4f}; {result.wrong} of {result.taken:,} matching {subject} are wrong "
         f"(at most {result.false_rate_at_most:.1%} with 95 % confidence)"
     )

@@ -59,17 +59,17 @@ def evaluate_router(router: SemanticRouter, texts: Iterable[LabelledText]) -> Ro
     right: Counter[str] = Counter()
     misses: list[Misroute] = []
     taken = wrong = close = belong = 0
-    for one in texts:
-        decision = router.route(one.text, fresh=True)
-        got = matched_route(decision)
-        total[one.kind] += 1
-        right[one.kind] += got == one.route
-        taken += got is not None
-        wrong += got is not None and got != one.route
-        belong += one.route is not None
-        close += one.route in {near.route for near in decision.candidates[:3]}
-        if got != one.route:
-            misses.append(Misroute(one.text, one.route, got, decision.score))
+    for sample in texts:
+        decision = router.route(sample.text, fresh=True)
+        matched = matched_route(decision)
+        total[sample.kind] += 1
+        right[sample.kind] += matched == sample.route
+        taken += matched is not None
+        wrong += matched is not None and matched != sample.route
+        belong += sample.route is not None
+        close += sample.route in {near.route for near in decision.candidates[:3]}
+        if matched != sample.route:
+            misses.append(Misroute(sample.text, sample.route, matched, decision.score))
     return RouterEvaluation(
         texts=total.total(),
         right=right.total(),

@@ -55,8 +55,8 @@ class LabelledSet:
 
     def pairs(self) -> Iterator[tuple[str, str, bool]]:
         """All pairs of texts, and whether they belong to the same route."""
-        for one, other in combinations(self.texts, 2):
-            yield one.text, other.text, one.route == other.route
+        for first, other in combinations(self.texts, 2):
+            yield first.text, other.text, first.route == other.route
 
 
 def read_labelled(path: Path) -> LabelledSet:
@@ -103,12 +103,12 @@ def _texts_by_route(path: Path, place: str, value: Any) -> dict[str, Any]:
 
 def unknown(labelled: LabelledSet, names: set[str]) -> InvalidInput | None:
     """The error when a text belongs to an unknown route; None when none does."""
-    for one in labelled.texts:
-        if one.route is not None and one.route not in names:
+    for sample in labelled.texts:
+        if sample.route is not None and sample.route not in names:
             return InvalidInput(
-                f"A text belongs to route {one.route!r}, which does not exist; there are: "
-                f"{join_names(sorted(names), 8) or 'none'}{did_you_mean(one.route, names)}",
+                f"A text belongs to route {sample.route!r}, which does not exist; there are: "
+                f"{join_names(sorted(names), 8) or 'none'}{did_you_mean(sample.route, names)}",
                 code="invalid-routes",
-                route=one.route,
+                route=sample.route,
             )
     return None

@@ -43,10 +43,10 @@ def read_routes(path: Path) -> RoutesFile:
 
     Raises InvalidInput (invalid-routes) with the place and what to write.
     """
-    found = file_of(read_table(path), path)
-    if not found.routes:
+    parsed = file_of(read_table(path), path)
+    if not parsed.routes:
         raise refuse(path, "routes", "write at least one route, with texts that describe it")
-    return found
+    return parsed
 
 
 def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> RoutesFile:
@@ -86,7 +86,7 @@ def read_table(path: Path) -> dict[str, Any]:
     return data
 
 
-def refuse(path: Path, place: str, what: str) -> InvalidInput:
+def refuse(path: Path, place: str, problem: str) -> InvalidInput:
     """The error for a place in a file."""
     where = f"{path}: {place}" if place else str(path)
-    return InvalidInput(f"{where}: {what}.", code="invalid-routes", file=str(path), place=place)
+    return InvalidInput(f"{where}: {problem}.", code="invalid-routes", file=str(path), place=place)

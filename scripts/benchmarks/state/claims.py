@@ -95,9 +95,11 @@ async def _measure(url: str, way: Way, agents: int, tasks: int) -> tuple[int, fl
             for _ in range(agents)
         ]
         handles = await clients[0].tasks.enqueue_many([("review", {})] * tasks, role="reviewer")
-        run = ClaimCounts([one.id for one in handles])
+        run = ClaimCounts([handle.id for handle in handles])
         began = clock.monotonic()
-        await asyncio.gather(*(way(one, f"agent-{at}", run) for at, one in enumerate(clients)))
+        await asyncio.gather(
+            *(way(client, f"agent-{index}", run) for index, client in enumerate(clients))
+        )
         if sorted(run.won) != sorted(run.ids):
             raise AssertionError("a task was claimed twice, or not at all")
         return run.lost, clock.monotonic() - began

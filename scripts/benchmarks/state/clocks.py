@@ -24,7 +24,10 @@ def clocks(sizes: Sequence[int] = (2, 10, 100), *, rounds: int = 200) -> dict[st
         merges = []
         comparisons = []
         for _ in range(rounds):
-            sent = [Message("", "talk", 0, clock=one.draw("talk").clocks[0]) for one in publishers]
+            sent = [
+                Message("", "talk", 0, clock=publisher.draw("talk").clocks[0])
+                for publisher in publishers
+            ]
             publishers[0].saw(*sent)
             text = publishers[0].draw("talk").clocks[0].text("talk")
             began = clock.monotonic()

@@ -237,7 +237,7 @@ def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
     }
     for batch in chunks(numbers, 10_000):
         entries = [replace(new_entry(_text(n)), tier="cold", **state) for n in batch]
-        packed = (pack_vector(_embed([one.content])[0]) if vectors else b"" for one in entries)
+        packed = (pack_vector(_embed([entry.content])[0]) if vectors else b"" for entry in entries)
         store.put(
             to_row(StoredEntry(*both, _stored_name())) for both in zip(entries, packed, strict=True)
         )

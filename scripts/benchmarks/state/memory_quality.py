@@ -39,10 +39,12 @@ def measure(url: str, name: str, half: str, encoder: SentenceEncoder | None) -> 
     """Returns the shares of right answers for our rankings and for the plain ones."""
     entries = _read(name, "entries")
     labelled = _read(name, half)
-    questions = [one["question"] for one in labelled]
+    questions = [row["question"] for row in labelled]
     answers = {
         "plain FTS5": _plain(entries, [_terms(question).split() for question in questions]),
-        "FTS5 without stop words": _plain(entries, [query_terms(one) for one in questions]),
+        "FTS5 without stop words": _plain(
+            entries, [query_terms(question) for question in questions]
+        ),
         "by words": _ours(url, entries, questions, "none"),
     }
     if encoder is not None:
@@ -52,14 +54,14 @@ def measure(url: str, name: str, half: str, encoder: SentenceEncoder | None) -> 
     for title, top in (("first", 1), ("top five", TOP)):
         for ranking, results in answers.items():
             pairs = zip(labelled, results, strict=True)
-            right = sum(one["entry"] in found[:top] for one, found in pairs)
+            right = sum(row["entry"] in hits[:top] for row, hits in pairs)
             figures[f"{title}, {ranking}, %"] = 100 * right / len(labelled)
     return figures
 
 
 def read_questions(half: str) -> list[str]:
     """The texts of the labelled questions of the easy set."""
-    return [one["question"] for one in _read("easy", half)]
+    return [row["question"] for row in _read("easy", half)]
 
 
 def _read(name: str, part: str) -> list[Any]:
@@ -68,9 +70,9 @@ def _read(name: str, part: str) -> list[Any]:
 
 def _cosine(entries: list[Any], questions: list[str], encoder: SentenceEncoder) -> list[list[str]]:
     """The order of the model's own vectors, without a threshold."""
-    matrix = np.array([encoder.encode(one["content"]) for one in entries])
-    orders = (np.argsort(-matrix @ encoder.encode(one, query=True)) for one in questions)
-    return [[entries[at]["id"] for at in order[:TOP]] for order in orders]
+    matrix = np.array([encoder.encode(entry["content"]) for entry in entries])
+    orders = (np.argsort(-matrix @ encoder.encode(question, query=True)) for question in questions)
+    return [[entries[index]["id"] for index in order[:TOP]] for order in orders]
 
 
 def _terms(text: str, tags: Sequence[str] = ()) -> str:
@@ -83,11 +85,11 @@ def _plain(entries: list[Any], questions: list[list[str]]) -> list[list[str]]:
         db.execute(
             "CREATE VIRTUAL TABLE t USING fts5(id UNINDEXED, terms, tokenize='porter ascii')"
         )
-        rows = [(one["id"], _terms(one["content"], one["tags"])) for one in entries]
+        rows = [(entry["id"], _terms(entry["content"], entry["tags"])) for entry in entries]
         db.executemany("INSERT INTO t VALUES (?, ?)", rows)
         select = "SELECT id FROM t WHERE t MATCH ? ORDER BY rank LIMIT ?"
         queries = [" OR ".join(f'"{term}"' for term in terms) for terms in questions]
-        return [[found for (found,) in db.execute(select, [query, TOP])] for query in queries]
+        return [[entry_id for (entry_id,) in db.execute(select, [query, TOP])] for query in queries]
 
 
 def _ours(
@@ -96,8 +98,12 @@ def _ours(
     with coordq.connect(url, namespace=f"quality-{coordq.new_id()}") as client:
         memory = client.memory.using(embedder=embedder)
         labels = {
-            memory.add(one["content"], one["type"], one["importance"], one["tags"]).id: one["id"]
-            for one in entries
+            memory.add(
+                entry["content"], entry["type"], entry["importance"], entry["tags"]
+            ).id: entry["id"]
+            for entry in entries
         }
         memory.embed()
-        return [[labels[hit.id] for hit in memory.search(one, limit=TOP)] for one in questions]
+        return [
+            [labels[hit.id] for hit in memory.search(question, limit=TOP)] for question in questions
+        ]

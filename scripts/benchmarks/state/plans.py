@@ -63,10 +63,10 @@ def _percentiles(title: str, seconds: list[float]) -> Figures:
 @contextmanager
 def _process(work: Callable[..., None], *args: object) -> Iterator[Connection]:
     """Runs `work(pipe, *args)` in a new process until the block ends."""
-    ours, theirs = multiprocessing.Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=work, args=(theirs, *args))
+    ours, child_end = multiprocessing.Pipe()
+    process = multiprocessing.get_context("spawn").Process(target=work, args=(child_end, *args))
     with ours:
-        with theirs:
+        with child_end:
             process.start()
         try:
             yield ours
@@ -101,27 +101,27 @@ def latency(url: str, edits: int) -> Figures:
 def _edit_at_once(pipe: Connection, url: str, process: int, replicas: int, edits: int) -> None:
     client = coordq.connect(url)
     chance = random.Random(process)
-    mine = [client.plans.open("many", me=f"agent-{process}-{n}") for n in range(replicas)]
-    for plan in mine:
+    opened = [client.plans.open("many", me=f"agent-{process}-{n}") for n in range(replicas)]
+    for plan in opened:
         plan.to_dict()
     pipe.send("ready")
     pipe.recv()
     for number in range(edits):
         field = chance.choice(["status", "assignee"])
         values: dict[str, Any] = {field: f"v{process}-{number}"}
-        mine[number % replicas][f"t{chance.randrange(100)}"].update(**values)
+        opened[number % replicas][f"t{chance.randrange(100)}"].update(**values)
     pipe.send(clock.monotonic())
     while pipe.recv() == "unsent":
-        pipe.send(sum(plan.unsent for plan in mine))
-    for plan in mine:
+        pipe.send(sum(plan.unsent for plan in opened))
+    for plan in opened:
         plan.sync()
-    digests = {plan.digest() for plan in mine}
+    digests = {plan.digest() for plan in opened}
     pipe.send(clock.monotonic())
     pipe.recv()
     pipe.send(digests)
 
 
-def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
+def convergence(url: str, processes: int, replicas_each: int, edits: int) -> Figures:
     """From the last edit until every replica has merged all and computed its hash."""
 
     def ask(question: str) -> list[Any]:
@@ -133,7 +133,9 @@ def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
         _fill(client.plans.open("many", me="ada"), 100)
     with ExitStack() as stack:
         pipes = [
-            stack.enter_context(_process(_edit_at_once, url, number, each, edits // processes))
+            stack.enter_context(
+                _process(_edit_at_once, url, number, replicas_each, edits // processes)
+            )
             for number in range(processes)
         ]
         for pipe in pipes:
@@ -143,7 +145,7 @@ def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
             time.sleep(0.01)
         seconds = max(ask("sync")) - last_edit
         digests = set().union(*ask("digest"))
-    title = f"plans, {processes * each} replicas, {edits} edits at once"
+    title = f"plans, {processes * replicas_each} replicas, {edits} edits at once"
     return {f"{title}: last edit to one state, s": seconds, f"{title}: hashes": len(digests)}
 
 
@@ -155,7 +157,7 @@ def sizes(url: str, items: int, history: int = 2500) -> Figures:
 
         def stored_bytes() -> int:
             plan.sync()
-            return next(one.stored_bytes for one in client.plans.list() if one.name == name)
+            return next(info.stored_bytes for info in client.plans.list() if info.name == name)
 
         def open_ms() -> float:
             began = clock.monotonic()
@@ -187,7 +189,7 @@ def size_after_concurrent(url: str, writers: int) -> Figures:
 
         def stored_bytes() -> int:
             plan.sync()
-            return next(one.stored_bytes for one in client.plans.list() if one.name == name)
+            return next(info.stored_bytes for info in client.plans.list() if info.name == name)
 
         _fill(plan := client.plans.open(name, me="ada"), 100)
         others = [client.plans.open(name, me=f"agent-{number}") for number in range(writers)]
@@ -233,8 +235,8 @@ def growth(url: str, edits: int) -> Figures:
 
         def redis_mb(pattern: str) -> float:
             ask = client.engine.execute
-            found = ask(0, "KEYS", keys.root(client.namespace, 0) + pattern)
-            return sum(ask(0, "MEMORY", "USAGE", key, "SAMPLES", 0) or 0 for key in found) / 1e6
+            matching = ask(0, "KEYS", keys.root(client.namespace, 0) + pattern)
+            return sum(ask(0, "MEMORY", "USAGE", key, "SAMPLES", 0) or 0 for key in matching) / 1e6
 
         _fill(ada := client.plans.open("growth", me="ada"), 100)
         bob = client.plans.open("growth", me="bob")
@@ -253,9 +255,9 @@ def growth(url: str, edits: int) -> Figures:
             raise AssertionError("the replicas differ")
     figures = {}
     half = len(samples) // 2
-    for column, what in enumerate(("stream", "snapshot", "stored conflicts", "process")):
+    for column, part in enumerate(("stream", "snapshot", "stored conflicts", "process")):
         values = [row[column] for row in samples]
-        title = f"plans, {edits:,} edits: {what}"
+        title = f"plans, {edits:,} edits: {part}"
         figures[f"{title}, peak, MB"] = max(values)
         figures[f"{title}, peak, second : first half"] = max(values[half:]) / (
             max(values[:half]) or 1

@@ -105,8 +105,8 @@ class PostgresServer:
 def _relocate(program: Path, old: bytes, new: bytes) -> None:
     """Replaces the prefix in a program's strings, as conda does, which pads them with NUL."""
 
-    def replace(found: re.Match[bytes]) -> bytes:
-        text = found[1].replace(old, new)
-        return text.ljust(len(found[0]), b"\0") if len(text) < len(found[0]) else found[0]
+    def replace(match: re.Match[bytes]) -> bytes:
+        text = match[1].replace(old, new)
+        return text.ljust(len(match[0]), b"\0") if len(text) < len(match[0]) else match[0]
 
     program.write_bytes(re.sub(rb"(%b[^\0]*)\0+" % re.escape(old), replace, program.read_bytes()))

@@ -99,7 +99,9 @@ def steps() -> Figures:
             took = client.tasks.run("async_steps", {"amount": STEPS}, wait_timeout=600)
             blocking = client.tasks.run("sync_steps", {"amount": STEPS}, wait_timeout=600)
             items = client.tasks.enqueue("talk", {"amount": CHUNKS}, delay=0.2).stream(timeout=600)
-            late = [(clock.monotonic() - one.chunk) * 1000 for one in items if one.kind == "chunk"]
+            late = [
+                (clock.monotonic() - item.chunk) * 1000 for item in items if item.kind == "chunk"
+            ]
         tenth = STEPS // 10
         figures = {
             "steps: one of 1 kB, async handler, p50, ms": median(took),
@@ -111,9 +113,9 @@ def steps() -> Figures:
         if find_spec("dbos") is None:
             print("DBOS is not measured: pip install dbos", file=sys.stderr)
             return figures
-        theirs = median(_dbos_steps(folder))
+        of_dbos = median(_dbos_steps(folder))
     return figures | {
-        "steps: DBOS on SQLite, p50, ms": theirs,
-        "steps: async handler : DBOS": median(took) / theirs,
-        "steps: sync handler : DBOS": median(blocking) / theirs,
+        "steps: DBOS on SQLite, p50, ms": of_dbos,
+        "steps: async handler : DBOS": median(took) / of_dbos,
+        "steps: sync handler : DBOS": median(blocking) / of_dbos,
     }

@@ -35,13 +35,13 @@ def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> It
     """Checks each run together with its children."""
     poisoned = {
         task_id[ID_TIME]
-        for task_id, one in timelines.items()
-        if (one.name, one.detail) == ("assistant", CRASHED_TOO_OFTEN)
+        for task_id, timeline in timelines.items()
+        if (timeline.name, timeline.detail) == ("assistant", CRASHED_TOO_OFTEN)
     }
     for root, run in history.agent_runs.items():
         timeline = timelines.get(root, TaskTimeline())
         excused = not history.state.is_durable(run.first_ms, run.last_ms)
-        for rule, found in (
+        for rule, problems in (
             ("step", _check_steps(run)),
             ("approval", _check_approvals(run)),
             ("output", _check_output(run, timeline)),
@@ -49,30 +49,38 @@ def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> It
             ("budget", _check_cap(run)),
             ("failed", () if root[ID_TIME] in poisoned else _check_failure(run, timeline)),
         ):
-            for evidence in dict.fromkeys(found):
+            for evidence in dict.fromkeys(problems):
                 yield Violation(rule, root, evidence, excused=excused)
 
 
 def _first_results(run: AgentRun) -> dict[tuple[str, str], StoredResult]:
-    """By task and step."""
-    latest_first = sorted(run.results, key=lambda one: one.ms, reverse=True)
-    return {(one.task_id, one.step): one for one in latest_first}
+    """Returns the earliest known result of each step, by task and step."""
+    latest_first = sorted(run.results, key=lambda result: result.ms, reverse=True)
+    return {(result.task_id, result.step): result for result in latest_first}
 
 
 def _check_steps(run: AgentRun) -> Iterator[str]:
     """A step has one result, from a call of its own function, and is not executed after that."""
     stored = _first_results(run)
-    executed = {(one.task_id, one.step, (one.fence, one.serial)) for one in run.executions}
+    executed = {
+        (execution.task_id, execution.step, (execution.fence, execution.serial))
+        for execution in run.executions
+    }
     for task_id, step, words, _ in run.results:
-        if words != (first := stored[task_id, step]).words:
+        first = stored[task_id, step]
+        if words != first.words:
             yield f"{step} of {task_id} returned {first.words}, and then {words}"
         if (task_id, step, first.origin) not in executed:
             yield f"{step} of {task_id} returned {first.words}, the result of another step"
     for task_id, step, origin in sorted(executed):
-        if (task_id, step) in stored and origin > (kept := stored[task_id, step].origin):
-            yield f"{step} of {task_id} was stored by fence {kept[0]}, and ran under {origin[0]}"
+        kept = stored.get((task_id, step))
+        if kept is not None and origin > kept.origin:
+            kept_fence, _ = kept.origin
+            fence, _ = origin
+            yield f"{step} of {task_id} was stored by fence {kept_fence}, and ran under {fence}"
     for review in run.reviews:
-        for task_id, step in sorted(stored.keys() - {(one[0], one[1]) for one in review.steps}):
+        at_the_end = {(task_id, step) for task_id, step, *_ in review.steps}
+        for task_id, step in sorted(stored.keys() - at_the_end):
             yield f"{step} of {task_id} has returned, and is not stored at the end"
 
 
@@ -82,14 +90,18 @@ def _check_approvals(run: AgentRun) -> Iterator[str]:
         if times > 1:
             yield f"{times} answers to request {request} were accepted"
     for number, proposal, value in run.approvals:
-        if value[1] != proposal:
-            yield f"call {number} proposed {proposal}, and got the approval of {value[1]}"
-    for one, other in combinations(run.approvals, 2):
-        is_same_call = (one.number, one.proposal) == (other.number, other.proposal)
-        if is_same_call and one.value != other.value:
-            yield f"call {one.number} was answered with {one.value}, and with {other.value}"
-        if not is_same_call and one.value[0] == other.value[0]:
-            yield f"calls {one.number} and {other.number} got the approval of {one.value[0]}"
+        approved = value[1]
+        if approved != proposal:
+            yield f"call {number} proposed {proposal}, and got the approval of {approved}"
+    for approval, other in combinations(run.approvals, 2):
+        is_same_call = (approval.number, approval.proposal) == (other.number, other.proposal)
+        if is_same_call and approval.value != other.value:
+            yield (
+                f"call {approval.number} was answered with {approval.value}, and with {other.value}"
+            )
+        request = approval.value[0]
+        if not is_same_call and request == other.value[0]:
+            yield f"calls {approval.number} and {other.number} got the approval of {request}"
 
 
 def _check_output(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
@@ -114,7 +126,8 @@ def _apply_drops(review: Review) -> defaultdict[tuple[str, str], list[tuple[int,
         if kind == "chunk":
             read[task_id, step].append((index, chunk))
         else:
-            read[task_id, step] = [one for one in read[task_id, step] if one[0] < index]
+            chunks = read[task_id, step]
+            read[task_id, step] = [(number, text) for number, text in chunks if number < index]
     return read
 
 
@@ -125,13 +138,17 @@ def _check_spending(run: AgentRun) -> Iterator[str]:
     for result in stored.values():
         fence, serial = result.origin
         booked_until[result.task_id, fence] = max(booked_until[result.task_id, fence], serial)
-    booked = (one for one in run.executions if one.serial <= booked_until[one.task_id, one.fence])
-    least = sum(one.cost for one in booked)
-    most = sum(one.cost for one in run.executions)
-    costs = {(one.task_id, one.step): one.cost for one in run.executions}
+    booked = (
+        execution
+        for execution in run.executions
+        if execution.serial <= booked_until[execution.task_id, execution.fence]
+    )
+    at_least = sum(execution.cost for execution in booked)
+    at_most = sum(execution.cost for execution in run.executions)
+    costs = {(execution.task_id, execution.step): execution.cost for execution in run.executions}
     for review in run.reviews:
-        if not least <= review.spent <= most:
-            yield f"its budget counts {review.spent:g} units, and not {least} to {most}"
+        if not at_least <= review.spent <= at_most:
+            yield f"its budget counts {review.spent:g} units, and not {at_least} to {at_most}"
         for task_id, step, _, cost in review.steps:
             if cost != costs.get((task_id, step), cost):
                 yield f"{step} of {task_id} cost {costs[task_id, step]}, and has {cost:g} stored"
@@ -140,18 +157,23 @@ def _check_spending(run: AgentRun) -> Iterator[str]:
 def _check_cap(run: AgentRun) -> Iterator[str]:
     """No step begins that was called when the stored steps had used up the budget."""
     stored = _first_results(run)
-    costs = {(one.task_id, one.step): one.cost for one in run.executions}
-    for one in run.executions:
-        cap = max(cap for ms, cap in run.caps if ms <= one.began_ms)
-        spent = sum(costs.get(key, 0) for key, first in stored.items() if first.ms < one.called_ms)
+    costs = {(execution.task_id, execution.step): execution.cost for execution in run.executions}
+    for execution in run.executions:
+        cap = max(cap for ms, cap in run.caps if ms <= execution.began_ms)
+        spent = sum(
+            costs.get(key, 0) for key, first in stored.items() if first.ms < execution.called_ms
+        )
         if spent >= cap:
-            yield f"{one.step} of {one.task_id} began when {spent} of {cap} units were spent"
+            yield (
+                f"{execution.step} of {execution.task_id} began "
+                f"when {spent} of {cap} units were spent"
+            )
 
 
 def _check_failure(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
     """Apart from crashes, only its budget stops a run, and only when that is used up."""
     if timeline.ended == "failed" and timeline.detail not in BY_FAULTS:
-        spent = sum(one.cost for one in run.executions)
+        spent = sum(execution.cost for execution in run.executions)
         cap = min(cap for _, cap in run.caps)
         if timeline.detail not in AT_THE_CAP or spent < cap:
             yield f"research failed: {timeline.detail}, with {spent} of {cap} units spent"

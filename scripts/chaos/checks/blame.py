@@ -18,8 +18,12 @@ from coordq.base.ids import shard_of
 
 
 def check_blame(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
-    """Finds dead letters that a hog has taken along."""
-    blamed = {task_id: one for task_id, one in timelines.items() if one.detail == CRASHED_TOO_OFTEN}
+    """Finds tasks that became dead letters because another task, the hog, killed their worker."""
+    blamed = {
+        task_id: timeline
+        for task_id, timeline in timelines.items()
+        if timeline.detail == CRASHED_TOO_OFTEN
+    }
     for hog_id, hog in blamed.items():
         fatal = history.runs.get((hog_id, hog.fence))
         if fatal is None or fatal.outcome != KILLED:

@@ -120,14 +120,16 @@ class CheckResult:
 
 def check(history: History) -> CheckResult:
     """Finds all violations in a history."""
-    timelines, found = check_timelines(history)
+    timelines, violations = check_timelines(history)
     for rule in RULES:
-        found += rule(history, timelines)
+        violations += rule(history, timelines)
     not_started = never_started(history)
-    excused = {violation for violation in found if _is_excused(history, not_started, violation)}
+    excused = {
+        violation for violation in violations if _is_excused(history, not_started, violation)
+    }
     return CheckResult(
-        tuple(violation for violation in found if violation not in excused),
-        tuple(violation for violation in found if violation in excused),
+        tuple(violation for violation in violations if violation not in excused),
+        tuple(violation for violation in violations if violation in excused),
         timelines,
     )
 
@@ -159,9 +161,8 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
     unanswered = _orders_without_approver(history, timelines)
     for task_id, timeline in timelines.items():
         if not timeline.ended and task_id not in unanswered:
-            lease = (
-                " under a lease" if any(task_id in violation for violation in final.leases) else ""
-            )
+            has_lease = any(task_id in member for member in final.leases)
+            lease = " under a lease" if has_lease else ""
             state = final.open_tasks.get(task_id, "gone")
             evidence = f"its last event is {timeline.last}; its record is {state}{lease}"
             yield Violation("stuck", task_id, evidence)
@@ -169,7 +170,7 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
         if task_id not in timelines or timelines[task_id].ended:
             yield Violation("stuck", task_id, f"its record is still {state}")
     for member in (*final.leases, *final.due):
-        task_id = member.partition("|")[0][-22:]
+        task_id = member.partition("|")[0][-22:]  # without the letter of a due moment
         if task_id not in final.open_tasks and not _is_expiry(member, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
 
@@ -181,13 +182,16 @@ def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline
     """
     lost = chain.from_iterable(chain.from_iterable(history.rolled_back_events.values()))
     lost_ends = {event.subject for event in lost if event.kind == "succeeded"}
-    return {
-        task_id
-        for task_id, one in timelines.items()
-        if (one.name, one.last) == ("order", "suspended")
-        and (approver := timelines.get(child_id(task_id, "approver")))
-        and (approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends))
-    }
+    orders = set()
+    for task_id, timeline in timelines.items():
+        if (timeline.name, timeline.last) != ("order", "suspended"):
+            continue
+        approver = timelines.get(child_id(task_id, "approver"))
+        if approver is None:
+            continue
+        if approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends):
+            orders.add(task_id)
+    return orders
 
 
 def _is_expiry(member: str, timelines: dict[str, TaskTimeline]) -> bool:
@@ -222,14 +226,12 @@ def _fenced_writes(history: History, timelines: dict[str, TaskTimeline]) -> Iter
         if times > 1:
             yield Violation("fenced-write", task_id, f"its write was made {times} times")
     refused = {
-        (violation, fence)
-        for violation, fence, answer in history.resource_answers
+        (task_id, fence)
+        for task_id, fence, answer in history.resource_answers
         if answer == "refused"
     }
     written = {
-        (violation, fence)
-        for violation, fence, answer in history.resource_answers
-        if answer in WRITTEN
+        (task_id, fence) for task_id, fence, answer in history.resource_answers if answer in WRITTEN
     }
     for task_id, timeline in timelines.items():
         fence = timeline.end_fence

@@ -61,8 +61,8 @@ def _concurrent(history: History) -> Iterator[Violation]:
         if message is None or len(runs) == 1:
             continue
         runs.sort(key=lambda run: run.began_ms)
-        for at, run in enumerate(runs):
-            for other in runs[at + 1 :]:
+        for index, run in enumerate(runs):
+            for other in runs[index + 1 :]:
                 if other.began_ms >= message.requested_ms + HELD_MS:
                     break
                 if _still_held(run, other):
@@ -87,7 +87,7 @@ def _priority(history: History) -> Iterator[Violation]:
         message = bus.messages.get(run.id)
         if message is None or run.attempt > 1 or not _has_single_line(run.group):
             continue
-        if message.stream[0] == CRITICAL:
+        if message.priority == CRITICAL:
             critical.append((run, message))
         else:
             others.append(((run.process, run.group, run.shard), message.requested_ms, run.began_ms))
@@ -111,7 +111,7 @@ def _missed_broadcasts(history: History) -> Iterator[Violation]:
     """Finds processes that missed a broadcast although they received a later one."""
     streams: dict[str, list[tuple[int, str, AcknowledgedMessage]]] = defaultdict(list)
     for message_id, message in history.bus.messages.items():
-        if message.stream[1:] == FANOUT_TOPIC:
+        if message.channel == FANOUT_TOPIC:
             streams[message.stream].append((message.requested_ms, message_id, message))
     received_by: dict[str, dict[str, ListenerRun]] = defaultdict(dict)
     for run in history.bus.runs:
@@ -140,7 +140,9 @@ def _missed(
     early_enough_ms = max(began) - 2 * HELD_MS
     is_alive = next(iter(runs.values())).pid in history.live_pids
     received = [
-        at for at, one, _ in published if one in runs and runs[one].began_ms < early_enough_ms
+        requested_ms
+        for requested_ms, message_id, _ in published
+        if message_id in runs and runs[message_id].began_ms < early_enough_ms
     ]
     until_ms = received[-1] if received and not is_alive else 0
     first = bisect_left(published, (began_ms + 1, "", AcknowledgedMessage("", "", 0, 0, 0)))
@@ -161,7 +163,7 @@ def _capacity(history: History) -> Iterator[Violation]:
             ended[run.id] = min(run.ended_ms, ended.get(run.id, run.ended_ms))
     changes: list[tuple[int, int, str]] = []
     for message_id, message in history.bus.messages.items():
-        if message.stream[1:] == BURST_TOPIC and ended.get(message_id, 0) > message.ms:
+        if message.channel == BURST_TOPIC and ended.get(message_id, 0) > message.ms:
             changes += (message.ms, 1, message_id), (ended[message_id], -1, message_id)
     waiting = 0
     for ms, change, message_id in sorted(changes):

@@ -29,7 +29,8 @@ def check_failures(history: History, timelines: dict[str, TaskTimeline]) -> Iter
         if timeline.ended != "failed" or timeline.name not in MUST_NOT_FAIL:
             continue
         around = {timeline.ended_ms // 1000 + offset for offset in SECONDS_AROUND}
-        if timeline.detail == "invalid-arguments" and not any(around <= one for one in active):
+        was_alive = any(around <= seconds for seconds in active)
+        if timeline.detail == "invalid-arguments" and not was_alive:
             continue
         if timeline.detail != CRASHED_TOO_OFTEN:
             yield Violation("failed", task_id, f"{timeline.name} failed: {timeline.detail}")

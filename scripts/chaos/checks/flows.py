@@ -75,7 +75,7 @@ def never_started(history: History) -> set[str]:
         for flow_id in history.flows
         if flow_id not in flow_events.started and _hit_by_failover(history, flow_id, flow_events)
     }
-    return lost | {one for flow_id in lost for one in history.flows[flow_id].ids.values()}
+    return lost | {task_id for flow_id in lost for task_id in history.flows[flow_id].ids.values()}
 
 
 @dataclass(slots=True)
@@ -93,11 +93,11 @@ class _FlowTimeline:
 def _read_flow_events(history: History) -> _FlowTimeline:
     flow_events = _FlowTimeline()
     for events in history.events.values():
-        for at, event in enumerate(events):
+        for position, event in enumerate(events):
             if event.kind == "running":
-                flow_events.began.setdefault(event.subject, at)
+                flow_events.began.setdefault(event.subject, position)
             elif event.kind in ENDS:
-                flow_events.ended.setdefault(event.subject, at)
+                flow_events.ended.setdefault(event.subject, position)
             elif event.kind == "flow-started":
                 flow_events.started.add(event.subject)
             elif event.kind == "flow-ended":
@@ -131,12 +131,21 @@ def _check_shape(
         yield Violation("flow", flow_id, f"it ended as {states}, not once as succeeded")
     for key, task_id in flow.ids.items():
         timeline = timelines.get(task_id)
-        state = timeline.ended or timeline.last if timeline else "unknown"
+        state = (timeline.ended or timeline.last) if timeline else "unknown"
         if state != EXPECTED_ENDS[key]:
             yield Violation("flow", task_id, f"{key} of {flow_id} is {state}")
+    yield from _check_order(flow_id, flow, flow_events)
+
+
+def _check_order(
+    flow_id: str, flow: SubmittedFlow, flow_events: _FlowTimeline
+) -> Iterator[Violation]:
+    """Finds tasks that ran before all their parents had ended."""
     for key, parents in PARENTS.items():
-        began = flow_events.began.get(flow.ids[key], -1)
-        for parent in parents if began >= 0 else ():
+        began = flow_events.began.get(flow.ids[key])
+        if began is None:
+            continue
+        for parent in parents:
             if flow_events.ended.get(flow.ids[parent], began) >= began:
                 evidence = f"{key} of {flow_id} ran before {parent} had ended"
                 yield Violation("flow", flow.ids[key], evidence)

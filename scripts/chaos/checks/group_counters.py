@@ -47,7 +47,7 @@ def _expected(history: History) -> Counter[str]:
     """
     ids: dict[str, set[str]] = defaultdict(set)
     for message_id, message in history.bus.messages.items():
-        for group in groups_for(message.stream[1:]):
+        for group in groups_for(message.channel):
             ids[group].add(message_id)
     turns = [
         turn
@@ -55,12 +55,12 @@ def _expected(history: History) -> Counter[str]:
         if session_id not in history.orders.polls
         for turn in transcript
     ]
-    said = {turn.id for turn in turns}
+    turn_ids = {turn.id for turn in turns}
     for run in history.bus.runs:
-        if run.id not in said:
+        if run.id not in turn_ids:
             ids[run.group].add(run.id)
     for group, message_id in history.final_state.bus.dead_letters:
-        if message_id not in said:
+        if message_id not in turn_ids:
             ids[group].add(message_id)
     expected = Counter({group: len(group_ids) for group, group_ids in ids.items()})
     for name in PARTICIPANTS:

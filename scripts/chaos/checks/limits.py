@@ -54,7 +54,7 @@ def check_limits(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viola
         scan = _LimitEventScan(history, permits)
         for event in events:
             if event.subject in history.limits:
-                yield from scan.step(event)
+                yield from scan.add(event)
     yield from _overlapping_runs(history, permits)
 
 
@@ -88,7 +88,7 @@ class _LimitEventScan:
         self._starts: dict[str, deque[int]] = {}
         self._counted: set[str] = set()
 
-    def step(self, event: Event) -> Iterator[Violation]:
+    def add(self, event: Event) -> Iterator[Violation]:
         """Takes one event into account."""
         if event.kind == "running":
             for slot in self._limits[event.subject]:

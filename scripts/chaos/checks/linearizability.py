@@ -27,32 +27,34 @@ class TimedCall(Generic[C]):
 
 
 def find_violation(
-    history: Iterable[TimedCall[C]], initial: S, step: Callable[[S, C], S | None]
+    history: Iterable[TimedCall[C]], initial: S, apply: Callable[[S, C], S | None]
 ) -> TimedCall[C] | None:
     """Returns None for a linearizable history, else the first call whose end no order reaches.
 
-    step: the model. It returns the state after a call, or None if its result is impossible.
+    `apply` is the model. It returns the state after a call, or None for an impossible result.
     """
-    calls = sorted(history, key=lambda one: (one.ended == math.inf, one.began))
-    known = sum(one.ended < math.inf for one in calls)
+    # The calls with a known outcome come first. All of them must be ordered; the others may be.
+    calls = sorted(history, key=lambda call: (call.ended == math.inf, call.began))
+    known = sum(call.ended < math.inf for call in calls)
     stack = [(0, initial)]  # one bit for each call that has been ordered, and the state after them
     visited = set(stack)
     furthest: TimedCall[C] | None = None
     while stack:
         ordered, state = stack.pop()
-        first_open = (~ordered & (ordered + 1)).bit_length() - 1
+        first_open = (~ordered & (ordered + 1)).bit_length() - 1  # the lowest bit that is 0
         if first_open >= known:
             return None
         candidates = list(_may_be_next(calls, range(first_open, known), ordered, math.inf))
-        due = min((calls[index] for index in candidates), key=lambda one: one.ended)
+        due = min((calls[index] for index in candidates), key=lambda call: call.ended)
         if furthest is None or due.ended > furthest.ended:
             furthest = due
         candidates += _may_be_next(calls, range(known, len(calls)), ordered, due.ended)
         for index in reversed(candidates):
-            after = step(state, calls[index].call)
+            after = apply(state, calls[index].call)
             if after is None or (index >= known and after == state):  # as good as never applied
                 continue
-            if (node := (ordered | 1 << index, after)) not in visited:
+            node = (ordered | (1 << index), after)
+            if node not in visited:
                 visited.add(node)
                 stack.append(node)
     return furthest

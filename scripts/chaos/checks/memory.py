@@ -26,16 +26,16 @@ def check_memory(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viola
         by_fact[call.fact].append(call)
     adds = Counter(call.fact for call in state.calls if call.kind == "add")
     for final in state.memories:
-        found = Counter(fact for fact, _count, _tier in final.entries)
+        entries = Counter(fact for fact, _count, _tier in final.entries)
         for fact, calls in by_fact.items():
-            calls.append(MemoryCall("search", fact, final.began_ms, final.ended_ms, found[fact]))
+            calls.append(MemoryCall("search", fact, final.began_ms, final.ended_ms, entries[fact]))
         for fact, count, _tier in final.entries:
             if count > adds[fact]:
                 yield Violation("duplicate", fact, f"{adds[fact]} adds are counted as {count}")
     for calls in by_fact.values():
         first: dict[str, Violation] = {}
-        for one in sorted(_check_fact(state, calls), key=lambda one: one.excused):
-            first.setdefault(one.rule, one)
+        for violation in sorted(_check_fact(state, calls), key=lambda violation: violation.excused):
+            first.setdefault(violation.rule, violation)
         yield from first.values()
 
 
@@ -51,19 +51,22 @@ def _check_fact(state: StateHistory, calls: list[MemoryCall]) -> Iterator[Violat
         for write in writes:
             if write.ended_ms < read.began_ms and not _any_between(opposite, write, read):
                 yield _violation(state, "forgotten" if read.found else "entry-lost", write, read)
-    for one, other in combinations((add for add in adds if add.found == 0), 2):
-        if not _any_between(forgets, one, other):
-            yield _violation(state, "duplicate", one, other)
+    for first, other in combinations((add for add in adds if add.found == 0), 2):
+        if not _any_between(forgets, first, other):
+            yield _violation(state, "duplicate", first, other)
 
 
 def _any_between(calls: list[MemoryCall], *pair: MemoryCall) -> bool:
-    since = min(one.began_ms for one in pair)
-    until = max(one.ended_ms for one in pair)
-    return any(one not in pair and one.began_ms <= until and one.ended_ms >= since for one in calls)
+    """Returns whether another of `calls` may have taken effect between the two of `pair`."""
+    since = min(call.began_ms for call in pair)
+    until = max(call.ended_ms for call in pair)
+    return any(
+        call not in pair and call.began_ms <= until and call.ended_ms >= since for call in calls
+    )
 
 
 def _violation(state: StateHistory, rule: str, *pair: MemoryCall) -> Violation:
-    durable = all(_is_durable(state, one) for one in pair)
+    durable = all(_is_durable(state, call) for call in pair)
     return Violation(rule, pair[0].fact, "; ".join(map(_describe, pair)), excused=not durable)
 
 

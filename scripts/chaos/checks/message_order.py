@@ -21,15 +21,15 @@ class MessageOrder:
         pairs: dict[Key, list[tuple[int, int]]] = defaultdict(list)
         for key, requested_ms, began_ms in runs:
             pairs[key].append((requested_ms, began_ms))
-        self._moments = {key: _earliest_runs(those) for key, those in pairs.items()}
+        self._moments = {key: _earliest_runs(times) for key, times in pairs.items()}
 
     def first_run_after(self, key: Key, moment: float) -> float:
         """When a message that was published after `moment` first began to run; inf: never."""
         published, began = self._moments.get(key, ((), ()))
         if moment == inf:
             return inf
-        at = bisect_left(published, moment + 1)
-        return began[at] if at < len(began) else inf
+        index = bisect_left(published, moment + 1)
+        return began[index] if index < len(began) else inf
 
 
 def _earliest_runs(pairs: list[tuple[int, int]]) -> tuple[list[int], list[float]]:
@@ -37,6 +37,8 @@ def _earliest_runs(pairs: list[tuple[int, int]]) -> tuple[list[int], list[float]
     pairs.sort()
     first: list[float] = [inf] * len(pairs)
     earliest = inf
-    for at in range(len(pairs) - 1, -1, -1):
-        earliest = first[at] = min(earliest, pairs[at][1])
+    for index in range(len(pairs) - 1, -1, -1):
+        _, began_ms = pairs[index]
+        earliest = min(earliest, began_ms)
+        first[index] = earliest
     return [published for published, _ in pairs], first

@@ -1,6 +1,6 @@
 """Checks messages, by what producers and listeners recorded. No I/O.
 
-No stream records acknowledgements, so they have to be deduced. A worker sends its verdict on a
+No stream records acknowledgements, so they have to be deduced. A worker settles a
 message with the first call after the handler, and the same call asks for more messages. So when a
 process receives a message that was published after the end of a run, a call has returned that was
 executed after that end. When it then receives one that was published after that, the
@@ -57,7 +57,7 @@ def runs_of(bus: BusHistory) -> dict[tuple[str, str], list[ListenerRun]]:
 def _lost(history: History, runs: dict[tuple[str, str], list[ListenerRun]]) -> Iterator[Violation]:
     for message_id, message in history.bus.messages.items():
         window = shard_of(message_id), message.requested_ms, message.ms
-        groups = groups_for(message.stream[1:])
+        groups = groups_for(message.channel)
         if groups and message.receivers != len(groups):
             evidence = f"it was taken for {message.receivers} of the groups {', '.join(groups)}"
             yield Violation("message", message_id, evidence, window)
@@ -91,10 +91,10 @@ def _dead_letters(
 
 def _left_behind(history: History) -> Iterator[Violation]:
     final = history.final_state.bus
-    for what, streams in (("in flight in", final.in_flight), ("ready for", final.ready_streams)):
+    for state, streams in (("in flight in", final.in_flight), ("ready for", final.ready_streams)):
         for group, entries in streams.items():
             for entry in entries:
-                yield Violation("message", entry, f"it is still {what} {group} at the end")
+                yield Violation("message", entry, f"it is still {state} {group} at the end")
     for stream, amount in final.entries.items():
         if amount:
             yield Violation("message", stream, f"{amount} entries are still there")
@@ -121,16 +121,16 @@ def _out_of_order(
     streams: dict[tuple[str, str], list[str]] = defaultdict(list)
     # a producer that was started again has several journals, which are read in any order
     for message_id, message in sorted(
-        history.bus.messages.items(), key=lambda one: one[1].requested_ms
+        history.bus.messages.items(), key=lambda item: item[1].requested_ms
     ):
         may_be_lost = history.rolled_back_monotonic(
             shard_of(message_id), message.requested_ms, message.ms
         )
-        if ORDERED in groups_for(message.stream[1:]) and not may_be_lost:
+        if ORDERED in groups_for(message.channel) and not may_be_lost:
             streams[message.producer, message.stream].append(message_id)
     for (_, stream), ids in streams.items():
         for message_id, evidence, window in find_out_of_order(
-            [runs.get((ORDERED, one), []) for one in ids]
+            [runs.get((ORDERED, message_id), []) for message_id in ids]
         ):
             yield Violation("message", message_id, f"{evidence}, to {ORDERED} in {stream}", window)
 
@@ -168,7 +168,7 @@ def _redelivered(
                 evidence = (
                     f"{group} received it in attempt {run.attempt}, after it had acknowledged it"
                 )
-                ended_ms = min(one.ended_ms for one in done)
+                ended_ms = min(finished.ended_ms for finished in done)
                 yield Violation(
                     "redelivered", message_id, evidence, (run.shard, ended_ms, run.began_ms)
                 )
@@ -214,5 +214,5 @@ def _read_order(bus: BusHistory) -> MessageOrder:
         for run in bus.runs
         if (message := bus.messages.get(run.id) or bus.turns.get(run.id)) is not None
         for group in ("", run.group)
-        if not (group and message.stream[0] == CRITICAL)
+        if not (group and message.priority == CRITICAL)
     )

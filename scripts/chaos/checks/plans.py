@@ -25,11 +25,12 @@ def check_plans(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violat
     if not state.replicas:
         return
     calm_end = state.is_durable(
-        min(one.began_ms for one in state.replicas), max(one.ended_ms for one in state.replicas)
+        min(replica.began_ms for replica in state.replicas),
+        max(replica.ended_ms for replica in state.replicas),
     )
-    different = {one.digest: one for one in state.replicas}.values()
+    different = {replica.digest: replica for replica in state.replicas}.values()
     if len(different) > 1:
-        evidence = ", ".join(f"{one.name} has {one.digest}" for one in state.replicas)
+        evidence = ", ".join(f"{replica.name} has {replica.digest}" for replica in state.replicas)
         yield Violation("converged", "plan", evidence, excused=not calm_end)
     for replica in different:
         yield from _lost_edits(state, replica, calm_end=calm_end)
@@ -60,7 +61,9 @@ def _lost_edits(state: StateHistory, final: FinalReplica, *, calm_end: bool) -> 
         if state.is_durable(sync.began_ms, sync.ended_ms):
             promised[sync.replica] = sync.rounds
     if calm_end:
-        promised |= Counter({one.name: acknowledged[one.name] for one in state.replicas})
+        promised |= Counter(
+            {replica.name: acknowledged[replica.name] for replica in state.replicas}
+        )
     counted = {key for key, value in final.counters.items() if value}
     parts = {"increment": counted, "label": set(final.labels), "field": set(final.fields)}
     for writer, rounds in acknowledged.items():
@@ -77,8 +80,8 @@ def _increments(final: FinalReplica) -> Iterator[Violation]:
     for key, value in counters.items():
         if value > 1:
             yield Violation("increment", key, f"1 was added once, and {final.name} has {value}")
-    least = len(final.labels)
-    most = len(counters)
-    if not least <= total <= most:
-        evidence = f"{final.name} has {total} after {least} to {most} increments"
+    at_least = len(final.labels)
+    at_most = len(counters)
+    if not at_least <= total <= at_most:
+        evidence = f"{final.name} has {total} after {at_least} to {at_most} increments"
         yield Violation("increment", TOTAL, evidence)

@@ -43,6 +43,7 @@ def _lost(history: History) -> Iterator[Violation]:
     for message_id, turn in history.bus.turns.items():
         session_id = turn.stream[2:]
         turns = history.final_state.bus.transcripts.get(session_id, ())
+        # For a turn, `receivers` holds its number.
         if not any(entry.number == turn.receivers and entry.id == message_id for entry in turns):
             evidence = f"turn {turn.receivers}, {message_id}, was acknowledged, and is missing"
             window = shard_of(session_id), turn.requested_ms, turn.ms

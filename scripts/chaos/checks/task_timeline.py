@@ -13,8 +13,10 @@ ENDS: Final = frozenset({"succeeded", "failed", "cancelled", "skipped"})
 OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "rerouted"})
 """Written by a finish, with the fence of the claim that it commits."""
 RELEASES: Final = frozenset({"released", "crashed", "lease-expired"})
-OTHER_STEPS: Final = frozenset({"waiting", "unblocked", "resumed", "ready", "scheduled", "running"})
-STEPS: Final = ENDS | OUTCOMES | RELEASES | OTHER_STEPS | {"requeued"}
+OTHER_TRANSITIONS: Final = frozenset(
+    {"waiting", "unblocked", "resumed", "ready", "scheduled", "running"}
+)
+TRANSITIONS: Final = ENDS | OUTCOMES | RELEASES | OTHER_TRANSITIONS | {"requeued"}
 """Each of these events raises the version of a task by one."""
 ADMINISTRATIVE: Final = ("poison", "expired", "deadline")
 """Reasons of dead letters that no handler gave."""
@@ -47,8 +49,8 @@ def check_timelines(history: History) -> tuple[dict[str, TaskTimeline], list[Vio
     for shard, events in history.events.items():
         scan = _TaskEventScan(history, timelines, violations, _lost_fences(history, shard))
         for event in events:
-            if event.kind in STEPS:
-                scan.step(event)
+            if event.kind in TRANSITIONS:
+                scan.add(event)
     return timelines, violations
 
 
@@ -83,7 +85,7 @@ class _TaskEventScan:
         self._highest = 0
         self._unique_keys: dict[str, str] = {}
 
-    def step(self, event: Event) -> None:
+    def add(self, event: Event) -> None:
         """Takes one event into account."""
         timeline = self._timelines.get(event.subject)
         if timeline is None:
@@ -125,7 +127,8 @@ class _TaskEventScan:
 
     def _started(self, event: Event, timeline: TaskTimeline) -> None:
         while self._lost_fences and self._lost_fences[-1][0] < event.ms:
-            self._highest = max(self._highest, self._lost_fences.pop()[1])
+            _, lost_fence = self._lost_fences.pop()
+            self._highest = max(self._highest, lost_fence)
         if event.fence <= self._highest:
             evidence = f"fence {event.fence} was granted after {self._highest}"
             self._report("fence", event, evidence)
@@ -134,7 +137,7 @@ class _TaskEventScan:
             self._report("ended-twice", event, f"it runs again after it had {timeline.ended}")
         timeline.fence = event.fence
         timeline.is_held = True
-        timeline.runs = timeline.runs + 1
+        timeline.runs += 1
         timeline.worker = event.detail.partition("/")[0]
 
     def _committed(self, event: Event, timeline: TaskTimeline) -> None:

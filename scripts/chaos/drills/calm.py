@@ -82,7 +82,7 @@ def enqueue_more(client: coordq.Client) -> None:
     """Enqueues more tasks when few are left."""
     queued = {queue.name: queue.ready for queue in client.queues.list()}
     if queued.get("default", 0) < MIN_READY:
-        items = [("compute" if at % 2 else "block", {"seconds": 0.05}) for at in range(BATCH)]
+        items = [("compute" if index % 2 else "block", {"seconds": 0.05}) for index in range(BATCH)]
         client.tasks.enqueue_many(items)
 
 
@@ -94,19 +94,21 @@ def start_fleet(
 ) -> None:
     """Starts all processes, and waits until they serve."""
     processes.write("agent.py", AGENT)
-    for at in range(2):
-        processes.supervisor(f"s{at}", server.url)
-    for at in range(options.workers):
-        words = ("--zone", f"zone-{at % 2}", "--processes", "2", "--concurrency", "4")
-        processes.worker(f"w{at}", server.url, "agent.py", *words)
+    for index in range(2):
+        processes.supervisor(f"s{index}", server.url)
+    for index in range(options.workers):
+        words = ("--zone", f"zone-{index % 2}", "--processes", "2", "--concurrency", "4")
+        processes.worker(f"w{index}", server.url, "agent.py", *words)
     wait_until(lambda: len(client.engine.run(get_leader()).supervisors) == 2, "supervisors")
     wait_until(
-        lambda: sum(bool(one.info["agents"]) for one in client.workers.list()) == options.workers,
+        lambda: (
+            sum(bool(worker.info["agents"]) for worker in client.workers.list()) == options.workers
+        ),
         "all workers serve",
         within_s=120,
     )
-    for at in range(options.hogs):
-        processes.start(f"hog{at}", [sys.executable, "-I", "-S", "-c", HOG])
+    for index in range(options.hogs):
+        processes.start(f"hog{index}", [sys.executable, "-I", "-S", "-c", HOG])
 
 
 def run(

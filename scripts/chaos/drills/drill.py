@@ -157,7 +157,9 @@ def stop_worker(client: coordq.Client, folder: Path, lease_s: float) -> tuple[st
                 os.kill(pid, signal.SIGCONT)
             wait_until(lambda: bool(events_since(client, began, "stale-outcome")), "a refusal")
     refused = events_since(client, began, "stale-outcome")
-    commits = [one for one in events_since(client, began, "succeeded") if one.subject == handle.id]
+    commits = [
+        event for event in events_since(client, began, "succeeded") if event.subject == handle.id
+    ]
     passed = len(commits) == 1
     return f"late finish refused ({len(refused)} event), commits {len(commits)}", passed
 

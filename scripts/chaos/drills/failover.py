@@ -81,13 +81,15 @@ def leaders(rounds: int, seed: int, *, graceful: bool) -> Runs:
     """Stops the leader again and again; each time a new supervisor replaces it."""
     rng = random.Random(seed)
     spent = []
-    what = "leader resigns" if graceful else "leader killed"
+    title = "leader resigns" if graceful else "leader killed"
     with (
         BenchmarkServer() as server,
         ProcessGroup() as processes,
         coordq.connect(server.url) as client,
     ):
-        supervisors = {f"s{at}": processes.supervisor(f"s{at}", server.url) for at in range(3)}
+        supervisors = {
+            f"s{index}": processes.supervisor(f"s{index}", server.url) for index in range(3)
+        }
         for round_number in range(rounds):
             status = wait_for_leader(client, supervisors=3)
             time.sleep(rng.uniform(0, 1))
@@ -102,7 +104,7 @@ def leaders(rounds: int, seed: int, *, graceful: bool) -> Runs:
             stopped.end()
             new_name = f"s{round_number + 3}"
             supervisors[new_name] = processes.supervisor(new_name, server.url)
-    return {f"{what}, next leads": spent}
+    return {f"{title}, next leads": spent}
 
 
 # ---------------------------------------------------------------- machines
@@ -158,8 +160,10 @@ def machines(rounds: int, seed: int, *, beat_s: float, label: str) -> Runs:
 
 def _dead(client: coordq.Client, killed_ms: int, victim: BenchmarkProcess) -> int:
     def reported() -> int:
-        found = events_since(client, killed_ms, "worker-dead")
-        return next((one.ms for one in found if one.subject.startswith(f"{victim.name}.")), 0)
+        events = events_since(client, killed_ms, "worker-dead")
+        return next(
+            (event.ms for event in events if event.subject.startswith(f"{victim.name}.")), 0
+        )
 
     return wait_until(reported, f"{victim.name} is called dead")
 

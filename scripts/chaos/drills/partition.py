@@ -11,7 +11,7 @@ durability="replica".
           replica, elects a leader with a higher epoch, and continues
   heal    the link is back. A's Redis follows B's, A's workers join as new incarnations, their late
           results are refused, and one event says what each side did
-  verdict nothing that B acknowledged is lost, nothing that was acknowledged with a replica is lost,
+  result  nothing that B acknowledged is lost, nothing that was acknowledged with a replica is lost,
           and nothing is committed twice. What A acknowledged alone and lost is counted: that is the
           limit of asynchronous replication. With --min-replicas A's Redis refuses to write alone
           (min-replicas-to-write 1, min-replicas-max-lag 2), which reduces that number
@@ -45,7 +45,7 @@ import coordq
 from benchmarks.coordination.etcd_cluster import find_etcd
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.sentinel import BenchmarkSentinelSetup, SentinelNode, ServerPlacement
-from chaos.drills import partition_client, partition_history, partition_verdict
+from chaos.drills import partition_client, partition_history, partition_tasks
 from chaos.drills.partition_history import Observation, PartitionHistory
 from chaos.drills.partition_voters import start_voters
 from chaos.drills.split_network import SKIPPED, SplitNetwork, enter
@@ -98,8 +98,8 @@ class Output:
 
     def say(self, side: str, text: str, ms: int | None = None) -> None:
         """Prints a line about one side."""
-        at = ((clock.now_ms() if ms is None else ms) - self.zero_ms) / 1000
-        print(f"{at:7.1f} s  {side}  {text}", flush=True)
+        elapsed_s = ((clock.now_ms() if ms is None else ms) - self.zero_ms) / 1000
+        print(f"{elapsed_s:7.1f} s  {side}  {text}", flush=True)
 
 
 class EventReader:
@@ -159,7 +159,9 @@ class SplitFleet:
         self._start_client(a, "a")
         self._start_fleet(b, "b", 2, WORKERS_B)
         if options.consensus:
-            self.until(lambda: any(one.call == "lead" for one in self._calls()), "A's client leads")
+            self.until(
+                lambda: any(call.call == "lead" for call in self._calls()), "A's client leads"
+            )
         self._start_client(b, "b")
 
     def _start_client(self, place: ServerPlacement, side: str) -> None:
@@ -189,7 +191,7 @@ class SplitFleet:
         for number in range(workers):
             name = f"w-{zone}{number}"
             self.processes.worker(
-                name, url, partition_verdict.__file__, *arguments, prefix=place.prefix
+                name, url, partition_tasks.__file__, *arguments, prefix=place.prefix
             )
 
     def produce(self) -> None:
@@ -198,7 +200,7 @@ class SplitFleet:
         for place, side in ((self.network.a, "a"), (self.network.b, "b")):
             for durability in ("primary", "replica"):
                 words = [self.redis.url(place), side, durability, str(self.options.rate)]
-                program = [sys.executable, "-m", partition_verdict.__name__, *words]
+                program = [sys.executable, "-m", partition_tasks.__name__, *words]
                 name = f"p-{side}-{durability}"
                 seed = str(rng.randrange(2**31))
                 started = self.processes.start(name, [*program, seed], prefix=place.prefix)
@@ -231,12 +233,12 @@ class SplitFleet:
     def _calls(self) -> list[partition_history.RecordedCall]:
         return partition_history.read_calls(self.folder)
 
-    def history(self, times: partition_verdict.PartitionTimes) -> PartitionHistory:
+    def history(self, times: partition_tasks.PartitionTimes) -> PartitionHistory:
         """Returns what the clients of store and gossip have done so far."""
         return PartitionHistory(self._calls(), times, self.options.consensus, self.members)
 
-    def wait_for_clients(self, phase: str, times: partition_verdict.PartitionTimes) -> None:
-        """Waits for what the clients must see in a phase; the verdict names what they did not."""
+    def wait_for_clients(self, phase: str, times: partition_tasks.PartitionTimes) -> None:
+        """Waits for what the clients must see in a phase; the result names what they did not."""
         with suppress(TimeoutError):
             self.until(lambda: all(o.ms for o in self.history(times).observations(phase)), phase)
 
@@ -244,7 +246,7 @@ class SplitFleet:
 # ---------------------------------------------------------------- the phases
 
 
-def run_connected(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> None:
+def run_connected(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> None:
     """Waits until the whole fleet runs, and lets it work."""
     fleet.output.title("whole: one fleet, the primary at A, its replicas at B")
     client = fleet.readers[0].client
@@ -259,7 +261,7 @@ def run_connected(fleet: SplitFleet, times: partition_verdict.PartitionTimes) ->
     fleet.output.say("A", f"{_queue(client).succeeded} tasks done, the replicas follow")
 
 
-def split(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> None:
+def split(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> None:
     """Cuts the link, and waits until both sides have reacted."""
     fleet.output.zero_ms = times.split = clock.now_ms()
     fleet.output.title("split: the link is cut")
@@ -278,19 +280,19 @@ def _promoted(fleet: SplitFleet) -> bool:
     return len(fleet.readers) > 1
 
 
-def _stopped(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> bool:
+def _stopped(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> bool:
     """Whether A rejects new tasks: its leader has said so, or its Redis refuses to write alone."""
     event = fleet.readers[0].first("read-only", times.split)
     if event is not None:
         times.read_only = event.ms
     elif fleet.options.min_replicas:
-        records = partition_verdict.read(fleet.folder, "producer-a-primary.jsonl")
+        records = partition_tasks.read(fleet.folder, "producer-a-primary.jsonl")
         refused = [line["ms"] for line in records if line.get("refused") == "read-only"]
         times.read_only = next((ms for ms in refused if ms > times.split), 0)
     return times.read_only > 0
 
 
-def inspect_both_sides(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> None:
+def inspect_both_sides(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> None:
     """Prints what users see on each side while they are separated."""
     fleet.output.title("apart: A rejects new tasks and ends running ones, B works")
     a, b = (reader.client for reader in fleet.readers)
@@ -316,14 +318,12 @@ def inspect_both_sides(fleet: SplitFleet, times: partition_verdict.PartitionTime
 
 
 def _first_ack(fleet: SplitFleet, since_ms: int) -> int:
-    records = partition_verdict.read(fleet.folder, "producer-b-*.jsonl")
+    records = partition_tasks.read(fleet.folder, "producer-b-*.jsonl")
     acknowledged = [line["ms"] for line in records if "refused" not in line]
-    return min(
-        (ms for ms in acknowledged if ms > since_ms + partition_verdict.MARGIN_MS), default=0
-    )
+    return min((ms for ms in acknowledged if ms > since_ms + partition_tasks.MARGIN_MS), default=0)
 
 
-def heal(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> list[Event]:
+def heal(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> list[Event]:
     """Restores the link; returns the events of A, which its Redis now loses."""
     fleet.output.title("heal: the link is back")
     here = fleet.redis.master
@@ -352,7 +352,7 @@ def _returned(client: coordq.Client) -> int:
     )
 
 
-def finish(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> list[Event]:
+def finish(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> list[Event]:
     """Ends the producers, and waits for all tasks; returns the events of the surviving Redis."""
     fleet.settle(fleet.options.after)
     fleet.wait_for_clients("healed", times)
@@ -387,11 +387,16 @@ def print_report(output: Output, history: PartitionHistory, events: dict[str, li
         output.title(f"report: {side.upper()}, the {role}, in seconds since the cut")
         seen.append(Observation(side, "-- the link is back --", times.healed))
         seen += [
-            Observation(side, f"event: {one.kind} {one.subject}", one.ms)
-            for one in events[side]
-            if one.kind.startswith(("leader-", "partition-", "read-only")) and one.ms > times.split
+            Observation(side, f"event: {event.kind} {event.subject}", event.ms)
+            for event in events[side]
+            if event.kind.startswith(("leader-", "partition-", "read-only"))
+            and event.ms > times.split
         ]
-        for ms, text in sorted((one.ms, one.text) for one in seen if one.side == side and one.ms):
+        for ms, text in sorted(
+            (observed.ms, observed.text)
+            for observed in seen
+            if observed.side == side and observed.ms
+        ):
             output.say(side.upper(), text, ms)
     if history.has_store:
         output.title("report: calls during the split")
@@ -401,20 +406,18 @@ def print_report(output: Output, history: PartitionHistory, events: dict[str, li
             )
 
 
-def print_verdict(
-    verdict: partition_verdict.PartitionVerdict, fleet: SplitFleet, healed: int
-) -> bool:
-    """Prints the verdict; returns whether all guarantees were kept."""
+def print_result(result: partition_tasks.PartitionResult, fleet: SplitFleet, healed: int) -> bool:
+    """Prints the result; returns whether all guarantees were kept."""
     if healed != 1:
-        verdict.violations.append(f"{healed} events reported that it has healed, instead of one")
-    fleet.output.title("verdict")
-    for name, amount in verdict.facts.items():
+        result.violations.append(f"{healed} events reported that it has healed, instead of one")
+    fleet.output.title("result")
+    for name, amount in result.facts.items():
         print(f"{amount:8,}  {name}")
-    for violation in verdict.violations[:20]:
+    for violation in result.violations[:20]:
         print(f"     NOT  {violation}")
-    kept = not verdict.violations
+    kept = not result.violations
     print(
-        "all guarantees were kept" if kept else f"{len(verdict.violations)} guarantees were broken"
+        "all guarantees were kept" if kept else f"{len(result.violations)} guarantees were broken"
     )
     return kept
 
@@ -440,7 +443,7 @@ def _leader_and_zones(client: coordq.Client) -> str:
 def run(options: argparse.Namespace) -> bool:
     """Runs everything; returns whether all guarantees were kept."""
     output = Output()
-    times = partition_verdict.PartitionTimes()
+    times = partition_tasks.PartitionTimes()
     with ProcessGroup() as processes, ExitStack() as at_last:
         at_last.callback(processes.kill_all)  # a graceful end waits for servers that are gone
         if options.logs:
@@ -451,14 +454,14 @@ def run(options: argparse.Namespace) -> bool:
         inspect_both_sides(fleet, times)
         lost_side = heal(fleet, times)
         survived = finish(fleet, times)
-        verdict = partition_verdict.judge(fleet.folder, times, survived, lost_side)
+        result = partition_tasks.check_tasks(fleet.folder, times, survived, lost_side)
         history = fleet.history(times)
         print_report(output, history, {"a": lost_side, "b": survived})
-        verdict.violations += dict.fromkeys(history.violations())
+        result.violations += dict.fromkeys(history.violations())
         if options.consensus:
-            verdict.violations += partition_history.check_supervisors(times, survived, lost_side)
+            result.violations += partition_history.check_supervisors(times, survived, lost_side)
         healed = sum(event.kind == "partition-healed" for event in survived)
-        return print_verdict(verdict, fleet, healed)
+        return print_result(result, fleet, healed)
 
 
 def main() -> int:

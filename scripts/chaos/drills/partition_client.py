@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import coordq
-from chaos.drills import partition_verdict
+from chaos.drills import partition_tasks
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError
@@ -79,7 +79,7 @@ class PartitionClient:
 
     def _fleet_members(self) -> list[str]:
         members = self._client.gossip.members()
-        return [one.name.partition(".")[0] for one in members if one.kind != "client"]
+        return [member.name.partition(".")[0] for member in members if member.kind != "client"]
 
     def _lead(self, store: coordq.ConsensusGroup) -> None:
         def epoch_if_valid() -> int | None:
@@ -128,7 +128,7 @@ class PartitionClient:
     def _record(self, name: str, call: Callable[..., object], value: object = None) -> bool:
         """Makes a call, with the value if there is one; returns whether it succeeded."""
         line = {"side": self._side, "call": name, "began": clock.now_ms(), "value": value}
-        write = partial(partition_verdict.write, f"client-{self._side}", **line)
+        write = partial(partition_tasks.write, f"client-{self._side}", **line)
         if value is not None:
             write(error="under-way")
         try:
@@ -140,7 +140,7 @@ class PartitionClient:
 
 
 def _wait_for_cut() -> None:
-    while not Path(settings.get(partition_verdict.FOLDER) or "", CUT_FILE).exists():
+    while not Path(settings.get(partition_tasks.FOLDER) or "", CUT_FILE).exists():
         time.sleep(PAUSE_S)
 
 

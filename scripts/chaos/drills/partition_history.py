@@ -28,9 +28,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from chaos.checks.linearizability import TimedCall, find_violation
-from chaos.drills import partition_verdict
+from chaos.drills import partition_tasks
 from chaos.drills.partition_client import SETTINGS
-from chaos.drills.partition_verdict import PartitionTimes
+from chaos.drills.partition_tasks import PartitionTimes
 from coordq.work.tasks.events.model import Event
 
 SIDES: Final = ("a", "b")
@@ -76,7 +76,7 @@ class Observation(NamedTuple):
 def read_calls(folder: Path) -> list[RecordedCall]:
     """Returns the calls so far; the outcome of a write replaces the line that announced it."""
     latest = {}
-    for line in partition_verdict.read(folder, "client-*.jsonl"):
+    for line in partition_tasks.read(folder, "client-*.jsonl"):
         call = RecordedCall(**line)
         latest[call.side, call.call, call.began] = call
     return list(latest.values())
@@ -258,7 +258,7 @@ class PartitionHistory:
                 yield f"two leaders: another term was while_leading after epoch {epoch} had begun"
             if first.began >= self.times.healed:
                 yield f"the heal unseated the application's leader: epoch {epoch}"
-            elif side == "a" and first.began > self.times.cut + partition_verdict.MARGIN_MS:
+            elif side == "a" and first.began > self.times.cut + partition_tasks.MARGIN_MS:
                 yield f"A won epoch {epoch} without a majority"
 
 
@@ -274,7 +274,7 @@ def check_supervisors(
     """
     elections_at_a = [event for event in lost_side if event.kind == "leader-elected"]
     for event in elections_at_a:
-        if event.ms > times.cut + partition_verdict.MARGIN_MS:
+        if event.ms > times.cut + partition_tasks.MARGIN_MS:
             yield f"supervisor {event.subject} was elected at A without a majority"
     if not any(event.kind == "read-only" and "voters" in event.detail for event in lost_side):
         yield "A did not become read-only for lack of voters"

@@ -33,7 +33,7 @@ def _start_etcd(places: Places, processes: ProcessGroup) -> None:
             f"--listen-client-urls=http://0.0.0.0:{port}",
             f"--initial-advertise-peer-urls={peers[port]}",
             f"--listen-peer-urls={peers[port]}",
-            "--initial-cluster=" + ",".join(f"m{one}={url}" for one, url in peers.items()),
+            "--initial-cluster=" + ",".join(f"m{member}={url}" for member, url in peers.items()),
         ]
         processes.start(f"voter-{port}", [str(find_etcd()), *words], prefix=place.prefix)
     _move_raft_leader([f"http://{place.seen_at}:{port}" for port, place in places.items()])

@@ -34,10 +34,12 @@ def missing() -> str:
     for program, package in (("ip", "iproute2"), ("unshare", "util-linux")):
         if shutil.which(program) is None:
             return f"{program!r} is not on PATH: install {package}."
-    said = subprocess.run([*_unshare(), *_SHELL, _TRY], capture_output=True, text=True, check=False)
-    if said.returncode == 0:
+    probe = subprocess.run(
+        [*_unshare(), *_SHELL, _TRY], capture_output=True, text=True, check=False
+    )
+    if probe.returncode == 0:
         return ""
-    why = (said.stderr.strip().splitlines() or ["no reason given"])[-1]
+    why = (probe.stderr.strip().splitlines() or ["no reason given"])[-1]
     return (
         f"network namespaces are not allowed here ({why}). Run it as root on Linux, in a container "
         "with --privileged, or where unprivileged user namespaces are on."

@@ -96,7 +96,8 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
     kind, root, ms_text, *fields = line
     ms = int(ms_text)
     run = runs.setdefault(root, AgentRun(ms, ms))
-    run.first_ms, run.last_ms = min(run.first_ms, ms), max(run.last_ms, ms)
+    run.first_ms = min(run.first_ms, ms)
+    run.last_ms = max(run.last_ms, ms)
     match kind, *fields:
         case "step-began", task_id, step, *numbers:
             run.executions.append(StepExecution._make([task_id, step, *map(int, numbers), ms]))
@@ -112,5 +113,8 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
         case "output-refused", code:
             run.refusals.append(code)
         case "run-reviewed", facts:
-            run.reviews.append(review := Review(*json.loads(facts)))
-            run.results += [StoredResult(one[0], one[1], one[2], ms) for one in review.steps]
+            review = Review(*json.loads(facts))
+            run.reviews.append(review)
+            run.results += [
+                StoredResult(task, key, result, ms) for task, key, result, _ in review.steps
+            ]

@@ -23,6 +23,16 @@ class AcknowledgedMessage(NamedTuple):
     ms: int
     """When the producer had the acknowledgement."""
 
+    @property
+    def priority(self) -> str:
+        """The letter of its priority."""
+        return self.stream[0]
+
+    @property
+    def channel(self) -> str:
+        """The name of its channel."""
+        return self.stream[1:]
+
 
 @dataclass(slots=True, eq=False)
 class ListenerRun:
@@ -116,11 +126,13 @@ class BusHistory:
                 message = AcknowledgedMessage(
                     intern(producer), intern(stream), int(number), int(requested_ms), int(ms)
                 )
-                (self.messages if kind == "published" else self.turns)[message_id] = message
+                by_id = self.messages if kind == "published" else self.turns
+                by_id[message_id] = message
             case ["delivery-began", process, number, group, message_id, attempt, ms]:
                 run = ListenerRun(intern(process), intern(group), message_id, int(attempt), int(ms))
                 self.runs.append(run)
                 self._running[process, number] = run
             case ["delivery-ended", process, number, _, _, _, outcome, ms]:
                 run = self._running.pop((process, number))
-                run.outcome, run.ended_ms = intern(outcome), int(ms)
+                run.outcome = intern(outcome)
+                run.ended_ms = int(ms)

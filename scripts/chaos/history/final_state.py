@@ -12,7 +12,7 @@ from chaos.history.history import FinalState
 from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
@@ -87,13 +87,13 @@ def read_bus_state(engine: Engine) -> BusFinalState:
     transcripts: dict[str, list[TranscriptTurn]] = {}
     for shard in range(engine.shards):
         root = keys.root(engine.namespace, shard)
-        for found, prefix in (
-            (in_flight, bu_keys.in_flight),
-            (ready_streams, bu_keys.unread_index),
+        for by_group, prefix in (
+            (in_flight, bus_keys.in_flight),
+            (ready_streams, bus_keys.unread_index),
         ):
             for group, members in _group_sets(engine, shard, prefix(root, "")):
-                found.setdefault(group, []).extend(members)
-        entries |= _entries(engine, shard, bu_keys.stream(root, ""))
+                by_group.setdefault(group, []).extend(members)
+        entries |= _entries(engine, shard, bus_keys.stream(root, ""))
         dead_letters |= _dead_messages(engine, shard)
         for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)
@@ -112,32 +112,34 @@ def _group_sets(engine: Engine, shard: int, prefix: str) -> Iterator[tuple[str, 
 
 def _entries(engine: Engine, shard: int, prefix: str) -> dict[str, int]:
     """The number of entries of each stream."""
-    found: dict[str, int] = {}
+    lengths: dict[str, int] = {}
     for page in _scan(engine, shard, prefix):
         for key in page:
             stream = key.decode().removeprefix(prefix)
             if stream[1:2] != "~" and stream[1:] != FANOUT_TOPIC:
-                found[stream] = int(engine.execute(shard, "XLEN", key))
-    return found
+                lengths[stream] = int(engine.execute(shard, "XLEN", key))
+    return lengths
 
 
 def _dead_messages(engine: Engine, shard: int) -> dict[tuple[str, str], str]:
-    found: dict[tuple[str, str], str] = {}
+    reasons: dict[tuple[str, str], str] = {}
     before = "+"
     while page := engine.run(dead_messages(shard, before, limit=DEAD_LETTERS_PAGE)):
-        found |= {(one.group, one.message().id): one.reason for one in page}
+        reasons |= {(letter.group, letter.message().id): letter.reason for letter in page}
         before = page[-1].id.partition("/")[2]
-    return found
+    return reasons
 
 
 def _transcript(engine: Engine, session_id: str) -> list[TranscriptTurn]:
-    found: list[TranscriptTurn] = []
+    turns: list[TranscriptTurn] = []
     while True:
-        after = found[-1].number if found else 0
+        after = turns[-1].number if turns else 0
         _, page = engine.run(get_session(session_id, after=after, limit=PAGE))
-        found += [TranscriptTurn(one.number, one.speaker, one.message.id, one.body) for one in page]
+        turns += [
+            TranscriptTurn(turn.number, turn.speaker, turn.message.id, turn.body) for turn in page
+        ]
         if len(page) < PAGE:
-            return found
+            return turns
 
 
 def _members(engine: Engine, shard: int, key: str) -> list[str]:
@@ -167,9 +169,9 @@ def _scan(engine: Engine, shard: int, prefix: str) -> Iterator[list[bytes]]:
     cursor = b"0"
     # the braces of a hash tag mean nothing in a pattern
     while True:
-        cursor, found = engine.execute(shard, "SCAN", cursor, "MATCH", f"{prefix}*", "COUNT", PAGE)
-        if found:
-            yield found
+        cursor, page = engine.execute(shard, "SCAN", cursor, "MATCH", f"{prefix}*", "COUNT", PAGE)
+        if page:
+            yield page
         if cursor == b"0":
             return
 

@@ -219,7 +219,8 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:
                 _run_of(history, task_id, int(fence)).began_ms = int(ms)
             case ["run-ended", task_id, fence, outcome, ms]:
                 run = _run_of(history, task_id, int(fence))
-                run.outcome, run.ended_ms = intern(outcome), int(ms)
+                run.outcome = intern(outcome)
+                run.ended_ms = int(ms)
             case ["child-added", task_id]:
                 history.attempted[task_id] = "-"
             case ["parent-results", task_id, fence, results]:
@@ -273,13 +274,15 @@ def _find_lost_events(history: History, shard: int) -> None:
     for number, read in enumerate(history.rolled_back_events[shard]):
         lost = [event for event in read if event not in survived]
         history.rolled_back_events[shard][number] = lost
-        since_ms = lost[0].ms if lost else read[-1].ms if read else 0
-        # Other processes may learn of the failover later than the tailer, and write until then.
-        until_ms = read[-1].ms + int(MASTER_VALID_S * 1000) if read else 0
+        since_ms = until_ms = 0
+        if read:
+            since_ms = lost[0].ms if lost else read[-1].ms
+            # Others may learn of the failover later than the tailer, and write until then.
+            until_ms = read[-1].ms + int(MASTER_VALID_S * 1000)
         history.rollbacks.setdefault(shard, []).append((since_ms, until_ms))
 
 
-def position(at: str) -> tuple[int, int]:
+def position(entry_id: str) -> tuple[int, int]:
     """The position of an entry in its stream, comparable."""
-    ms, _, number = at.partition("-")
+    ms, _, number = entry_id.partition("-")
     return int(ms), int(number)

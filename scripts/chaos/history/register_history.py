@@ -37,11 +37,12 @@ class RegisterCall(NamedTuple):
 
 def register_step(state: RegisterState, call: RegisterCall) -> RegisterState | None:
     """The sequential model of a register. It shares no code with the stores."""
+    version, _ = state
     if call.kind == "read":
         return state if state == (call.version, call.value) else None
     if call.kind == "conflict":
-        return state if state[0] != call.version else None
-    return (call.version + 1, call.value) if state[0] == call.version else None
+        return state if version != call.version else None
+    return (call.version + 1, call.value) if version == call.version else None
 
 
 class RegisterHistory:
@@ -85,7 +86,7 @@ class RegisterHistory:
     async def read(
         self, store: ConsensusStoreProtocol, key: str, *, stale: bool = False, timeout_s: float
     ) -> Register:
-        """Reads. stale: plants a bug, for the result is recorded as if it were fresh."""
+        """Reads. `stale` plants a bug, since the result is recorded as if it were fresh."""
         began = clock.monotonic()
         register = await store.read(key, stale=stale, timeout_s=timeout_s)
         self._record(key, began, RegisterCall("read", register.version, register.value))
@@ -106,8 +107,10 @@ class RegisterHistory:
             self.unknown += 1
             self.calls[key].append(TimedCall(call, began))
             raise
-        self.written += written
-        self.conflicts += not written
+        if written:
+            self.written += 1
+        else:
+            self.conflicts += 1
         self._record(key, began, call if written else RegisterCall("conflict", if_version))
         self._record(key, began, RegisterCall("read", register.version, register.value))
         return register

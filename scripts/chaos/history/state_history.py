@@ -107,6 +107,8 @@ class StateHistory:
             case ["memory-calling", kind, fact, ms]:
                 self.calls.append(MemoryCall(kind, fact, int(ms)))
             case ["memory-returned", found, ms]:
-                self.calls[-1].found, self.calls[-1].ended_ms = int(found), int(ms)
+                call = self.calls[-1]
+                call.found = int(found)
+                call.ended_ms = int(ms)
             case ["memory-final", entries, began, ms]:
                 self.memories.append(FinalMemory(json.loads(entries), int(began), int(ms)))

@@ -39,7 +39,7 @@ def spawn(
 ) -> subprocess.Popen[bytes]:
     """Starts a program in a session of its own, and appends its output to the file `output`.
 
-    pipes: its stdin and stdout are pipes to this program. Call this from the main thread only: the
+    With `pipes`, its stdin and stdout are pipes instead. Call this from the main thread only: the
     kernel watches the thread that started the process.
     """
     prefix = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid())]
@@ -59,10 +59,10 @@ def tree(pid: int) -> list[int]:
     below: dict[int, list[int]] = {}
     for child, parent in _parents():
         below.setdefault(parent, []).append(child)
-    found = [pid]
-    for one in found:
-        found += below.get(one, [])
-    return found
+    pids = [pid]
+    for ancestor in pids:  # the loop also visits what it appends
+        pids += below.get(ancestor, [])
+    return pids
 
 
 def _parents() -> list[tuple[int, int]]:

@@ -71,15 +71,23 @@ class _Endpoint(asyncio.Protocol):
         self._is_client = is_client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        made = cast("asyncio.Transport", transport)  # uvloop's transport does not inherit from it
-        connection = self._connection
-        (connection.client_connected if self._is_client else connection.server_connected)(made)
+        stream = cast("asyncio.Transport", transport)  # uvloop's transport does not inherit from it
+        if self._is_client:
+            self._connection.client_connected(stream)
+        else:
+            self._connection.server_connected(stream)
 
     def data_received(self, data: bytes) -> None:
-        (self._connection.request if self._is_client else self._connection.reply)(data)
+        if self._is_client:
+            self._connection.request(data)
+        else:
+            self._connection.reply(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        (self._connection.client_left if self._is_client else self._connection.abort)()
+        if self._is_client:
+            self._connection.client_left()
+        else:
+            self._connection.abort()
 
     def pause_writing(self) -> None:
         self._connection.pause_other(self._is_client, paused=True)

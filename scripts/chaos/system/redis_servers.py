@@ -225,14 +225,14 @@ class ClusterSetup:
 
     def __init__(self, folder: Path, roots: list[str]) -> None:
         node = PERSISTENCE | {"cluster-enabled": "yes", "cluster-announce-ip": HOST}
-        self.servers = [Server(folder / f"redis-{at}", **node) for at in range(CLUSTER_NODES)]
+        self.servers = [Server(folder / f"redis-{index}", **node) for index in range(CLUSTER_NODES)]
         owners = [slot * CLUSTER_NODES // SLOTS for slot in range(SLOTS)]
         for shard, root in enumerate(roots):
             owners[key_slot(root.encode())] = shard % CLUSTER_NODES
-        for at, server in enumerate(self.servers):
+        for index, server in enumerate(self.servers):
             server.start()
-            slots = [str(slot) for slot, owner in enumerate(owners) if owner == at]
-            execute(server.port, "CLUSTER", "SET-CONFIG-EPOCH", str(at + 1))
+            slots = [str(slot) for slot, owner in enumerate(owners) if owner == index]
+            execute(server.port, "CLUSTER", "SET-CONFIG-EPOCH", str(index + 1))
             execute(server.port, "CLUSTER", "ADDSLOTS", *slots)
         self.ports = [server.port for server in self.servers]
         for port in self.ports[1:]:

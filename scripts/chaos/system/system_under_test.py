@@ -315,7 +315,9 @@ class SystemUnderTest:
         producers = self.of_kind("producer")
         for process in producers:
             process.start()
-        self._wait_until(lambda: all(self._has_enqueued(one) for one in producers), "producers")
+        self._wait_until(
+            lambda: all(self._has_enqueued(producer) for producer in producers), "producers"
+        )
 
     def _has_enqueued(self, producer: RestartableProcess) -> bool:
         journals = self.folder.glob(f"{producer.name}-*.journal")

@@ -55,7 +55,7 @@ class _Run:
         self._serials = count(1)
 
     async def step(self, step_id: str, *, may_fail: bool = False, inner: str = "") -> list[str]:
-        """Calls the step that coordq should know by this id. inner: the id of one inside it."""
+        """Calls the step that coordq should know by this id. `inner` is a step inside it."""
         key = step_id.rpartition("/")[2].partition("#")[0]
         called_ms = monotonic_ms()
 
@@ -64,7 +64,7 @@ class _Run:
             serial = next(self._serials)
             self._record("step-began", step_id, ctx.fence, serial, STEP_COST, called_ms)
             ctx.spend(STEP_COST)
-            words = [f"{ctx.fence}.{serial}.{at}" for at in range(random.randint(1, 4))]
+            words = [f"{ctx.fence}.{serial}.{index}" for index in range(random.randint(1, 4))]
             for word in words:
                 await ctx.emit(word)
                 await asyncio.sleep(WORD_S)
@@ -79,7 +79,7 @@ class _Run:
         return words
 
     async def ask(self, number: int, proposal: Any) -> None:
-        """Waits for an approval. number: its place in the handler."""
+        """Waits for an approval. `number` is its place in the handler."""
         approval = await self._ctx.wait_approval(
             "publish", proposal=proposal, timeout=APPROVAL_TIMEOUT_S
         )
@@ -206,9 +206,9 @@ class _Review:
         results = {}
         for task_id in (self._root, *(await self._tasks.children(self._root)).values()):
             steps += [
-                [task_id, f"{one.key}#{one.occurrence}", one.result, one.cost]
-                for one in await self._tasks.steps(task_id)
-                if one.key != _ENQUEUE
+                [task_id, f"{step.key}#{step.occurrence}", step.result, step.cost]
+                for step in await self._tasks.steps(task_id)
+                if step.key != _ENQUEUE
             ]
             if (task := await self._tasks.get(task_id)).state == "succeeded":
                 results[task_id] = task.result or []

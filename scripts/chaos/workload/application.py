@@ -32,7 +32,7 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_container_tasks(agent, recorder, folder)
     _add_price(agent, recorder, version)
     others = *listening_agents(recorder), catalog_agent(recorder, version), *poll_agents(recorder)
-    return {one.name: one for one in (agent, *others)}
+    return {member.name: member for member in (agent, *others)}
 
 
 def _add_price(agent: Agent, recorder: Recorder, version: int) -> None:

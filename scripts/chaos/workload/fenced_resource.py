@@ -45,14 +45,14 @@ class FencedResource:
     @contextmanager
     def _locked(self, slot: int) -> Iterator[tuple[int, int]]:
         """Locks a slot; yields the highest fence it has seen, and the one that wrote (0: none)."""
-        at = slot * _SLOT.size
-        fcntl.lockf(self._file, fcntl.LOCK_EX, _SLOT.size, at)
+        offset = slot * _SLOT.size
+        fcntl.lockf(self._file, fcntl.LOCK_EX, _SLOT.size, offset)
         try:
-            raw = os.pread(self._file, _SLOT.size, at).ljust(_SLOT.size, b"\0")
+            raw = os.pread(self._file, _SLOT.size, offset).ljust(_SLOT.size, b"\0")
             seen, applied = _SLOT.unpack(raw)
             yield seen, applied
         finally:
-            fcntl.lockf(self._file, fcntl.LOCK_UN, _SLOT.size, at)
+            fcntl.lockf(self._file, fcntl.LOCK_UN, _SLOT.size, offset)
 
     def _write(self, slot: int, seen: int, applied: int) -> None:
         os.pwrite(self._file, _SLOT.pack(seen, applied), slot * _SLOT.size)

@@ -124,8 +124,8 @@ def _add_flow_tasks(agent: Agent, recorder: Recorder) -> None:
         """Adds two tasks and waits for them without a slot; resumes from a checkpoint."""
         recorder.run_began(ctx)
         ids = ctx.state or [await ctx.spawn("part", {"value": n}, key=f"{n}") for n in range(2)]
-        for one in ids:
-            recorder.journal.write("child-added", one)
+        for task_id in ids:
+            recorder.journal.write("child-added", task_id)
         if ctx.state is None:
             await ctx.checkpoint(ids)
         answers: list[int] = await ctx.wait_for(ids)

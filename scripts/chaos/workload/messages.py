@@ -118,15 +118,15 @@ class MessageProducer:
                 self._self_mailbox.send_and_receive(client, partial(self._send_to_self, client))
                 self._sent += MESSAGES_PER_ROUND
                 continue
-            one = planned_message(self._seed, self._producer, self._sent)
-            if one.channel == "session":
-                self._say_turn(client, one)
+            planned = planned_message(self._seed, self._producer, self._sent)
+            if planned.channel == "session":
+                self._say_turn(client, planned)
                 self._sent += 1
-            elif one.channel == BURST_TOPIC:
-                self._publish_burst(client, one)
+            elif planned.channel == BURST_TOPIC:
+                self._publish_burst(client, planned)
                 self._sent += BURST
             else:
-                retry_until_accepted(partial(self._publish, client, one))
+                retry_until_accepted(partial(self._publish, client, planned))
                 self._sent += 1
 
     def finish(self, client: Client) -> None:
@@ -140,56 +140,64 @@ class MessageProducer:
         sent_ms: int = retry_until_accepted(partial(self._self_mailbox.publish, client, publish))
         return sent_ms
 
-    def _publish(self, client: Client, one: PlannedMessage) -> int:
+    def _publish(self, client: Client, planned: PlannedMessage) -> int:
         """Publishes one message; returns when it was acknowledged."""
-        message_id = self._new_id(client, one)
+        message_id = self._new_id(client, planned)
         requested_ms = monotonic_ms()
         published = client.bus.publish(
-            one.channel, one.body, kind=one.kind, priority=one.priority, id=message_id
+            planned.channel,
+            planned.body,
+            kind=planned.kind,
+            priority=planned.priority,
+            id=message_id,
         )
-        stream = f"{LANES[one.priority]}{one.channel}"
+        stream = f"{LANES[planned.priority]}{planned.channel}"
         return self._acknowledged(
             "published", message_id, stream, published.receivers, requested_ms
         )
 
-    def _publish_burst(self, client: Client, one: PlannedMessage) -> None:
+    def _publish_burst(self, client: Client, planned: PlannedMessage) -> None:
         """Publishes more than fits, records how many were rejected, and waits with these."""
         left = BURST
         on_full = "reject"
         while left:
-            accepted = retry_until_accepted(partial(self._publish_many, client, one, left, on_full))
+            accepted = retry_until_accepted(
+                partial(self._publish_many, client, planned, left, on_full)
+            )
             if accepted < left:
-                self._journal.write("channel-full", one.channel, left - accepted)
+                self._journal.write("channel-full", planned.channel, left - accepted)
             left = left - accepted
             on_full = "wait"
 
-    def _publish_many(self, client: Client, one: PlannedMessage, amount: int, on_full: str) -> int:
+    def _publish_many(
+        self, client: Client, planned: PlannedMessage, amount: int, on_full: str
+    ) -> int:
         """Publishes so many at once; returns how many were accepted."""
-        ids = [self._new_id(client, one) for _ in range(amount)]
+        ids = [self._new_id(client, planned) for _ in range(amount)]
         requested_ms = monotonic_ms()
-        items = [(one.channel, one.body, {"id": one_id}) for one_id in ids]
+        items = [(planned.channel, planned.body, {"id": one_id}) for one_id in ids]
         try:
             client.bus.publish_many(items, on_full=on_full)
         except ChannelFull as error:
             full = set(error.facts["ids"])
             ids = [one_id for one_id in ids if one_id not in full]
         for one_id in ids:
-            self._acknowledged("published", one_id, f"n{one.channel}", 1, requested_ms)
+            self._acknowledged("published", one_id, f"n{planned.channel}", 1, requested_ms)
         return len(ids)
 
-    def _new_id(self, client: Client, one: PlannedMessage) -> str:
-        message_id = new_id(shard_of_channel(one.channel, client.engine.shards))
+    def _new_id(self, client: Client, planned: PlannedMessage) -> str:
+        message_id = new_id(shard_of_channel(planned.channel, client.engine.shards))
         self._journal.write("publishing", message_id)
         return message_id
 
     # -- sessions ------------------------------------------------------------------------------
 
-    def _say_turn(self, client: Client, one: PlannedMessage) -> None:
+    def _say_turn(self, client: Client, planned: PlannedMessage) -> None:
         if self._turns == TURNS:
             self._begin(client)
         self._turns += 1
         speaker = PARTICIPANTS[self._turns % 2]
-        body = one.body | {"n": self._turns}
+        body = planned.body | {"n": self._turns}
         requested_ms = monotonic_ms()
 
         def attempt() -> Any:
@@ -197,14 +205,14 @@ class MessageProducer:
             return client.sessions.for_handler(session_speaker).say(body)
 
         try:
-            said = retry_until_accepted(attempt)
+            turn = retry_until_accepted(attempt)
         except NotFound as error:  # a failover has lost the session
             if not is_error(error, "session-not-found"):
                 raise
             self._session = ""
             self._turns = TURNS
             return
-        self._acknowledged("turn-said", said.id, f"n~{self._session}", said.turn, requested_ms)
+        self._acknowledged("turn-said", turn.id, f"n~{self._session}", turn.turn, requested_ms)
 
     def _begin(self, client: Client) -> None:
         """Opens the next session, and closes the oldest one that has all its answers."""

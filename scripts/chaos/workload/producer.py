@@ -102,8 +102,8 @@ class Producer:
     def _enqueue(self, client: Client, batch: list[PlannedTask]) -> None:
         shards = client.engine.shards
         items: list[Item] = []
-        for at, task in enumerate(batch):
-            task_id = coordq.new_id(_shard(task, self._drawn + at, shards))
+        for index, task in enumerate(batch):
+            task_id = coordq.new_id(_shard(task, self._drawn + index, shards))
             extra = {"id": task_id, "durability": self._options.durability}
             items.append((task.name, task.args, task.options | extra))
         keys = [str(options.get("unique", "-")) for _, _, options in items]

@@ -150,7 +150,9 @@ class _PlanEditor:
                 "counters": item.counters,
                 "labels": list(item.labels),
                 "fields": list(item.fields),
-                "conflicts": [one.lost for one in conflicts if one.field == "assignee"],
+                "conflicts": [
+                    conflict.lost for conflict in conflicts if conflict.field == "assignee"
+                ],
                 "trims": retry_until_accepted(self._client.plans.list)[0].generation,
             }
             self._journal.write("plan-final", plan.me, json.dumps(state), began_ms, monotonic_ms())
@@ -178,8 +180,8 @@ class _MemoryUser:
     def _call(self, kind: str, fact: int) -> None:
         self._journal.write("memory-calling", kind, f"fact {fact}", monotonic_ms())
         with _may_fail():
-            found = self._found_by(kind, fact)
-            self._journal.write("memory-returned", found, monotonic_ms())
+            entries = self._found_by(kind, fact)
+            self._journal.write("memory-returned", entries, monotonic_ms())
 
     def _found_by(self, kind: str, fact: int) -> int:
         """Makes a call; returns how many entries of the fact it met."""
@@ -190,7 +192,7 @@ class _MemoryUser:
         if kind == "forget":
             return int(self._memory.forget(self._ids[fact]))
         if kind == "search":
-            return sum(one.content == f"fact {fact}" for one in self._memory.search(str(fact)))
+            return sum(entry.content == f"fact {fact}" for entry in self._memory.search(str(fact)))
         try:
             return int(self._memory.get(self._ids[fact]).content == f"fact {fact}")
         except NotFound as error:
@@ -201,6 +203,6 @@ class _MemoryUser:
     def record_final(self) -> None:
         """Records all entries."""
         began_ms = monotonic_ms()
-        found = self._memory.search(limit=1000, count_use=False)
-        entries = json.dumps([(one.content, one.count, one.tier) for one in found])
+        matches = self._memory.search(limit=1000, count_use=False)
+        entries = json.dumps([(entry.content, entry.count, entry.tier) for entry in matches])
         self._journal.write("memory-final", entries, began_ms, monotonic_ms())

@@ -100,7 +100,7 @@ def _connect(url: str) -> coordq.Client:
             time.sleep(RETRY_S)
 
 
-# ---------------------------------------------------------------- who judges
+# ---------------------------------------------------------------- who checks
 
 
 @dataclass(slots=True)
@@ -115,42 +115,46 @@ class PartitionTimes:
 
 
 @dataclass(slots=True)
-class PartitionVerdict:
+class PartitionResult:
     """The broken guarantees, and numbers for the report."""
 
     violations: list[str] = field(default_factory=list)
     facts: dict[str, int] = field(default_factory=dict)
 
 
-def judge(
+def check_tasks(
     folder: Path, times: PartitionTimes, events: Iterable[Event], lost_side: Iterable[Event]
-) -> PartitionVerdict:
+) -> PartitionResult:
     """Compares the journals with the events that survived, and with those that did not.
 
-    events: from the Redis that survived. lost_side: from the other one, before the link was back.
+    Args:
+        folder: Holds the journals.
+        times: When the phases began.
+        events: From the Redis of side B, the majority, which survived.
+        lost_side: From the Redis of side A, read before the link was back.
     """
     records = list(read(folder, "producer-*.jsonl"))
     acknowledged = [line for line in records if "refused" not in line]
     surviving = list(events)
-    committed = Counter(one.subject for one in surviving if one.kind == "succeeded")
+    committed = Counter(event.subject for event in surviving if event.kind == "succeeded")
     # of a task that nobody knows any more a late finish is refused as well
-    last = {one.subject: one for one in surviving if one.kind != "stale-outcome"}
-    verdict = PartitionVerdict()
-    _check_acknowledged(verdict, acknowledged, times, last, committed)
-    _check_commits(verdict, surviving, committed)
-    _check_rejections(verdict, records, times)
-    _check_epochs(verdict, surviving)
-    done_there = {one.subject for one in lost_side if one.kind == "succeeded"} - {
-        one.subject for one in surviving if one.kind == "succeeded" and one.ms < times.split
+    last = {event.subject: event for event in surviving if event.kind != "stale-outcome"}
+    result = PartitionResult()
+    _check_acknowledged(result, acknowledged, times, last, committed)
+    _check_commits(result, surviving, committed)
+    _check_rejections(result, records, times)
+    _check_epochs(result, surviving)
+    done_there = {event.subject for event in lost_side if event.kind == "succeeded"} - {
+        event.subject for event in surviving if event.kind == "succeeded" and event.ms < times.split
     }
-    verdict.facts["done by A meanwhile, and done again by B"] = len(done_there & set(committed))
+    result.facts["done by A meanwhile, and done again by B"] = len(done_there & set(committed))
     runs = Counter(line["id"] for line in read(folder, "run-*.jsonl"))
-    verdict.facts["tasks that ran more than once"] = sum(amount > 1 for amount in runs.values())
-    return verdict
+    result.facts["tasks that ran more than once"] = sum(amount > 1 for amount in runs.values())
+    return result
 
 
 def _check_acknowledged(
-    verdict: PartitionVerdict,
+    result: PartitionResult,
     acknowledged: list[dict[str, Any]],
     times: PartitionTimes,
     last: dict[str, Event],
@@ -158,10 +162,8 @@ def _check_acknowledged(
 ) -> None:
     """Every acknowledged task must be known and done, unless only the minority had it."""
     lost = [line for line in acknowledged if line["id"] not in last]
-    verdict.facts["acknowledged"] = len(acknowledged)
-    verdict.facts["... with durability=replica"] = sum(
-        _is_replicated(line) for line in acknowledged
-    )
+    result.facts["acknowledged"] = len(acknowledged)
+    result.facts["... with durability=replica"] = sum(_is_replicated(line) for line in acknowledged)
     excused = [
         line
         for line in lost
@@ -169,62 +171,66 @@ def _check_acknowledged(
         and not _is_replicated(line)
         and line["ms"] >= times.split - MARGIN_MS
     ]
-    verdict.facts["acknowledged by A during the split, and lost (the limit)"] = len(excused)
+    result.facts["acknowledged by A during the split, and lost (the limit)"] = len(excused)
     for line in lost:
         if line not in excused:
-            what = f"acknowledged by {line['side'].upper()} {_when(line['ms'], times)}"
-            verdict.violations.append(f"lost: {line['id']}, {line['durability']}, {what}")
+            detail = f"acknowledged by {line['side'].upper()} {_when(line['ms'], times)}"
+            result.violations.append(f"lost: {line['id']}, {line['durability']}, {detail}")
     for line in acknowledged:
         if line["id"] in last and not committed[line["id"]]:
             event = last[line["id"]]
-            what = f"its last event is {event.kind} {event.detail}"
-            verdict.violations.append(f"never done: {line['id']}, {what}")
+            detail = f"its last event is {event.kind} {event.detail}"
+            result.violations.append(f"never done: {line['id']}, {detail}")
 
 
 def _check_commits(
-    verdict: PartitionVerdict, surviving: list[Event], committed: Counter[str]
+    result: PartitionResult, surviving: list[Event], committed: Counter[str]
 ) -> None:
     """Each task has one commit, by its newest fence."""
-    verdict.facts["done"] = len(committed)
-    verdict.violations += [f"committed {n} times: {one}" for one, n in committed.items() if n > 1]
+    result.facts["done"] = len(committed)
+    result.violations += [
+        f"committed {n} times: {task_id}" for task_id, n in committed.items() if n > 1
+    ]
     fence: dict[str, int] = {}
     for event in surviving:
         if event.kind == "running":
             if event.fence <= fence.get(event.subject, 0):
-                verdict.violations.append(f"an old fence was granted: {event.subject}")
+                result.violations.append(f"an old fence was granted: {event.subject}")
             fence[event.subject] = event.fence
         elif event.kind == "succeeded" and event.fence not in {0, fence.get(event.subject)}:
-            verdict.violations.append(f"a stale fence committed: {event.subject}")
-    verdict.facts["late finishes refused"] = sum(one.kind == "stale-outcome" for one in surviving)
+            result.violations.append(f"a stale fence committed: {event.subject}")
+    result.facts["late finishes refused"] = sum(
+        event.kind == "stale-outcome" for event in surviving
+    )
 
 
 def _check_rejections(
-    verdict: PartitionVerdict, records: list[dict[str, Any]], times: PartitionTimes
+    result: PartitionResult, records: list[dict[str, Any]], times: PartitionTimes
 ) -> None:
     """After it was read-only, the minority accepted nothing."""
-    during_split = [one for one in records if one["side"] == "a" and one["ms"] < times.healed]
-    verdict.facts["refused by A as read-only"] = sum(
-        one.get("refused") == "read-only" for one in during_split
+    during_split = [line for line in records if line["side"] == "a" and line["ms"] < times.healed]
+    result.facts["refused by A as read-only"] = sum(
+        line.get("refused") == "read-only" for line in during_split
     )
-    verdict.facts["not confirmed by a replica, so not acknowledged"] = sum(
-        one.get("refused") == "not-replicated" for one in during_split
+    result.facts["not confirmed by a replica, so not acknowledged"] = sum(
+        line.get("refused") == "not-replicated" for line in during_split
     )
     late = [
-        one
-        for one in during_split
-        if "refused" not in one and one["ms"] > times.read_only + MARGIN_MS
+        line
+        for line in during_split
+        if "refused" not in line and line["ms"] > times.read_only + MARGIN_MS
     ]
-    verdict.violations += [f"taken by A although read-only: {one['id']}" for one in late]
-    if not verdict.facts["refused by A as read-only"]:
-        verdict.violations.append("A refused nothing as read-only")
+    result.violations += [f"taken by A although read-only: {line['id']}" for line in late]
+    if not result.facts["refused by A as read-only"]:
+        result.violations.append("A refused nothing as read-only")
 
 
-def _check_epochs(verdict: PartitionVerdict, surviving: list[Event]) -> None:
+def _check_epochs(result: PartitionResult, surviving: list[Event]) -> None:
     """Epochs only grow."""
-    epochs = [one.fence for one in surviving if one.kind == "leader-elected"]
-    verdict.facts["leaders elected"] = len(epochs)
+    epochs = [event.fence for event in surviving if event.kind == "leader-elected"]
+    result.facts["leaders elected"] = len(epochs)
     if epochs != sorted(set(epochs)):
-        verdict.violations.append(f"epochs do not grow: {epochs}")
+        result.violations.append(f"epochs do not grow: {epochs}")
 
 
 def _is_replicated(line: dict[str, Any]) -> bool:
@@ -232,9 +238,9 @@ def _is_replicated(line: dict[str, Any]) -> bool:
 
 
 def _when(ms: int, times: PartitionTimes) -> str:
-    for name, at in (("split", times.split), ("heal", times.healed)):
-        if ms < at:
-            return f"{(at - ms) / 1000:.1f} s before the {name}"
+    for name, began_ms in (("split", times.split), ("heal", times.healed)):
+        if ms < began_ms:
+            return f"{(began_ms - ms) / 1000:.1f} s before the {name}"
     return f"{(ms - times.healed) / 1000:.1f} s after the heal"
 
 

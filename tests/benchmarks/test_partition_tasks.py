@@ -1,4 +1,4 @@
-"""The verdict on a partition finds broken guarantees, and excuses only what is allowed."""
+"""The check of a partition finds broken guarantees, and excuses only what is allowed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.drills.partition_verdict import PartitionTimes, PartitionVerdict, judge
+from chaos.drills.partition_tasks import PartitionResult, PartitionTimes, check_tasks
 from coordq.work.tasks.events.model import Event
 
 SPLIT, READ_ONLY, HEALED = 10_000, 13_000, 20_000
@@ -47,11 +47,11 @@ class Case:
         line: dict[str, object] = {"side": side, "id": task, "ms": ms, "durability": durability}
         self._lines.append({**line, "refused": refused} if refused else line)
 
-    def judge(self) -> PartitionVerdict:
-        """Returns the verdict."""
+    def check_tasks(self) -> PartitionResult:
+        """Returns the result."""
         text = "".join(json.dumps(line) + "\n" for line in self._lines)
         (self._folder / "producer-x.jsonl").write_text(text)
-        return judge(self._folder, TIMES, self.events, [])
+        return check_tasks(self._folder, TIMES, self.events, [])
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def case(tmp_path: Path) -> Case:
 
 def test_a_correct_history_has_no_violations(case: Case) -> None:
     """Otherwise the other tests would prove nothing."""
-    assert case.judge().violations == []
+    assert case.check_tasks().violations == []
 
 
 def test_tasks_taken_by_the_minority_alone_may_be_lost(case: Case) -> None:
@@ -74,10 +74,10 @@ def test_tasks_taken_by_the_minority_alone_may_be_lost(case: Case) -> None:
     case.add_line("a", "gone", SPLIT + 500)
     case.events.append(event(21_000, "gone", "stale-outcome"))
 
-    verdict = case.judge()
+    result = case.check_tasks()
 
-    assert verdict.violations == []
-    assert verdict.facts["acknowledged by A during the split, and lost (the limit)"] == 1
+    assert result.violations == []
+    assert result.facts["acknowledged by A during the split, and lost (the limit)"] == 1
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_other_acknowledged_tasks_may_not_be_lost(
     """The task was acknowledged, and no event names it."""
     case.add_line(side, "gone", ms, durability=durability)
 
-    assert [one.partition(":")[0] for one in case.judge().violations] == ["lost"]
+    assert [one.partition(":")[0] for one in case.check_tasks().violations] == ["lost"]
 
 
 def test_every_known_task_must_end(case: Case) -> None:
@@ -102,14 +102,14 @@ def test_every_known_task_must_end(case: Case) -> None:
     case.add_line("b", "stuck", 15_000)
     case.events += task_events("stuck", 15_000)[:2]
 
-    assert "never done: stuck" in case.judge().violations[0]
+    assert "never done: stuck" in case.check_tasks().violations[0]
 
 
 def test_a_second_commit_is_found(case: Case) -> None:
     """Whoever committed it."""
     case.events.append(event(6_000, "whole-a", "succeeded"))
 
-    assert case.judge().violations == ["committed 2 times: whole-a"]
+    assert case.check_tasks().violations == ["committed 2 times: whole-a"]
 
 
 def test_a_commit_by_a_stale_fence_is_found(case: Case) -> None:
@@ -120,18 +120,18 @@ def test_a_commit_by_a_stale_fence_is_found(case: Case) -> None:
         event(16_000, "late", "succeeded", 5),
     ]
 
-    assert case.judge().violations == ["a stale fence committed: late"]
+    assert case.check_tasks().violations == ["a stale fence committed: late"]
 
 
 def test_a_minority_that_goes_on_taking_tasks_is_found(case: Case) -> None:
     """A had said that it was read-only."""
     case.add_line("a", "whole-a", READ_ONLY + 1_000)
 
-    assert case.judge().violations == ["taken by A although read-only: whole-a"]
+    assert case.check_tasks().violations == ["taken by A although read-only: whole-a"]
 
 
 def test_epochs_that_do_not_grow_are_found(case: Case) -> None:
     """Otherwise two leaders could not be distinguished."""
     case.events.append(event(12_000, "s-c", "leader-elected", 2))
 
-    assert case.judge().violations == ["epochs do not grow: [1, 2, 2]"]
+    assert case.check_tasks().violations == ["epochs do not grow: [1, 2, 2]"]
