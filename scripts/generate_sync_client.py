@@ -82,10 +82,10 @@ def to_sync(text: str, modules: dict[str, str]) -> str:
         if all(f"{source}.{alias.name}" not in modules for alias in statement.names):
             return match[0]
         lines = []
-        for one in statement.names:
-            whole = f"{source}.{one.name}"
+        for imported in statement.names:
+            whole = f"{source}.{imported.name}"
             package, _, name = modules.get(whole, whole).rpartition(".")
-            alias = one.asname or one.name
+            alias = imported.asname or imported.name
             lines.append(f"from {package} import {name}" + f" as {alias}" * (alias != name))
         return "\n".join(indent + line for line in lines)
 

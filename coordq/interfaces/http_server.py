@@ -162,7 +162,7 @@ async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
 def error_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None
 ) -> JSONResponse:
-    """A JSON-RPC error, which the clients of both protocols can show."""
+    """Returns a JSON-RPC error, which the clients of both protocols can show."""
     error = {"code": -32000, "message": f"{code}: {message}"}
     return JSONResponse({"jsonrpc": "2.0", "id": None, "error": error}, status, headers)
 

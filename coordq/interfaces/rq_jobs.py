@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def is_job(task: Task) -> bool:
-    """Whether a task runs one of RQ's jobs."""
+    """Returns whether a task runs one of RQ's jobs."""
     return bool(job_id_of(task))
 
 
@@ -33,7 +33,7 @@ def list_tasks(client: Client, **options: Any) -> TaskPage:
 
 
 def name_jobs(client: Client, tasks: list[Task]) -> list[Task]:
-    """The tasks, with those of RQ's jobs under the id and the name of the job."""
+    """Returns the tasks, with those of RQ's jobs under the id and the name of the job."""
     if client.engine.address.kind == "cluster":
         return tasks
     return listing.name_jobs(client.engine, tasks)

@@ -16,7 +16,7 @@ _KIBI: Final = 1024
 
 
 def format_size(amount: float) -> str:
-    """An amount of memory in bytes: 512 B, 1.5 MiB."""
+    """Returns an amount of memory in bytes: 512 B, 1.5 MiB."""
     for unit in _UNITS[:-1]:
         if amount < _KIBI:
             return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
@@ -25,19 +25,19 @@ def format_size(amount: float) -> str:
 
 
 def format_number(amount: float) -> str:
-    """A whole number with separated thousands: 12,000."""
+    """Returns a whole number with separated thousands: 12,000."""
     return f"{amount:,.0f}"
 
 
 def format_time(ms: int, *, with_ms: bool = False) -> str:
-    """A time in this machine's time zone: 2026-01-31 12:00:01+01:00; "-" for 0."""
+    """Returns a time in this machine's time zone: 2026-01-31 12:00:01+01:00; "-" for 0."""
     if not ms:
         return "-"
     return _local(ms).isoformat(" ", "milliseconds" if with_ms else "seconds")
 
 
 def format_time_of_day(ms: int) -> str:
-    """A time of today: 12:00:01.250."""
+    """Returns a time of today: 12:00:01.250."""
     return _local(ms).strftime("%H:%M:%S.%f")[:-3]
 
 
@@ -46,7 +46,7 @@ def _local(ms: int) -> datetime:
 
 
 def format_age(since_ms: int, now: int | None = None) -> str:
-    """How long ago a time was: 5m12s; "-" for 0."""
+    """Returns how long ago a time was: 5m12s; "-" for 0."""
     if not since_ms:
         return "-"
     return format_duration(max(0, (redis_now_ms() if now is None else now) - since_ms))
@@ -58,7 +58,7 @@ def one_line(text: str) -> str:
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
-    """A value, or objects with a `to_json`, as a JSON document that is safe to print."""
+    """Returns a value, or objects with a `to_json`, as a JSON document that is safe to print."""
     separators = None if indent else (",", ":")
     text = json.dumps(
         plain(value), ensure_ascii=False, indent=indent, separators=separators, default=str
@@ -67,5 +67,5 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
 
 
 def value_text(value: Any) -> str:
-    """A result or argument: text as it is, everything else as indented JSON."""
+    """Returns a result or argument: text as it is, everything else as indented JSON."""
     return printable(value, keep="\n\t") if isinstance(value, str) else json_text(value, indent=2)

@@ -91,7 +91,7 @@ class ProcessGroup:
     def start(
         self, name: str, command: Sequence[str], *, prefix: Sequence[str] = ()
     ) -> BenchmarkProcess:
-        """Starts a program. prefix: words before the command, such as `ip netns exec a`."""
+        """Starts a program. `prefix` goes before the command, such as `ip netns exec a`."""
         log = self.folder / f"{name}.log"
         words = [*prefix, *command]
         words[0] = shutil.which(words[0]) or words[0]

@@ -112,7 +112,7 @@ def run(
 ) -> bool:
     """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
 
-    against: the Python of another checkout, with which `startup` compares this one.
+    `against` is the Python of another checkout, with which `startup` compares this one.
     """
     by_name = STEPS | {"startup": lambda server: startup.startup(server, against)}
     runs: dict[str, list[float]] = {}

@@ -99,8 +99,9 @@ class BenchmarkSentinelSetup:
         ]
         for replica in self.replicas:
             wait_until(
-                lambda server=replica: "link_status:up" in server.info(), "a replica follows"
-            )  # type: ignore[misc]
+                lambda server=replica: "link_status:up" in server.info(),  # type: ignore[misc]
+                "a replica follows",
+            )
         self.sentinels = [
             SentinelNode(processes, f"sentinel-{number}", place, next(ports), self._watch(place))
             for number, place in enumerate(watchers, start=1)

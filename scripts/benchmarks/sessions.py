@@ -47,7 +47,7 @@ def speaker(number: int) -> Agent:
 
 
 async def _measure(url: str, amount: int, agents: int, turns: int) -> tuple[float, float]:
-    """Returns turns a second, and the p99 of a turn in milliseconds. turns: of each session."""
+    """Runs sessions of `turns` turns. Returns turns a second, and the p99 of a turn in ms."""
     async with await connect_async(url) as client, asyncio.timeout(600):
         talks = [
             await client.sessions.open(participants=NAMES[:agents], agent=NAMES[0], max_turns=turns)

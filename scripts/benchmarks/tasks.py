@@ -155,7 +155,7 @@ class IdleCost(NamedTuple):
 
 
 def measure_idle(server: BenchmarkServer, client: Client, pid: int) -> IdleCost:
-    """Measures the only worker, once it is idle. pid: its parent's."""
+    """Measures the only worker, once it is idle. `pid` is that of its parent process."""
     child = int(client.workers.list()[0].info["children"][0]["pid"])
     time.sleep(1)
     before = server.snapshot()

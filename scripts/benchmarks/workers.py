@@ -60,7 +60,7 @@ def worker(
     agents: Path = _TARGET,
     variables: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a worker with so many children. agents: its agents' file. variables: its environment."""
+    """Runs a worker for the file `agents`, with `variables` in its environment."""
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "coordq", "worker", str(agents), "--url", url),

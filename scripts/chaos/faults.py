@@ -147,7 +147,8 @@ def _drain(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     process = _process(system, fault)
     if not process.is_running or process.popen is None:
         return f"{process.name}, which had ended", _do_nothing
-    process.is_down, since = True, clock.monotonic()
+    process.is_down = True
+    since = clock.monotonic()
     process.popen.terminate()
 
     def start() -> bool:

@@ -58,8 +58,10 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
         with _interruptible(), SystemUnderTest(settings, folder) as system:
             runner = _ScheduleRunner(system, schedule, say)
             runner.run()
-            final_state, live_pids = read_final_state(system.client.engine), system.worker_pids()
-            dropped_replies, exits = system.dropped_replies(), system.unexpected_exits()
+            final_state = read_final_state(system.client.engine)
+            live_pids = system.worker_pids()
+            dropped_replies = system.dropped_replies()
+            exits = system.unexpected_exits()
             system.shut_down()
     except KeyboardInterrupt:
         if settings.folder is None and not settings.keep:

@@ -84,12 +84,12 @@ class _Endpoints:
         self._dispatch = route.endpoint
 
     async def index(self, request: Request) -> Response:
-        """The URL of each agent, by its name."""
+        """Returns the URL of each agent, by its name."""
         _require_caller(request)
         return JSONResponse({name: _url(request, name) for name in await self._names()})
 
     async def card(self, request: Request) -> Response:
-        """The card of an agent. At the root, that of the only agent."""
+        """Returns the card of an agent. At the root, that of the only agent."""
         needs_token = _require_caller(request) is not LOCAL_CALLER
         name = request.path_params.get("agent")
         if name is None:

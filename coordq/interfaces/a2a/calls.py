@@ -37,7 +37,7 @@ class ListedTask(NamedTuple):
 
 
 def owner_of(agent: str, caller: str, shards: int) -> Owner:
-    """The owner of a caller's tasks at an agent."""
+    """Returns the owner of a caller's tasks at an agent."""
     return Owner(agent, caller, int(digest(agent, caller), 16) % shards)
 
 

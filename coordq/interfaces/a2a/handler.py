@@ -258,7 +258,7 @@ class AgentRequestHandler(RequestHandler):
                 return
 
     async def _find(self, owner: Owner, params: a2a.ListTasksRequest) -> list[ListedTask]:
-        """All tasks of an owner that pass the filters, the most recently changed first."""
+        """Returns all tasks of an owner that pass the filters, the most recently changed first."""
         tasks: dict[str, ListedTask] = {}
         cursor = None
         while cursor != b"0":
@@ -274,7 +274,7 @@ class AgentRequestHandler(RequestHandler):
 
 
 def no_such_agent(name: str) -> str:
-    """The error message for an agent that is not registered, or not served."""
+    """Returns the error message for an agent that is not registered, or not served."""
     return f"There is no agent at /agents/{name:.100}. The server's root URL lists its agents."
 
 

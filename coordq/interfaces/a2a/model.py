@@ -38,7 +38,7 @@ _STATES: Final = {
 
 
 def skills_of(agent: AgentView) -> list[str]:
-    """The agent's tasks. An external agent that names none claims tasks of any name."""
+    """Returns the agent's tasks. An external agent that names none claims tasks of any name."""
     names = sorted(agent.tasks)
     if not names and agent.state == EXTERNAL:
         names = [agent.name]
@@ -46,7 +46,7 @@ def skills_of(agent: AgentView) -> list[str]:
 
 
 def make_card(agent: AgentView, url: str, *, needs_token: bool) -> a2a.AgentCard:
-    """The card of an agent. It leaves out the persona, which is a prompt."""
+    """Returns the card of an agent. It leaves out the persona, which is a prompt."""
     card = a2a.AgentCard(
         name=agent.name,
         description=agent.interests or agent.role or f"The agent {agent.name}.",
@@ -88,7 +88,7 @@ def choose_skill(agent: AgentView, request: a2a.SendMessageRequest) -> str:
 
 
 def read_arguments(message: a2a.Message) -> dict[str, Any]:
-    """The fields of the data parts, and the text parts as `text`."""
+    """Returns the fields of the data parts, and the text parts as `text`."""
     texts = [part.text for part in message.parts if part.HasField("text")]
     arguments: dict[str, Any] = {"text": "\n".join(texts)} if texts else {}
     for part in message.parts:
@@ -118,7 +118,10 @@ def _read_data(part: a2a.Part) -> dict[str, Any]:
 
 
 def _as_data(value: Any, depth: int = 0) -> Any:
-    """A JSON value with whole numbers as `int`. Raises ValueError if no data part can hold it."""
+    """Returns a JSON value with whole numbers as `int`.
+
+    Raises ValueError if no data part can hold it.
+    """
     if isinstance(value, dict | list) and depth == DATA_DEPTH_MAX:
         raise ValueError("too deep")
     if isinstance(value, dict):
@@ -141,7 +144,7 @@ def _part(value: Any) -> a2a.Part:
 
 
 def state_of(state: TaskState, version: int, wait: Mapping[str, Any]) -> a2a.TaskState:
-    """The A2A state of a task. `wait` is what it waits for, if it is suspended."""
+    """Returns the A2A state of a task. `wait` is what it waits for, if it is suspended."""
     if wait.get("kind") == "approval" or wait.get("name") == INPUT_SIGNAL:
         return a2a.TaskState.TASK_STATE_INPUT_REQUIRED
     if version == 1:  # unchanged since it was enqueued
@@ -163,7 +166,7 @@ def _status_text(task: Task, wait: Mapping[str, Any]) -> str:
 
 
 def to_a2a(task: Task, wait: Mapping[str, Any]) -> a2a.Task:
-    """A task as its caller sees it, without tracebacks and names of workers."""
+    """Returns a task as its caller sees it, without tracebacks and names of workers."""
     headers = task.spec.headers
     ids: dict[str, Any] = {"task_id": task.id, "context_id": headers.get(CONTEXT_ID, task.id)}
     shown = a2a.Task(id=task.id, context_id=ids["context_id"], metadata={"skill": task.name})

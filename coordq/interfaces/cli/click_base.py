@@ -176,7 +176,7 @@ class LazyGroup(CLIGroup):
         self.specs = {name: spec for specs in sections.values() for name, spec in specs.items()}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The names in the order of the help."""
+        """Returns the names in the order of the help."""
         return list(self.specs)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:

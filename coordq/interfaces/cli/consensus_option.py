@@ -38,7 +38,7 @@ def consensus_url(cli: GlobalOptions) -> str | None:
 
 
 def timeout_option(seconds: int) -> Callable[[Function], Function]:
-    """The option --timeout with this default."""
+    """Returns the option --timeout with this default."""
     text = "How long to wait for the store."
     return option("--timeout", text, type=DURATION, default=f"{seconds}s")
 

@@ -18,7 +18,10 @@ INTERRUPTED = 130
 
 
 def wants_json(args: Sequence[str]) -> bool:
-    """Whether errors are printed as JSON. Works for arguments that cannot be parsed, too."""
+    """Returns whether errors are printed as JSON.
+
+    Works for arguments that cannot be parsed, too.
+    """
     options = args[: args.index("--")] if "--" in args else args
     setting = (settings.get("JSON") or "").lower()
     return "--json" in options or setting in {"1", "true", "yes", "on", "t", "y"}

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def http_options(default_port: int) -> Callable[[Function], Function]:
-    """The options `host`, `port`, `token_file` and `allow_host`."""
+    """Returns the options `host`, `port`, `token_file` and `allow_host`."""
     ports = click.IntRange(0, 65535)
     return option_group(
         option(
@@ -38,7 +38,7 @@ def http_options(default_port: int) -> Callable[[Function], Function]:
 
 
 def access_rules(token_file: Path | None, allow_host: tuple[str, ...]) -> AccessRules:
-    """The rules that the options and COORDQ_TOKEN give."""
+    """Returns the rules that the options and COORDQ_TOKEN give."""
     from coordq.interfaces.http_server import MIN_TOKEN_LENGTH, AccessRules, Caller, read_tokens
 
     tokens = read_tokens(token_file) if token_file else {}

@@ -35,7 +35,7 @@ class ParsedType(Type):
 
 
 def _duration(text: str) -> float:
-    """A duration such as 5m, in seconds."""
+    """Returns a duration such as 5m, in seconds."""
     seconds = parse_duration(text)
     if seconds is None:
         raise click.BadParameter(f"{text!r} is not a duration: use 90, 90s, 5m, 2h or 1d.")
@@ -48,7 +48,7 @@ def _durations(text: str) -> tuple[float, ...]:
 
 
 def _size(text: str) -> int:
-    """An amount of memory such as 64MB, in bytes."""
+    """Returns an amount of memory such as 64MB, in bytes."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise click.BadParameter(f"{text!r} is not a size: use 1000000, 512KB, 64MB or 1GB.")
@@ -76,13 +76,16 @@ def _time(text: str, *, has_zone_option: bool = False) -> datetime | float:
 
 
 def _past_time(text: str) -> datetime | float | timedelta:
-    """A time, or a duration that says how long ago. Large numbers are seconds since 1970."""
+    """Returns a time, or a duration that says how long ago.
+
+    Large numbers are seconds since 1970.
+    """
     ago_s = parse_duration(text)
     return timedelta(seconds=ago_s) if ago_s is not None and ago_s < 10**9 else _time(text)
 
 
 def _pair(text: str) -> tuple[str, str]:
-    """The name and the value in `name=value`."""
+    """Returns the name and the value in `name=value`."""
     name, equals, value = text.partition("=")
     if not (name and equals):
         raise click.BadParameter(f"{text!r} is not of the form name=value.")

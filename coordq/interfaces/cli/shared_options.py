@@ -69,7 +69,7 @@ process_options = option_group(
 
 
 def limit_option(maximum: int | None = AT_ONCE_MAX) -> Callable[[Function], Function]:
-    """The option --limit of a command that lists something."""
+    """Returns the option --limit of a command that lists something."""
     return option(
         "--limit", "How many to list at most.", type=click.IntRange(1, maximum), default=100
     )
@@ -107,7 +107,7 @@ def confirm_count(
 
 
 def user_name(default: str = "operator") -> str:
-    """The name of the user, for events and histories; `default` if the system has none."""
+    """Returns the name of the user, for events and histories; `default` if the system has none."""
     try:
         return getpass.getuser()
     except (KeyError, OSError, ImportError):  # as in many containers
@@ -115,7 +115,7 @@ def user_name(default: str = "operator") -> str:
 
 
 def worker_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
-    """The given targets of a worker, the Django project or ./workers. Raises UsageError."""
+    """Returns the given targets of a worker, the Django project or ./workers. Raises UsageError."""
     if targets:
         return targets
     if settings.django_settings_module():
@@ -145,7 +145,10 @@ def print_changed(cli: GlobalOptions, verb: str, changed: int, ids: tuple[str, .
 
 
 def read_input(file: str, **facts: Any) -> str:
-    """The text of a file; - is stdin. Raises InvalidInput with `facts`, which include its code."""
+    """Returns the text of a file; - is stdin.
+
+    Raises InvalidInput with `facts`, which include its code.
+    """
     try:
         return read_text(sys.stdin.buffer if file == "-" else Path(file))
     except ValueError as error:

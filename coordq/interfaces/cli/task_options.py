@@ -99,7 +99,7 @@ _QUORUM: Final = {
 
 
 def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
-    """The keyword arguments of `client.tasks.enqueue` for the options of a command."""
+    """Returns the keyword arguments of `client.tasks.enqueue` for the options of a command."""
     options = given_options(
         chosen, capability="capabilities", limit="limits", header="headers", after="depends_on"
     )
@@ -130,7 +130,7 @@ _TYPES: Final = {"at": TIME} | dict.fromkeys(
 
 
 def from_file(written: dict[str, Any]) -> dict[str, Any]:
-    """The options in one line of a file, with durations and times parsed.
+    """Returns the options in one line of a file, with durations and times parsed.
 
     Raises click.BadParameter for invalid ones. The client checks everything else.
     """

@@ -24,7 +24,7 @@ SECURITY_HEADERS: Final = {
 
 
 def is_from_own_page(request: Request) -> bool:
-    """Whether a request was sent by a page of the dashboard, which prevents CSRF.
+    """Returns whether a request was sent by a page of the dashboard, which prevents CSRF.
 
     A form of another site cannot set htmx's header. Its scripts can if the application allows that
     by CORS, so the browser is also asked where the request comes from: by `Sec-Fetch-Site`, or

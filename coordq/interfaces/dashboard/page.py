@@ -67,7 +67,7 @@ class Visit:
         return escape(quote(self.prefix + (path or self.path)) + (f"?{text}" if text else ""))
 
     def matches(self, *texts: object) -> bool:
-        """Whether the texts contain the search parameter `q`, ignoring case."""
+        """Returns whether the texts contain the search parameter `q`, ignoring case."""
         return self.params["q"].strip().casefold() in " ".join(map(str, texts)).casefold()
 
     def shared(self, read: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:

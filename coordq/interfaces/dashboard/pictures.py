@@ -38,25 +38,26 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
     if len(topology.members) > AGENTS_MAX:
         return None
     names = [name for group in topology.groups for name in group] or topology.members
-    nodes = tuple(RenderNode(one, one, one, state=states.get(one, "unknown")) for one in names)
+    nodes = tuple(RenderNode(name, name, name, state=states.get(name, "unknown")) for name in names)
     if topology.kind in {"star", "tree"}:
         lines = tuple(RenderEdge(above, below) for below, above in topology.reporting_lines())
         return _layers(Graph(topology.kind, nodes, lines))
     width = max(map(_width, nodes), default=0)
-    turn = math.tau / max(1, len(nodes))
-    down = max(110, 14 * len(nodes))
-    across = max(1.6 * down, (width + MARGIN) / math.sin(min(turn, 1)))
+    # The boxes lie on an ellipse, which is wide enough for neighbours at its top not to overlap.
+    angle = math.tau / max(1, len(nodes))
+    radius_y = max(110, 14 * len(nodes))
+    radius_x = max(1.6 * radius_y, (width + MARGIN) / math.sin(min(angle, 1)))
     places = {
         node.id: Position(
-            round(MARGIN + width / 2 + across * (1 + math.sin(at * turn))),
-            round(2 * MARGIN + down * (1 - math.cos(at * turn))),
+            round(MARGIN + width / 2 + radius_x * (1 + math.sin(index * angle))),
+            round(2 * MARGIN + radius_y * (1 - math.cos(index * angle))),
             width,
         )
-        for at, node in enumerate(nodes)
+        for index, node in enumerate(nodes)
     }
-    ends = ((places[one], places[other]) for one, other in topology.all_links())
+    ends = ((places[source], places[target]) for source, target in topology.all_links())
     return {
-        "width": round(2 * (MARGIN + across) + width),
+        "width": round(2 * (MARGIN + radius_x) + width),
         "height": max((place.y for place in places.values()), default=0) + 2 * MARGIN,
         "boxes": [(node, _title(node), places[node.id]) for node in nodes],
         "lines": [("arrow" if topology.one_way else "", _straight(*pair)) for pair in ends],

@@ -51,7 +51,7 @@ def _moment(ms: int) -> str:
 
 
 def _ago(ms: int | None) -> Markup:
-    """A moment as "5m12s ago" or "in 3s", with the date as its tooltip."""
+    """Returns a moment as "5m12s ago" or "in 3s", with the date as its tooltip."""
     if not ms:
         return Markup("&ndash;")
     past_ms = redis_now_ms() - ms

@@ -153,7 +153,10 @@ def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) 
 
 
 def _new_statuses_of_started_items(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
-    """The new statuses of items that have a run. Raises Conflict if such a run has not ended."""
+    """Returns the new statuses of items that have a run.
+
+    Raises Conflict if such a run has not ended.
+    """
     statuses = {}
     for name, fields in items.items():
         item = plan.get(name)

@@ -203,7 +203,7 @@ def _error(code: str, message: str) -> types.CallToolResult:
 
 
 def _result(answer: Answer, *, is_error: bool = False) -> types.CallToolResult:
-    """The answer as structured content, and as text for the clients that only read that."""
+    """Returns the answer as structured content, and as text for the clients that only read that."""
     text = json.dumps(plain(answer), ensure_ascii=False, separators=(",", ":"))
     text = text.encode(errors="replace").decode()  # half a surrogate pair would stop the transport
     value = read_json(text)

@@ -68,7 +68,9 @@ class CallMeter(socketserver.ThreadingTCPServer):
         self.calls: list[CallCost] = []
         self.operation: Callable[[], str] = str
         """Says what causes the calls at the moment."""
-        self._server, self._counting, self._turn = server, counting, threading.Lock()
+        self._server = server
+        self._counting = counting
+        self._turn = threading.Lock()
         self._scripts: dict[bytes, tuple[str, bytes]] = {}
         for name in scripts.names():
             self.load(name, scripts.load(name).source)

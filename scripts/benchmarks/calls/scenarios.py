@@ -76,7 +76,10 @@ class ScenarioRun:
         return range(16 if self.large else self.sizes.batch)
 
     def value(self, most: int = VALUE_BYTES) -> str:
-        """A new value, as Lua copies equal strings only once. most: its size if it is large."""
+        """Returns a new value, of `most` bytes if values are large.
+
+        Each one differs, since Lua copies equal strings only once.
+        """
         return coordq.new_id().ljust(most if self.large else 100, "x")
 
     def items(self, task: str = "echo") -> list[Any]:

@@ -56,7 +56,8 @@ class RQFleet:
     """Workers of one kind, with `processes` processes that run jobs."""
 
     def __init__(self, group: ProcessGroup, url: str, kind: str, processes: int) -> None:
-        self._group, self._numbers = group, count()
+        self._group = group
+        self._numbers = count()
         python = [sys.executable, "-m"]
         self._command = {
             RQ: [*python, "rq.cli", "worker"],

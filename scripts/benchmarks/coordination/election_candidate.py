@@ -29,7 +29,7 @@ def redirect_ports(ports: dict[str, int]) -> None:
 
 
 def campaign(url: str, lease_s: float, ports: dict[str, int], *, ignores_lease: bool) -> None:
-    """Leads whenever it can. ignores_lease: a planted bug, which never stops leading."""
+    """Leads whenever it can. `ignores_lease` plants a bug: it never stops leading."""
     redirect_ports(ports)
     with coordq.connect_consensus(url, timeout=60) as store:
         store.get("connected")

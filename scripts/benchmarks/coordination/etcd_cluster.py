@@ -58,7 +58,9 @@ class EtcdCluster:
         """Of each member: the advertised client and peer port first, those it listens on last."""
         self._commands: dict[int, list[str]] = {}
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
-        self._proxied, self._tls, self._closed = proxied, tls, threading.Event()
+        self._proxied = proxied
+        self._tls = tls
+        self._closed = threading.Event()
         self._command = [
             binary,
             *(f"--election-timeout={election_ms}", f"--heartbeat-interval={election_ms // 10}"),

@@ -68,7 +68,7 @@ class VoterProxy:
     def lose_replies(self, match: bytes = b"", *, times: int = 1, then_any: bool = False) -> None:
         """Breaks the link instead of passing on the reply, for the next requests with `match`.
 
-        then_any: only the first request needs to match.
+        With `then_any`, only the first request needs to match.
         """
         with self._changed:
             self._lose_match = match

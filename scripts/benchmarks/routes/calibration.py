@@ -82,10 +82,10 @@ def similarity_for(
     guards: Iterable[str] = similarity_guards.ALL,
     false_rate: float = FALSE_RATE,
 ) -> Calibration:
-    """How similar two texts must be to share a route, see `RouteCacheOptions.similarity`.
+    """Returns how similar two texts must be to share a route (`RouteCacheOptions.similarity`).
 
-    pairs: two texts, and whether they belong to the same route. Pairs that a guard separates are
-    never accepted. Raises InvalidOption.
+    Each of `pairs` has two texts, and whether they belong to the same route. Pairs that a guard
+    separates are never accepted. Raises InvalidOption.
     """
     target = _check_rate(false_rate)
     names = similarity_guards.check_guards(guards)
@@ -99,8 +99,8 @@ def similarity_for(
     places = {text: place for place, text in enumerate(texts)}
     signatures = [similarity_guards.signature(text, names) for text in texts]
     scored: list[Scored] = []
-    for one, other, same in labelled:
-        first = places[one]
+    for left, other, same in labelled:
+        first = places[left]
         second = places[other]
         score = float(similarities[first][second])
         if score >= _SIMILARITY_MIN and not similarity_guards.differs(

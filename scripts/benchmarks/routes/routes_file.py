@@ -50,7 +50,7 @@ def read_routes(path: Path) -> RoutesFile:
 
 
 def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> RoutesFile:
-    """Validate the data of a file. also: other allowed keys."""
+    """Validate the data of a file. `also` names other allowed keys."""
     known = (*_KEYS, *also)
     for key in data:
         if key not in known:

@@ -118,7 +118,8 @@ def searches(
         for tier, start, size in (("hot", 0, hot), ("warm", hot, warm), ("cold", hot + warm, cold)):
             if not size:
                 continue
-            store = "" if tier != "cold" else " in Postgres" if postgres else " in SQLite"
+            cold_store = " in Postgres" if postgres else " in SQLite"
+            store = cold_store if tier == "cold" else ""
             title = f"memory, {size:,} {tier}{store}"
             asked = [" ".join(_text(start + n % size).split()[:3]) for n in range(count)]
             with coordq.connect(url, namespace=client.engine.namespace) as reader:

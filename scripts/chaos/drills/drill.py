@@ -177,6 +177,6 @@ def main() -> int:
             with coordq.connect(f"embedded://{folder / 'redis'}") as client:
                 result, passed = drill(client, folder, lease_s)
         failed += not passed
-        verdict = "ok" if passed else "FAILED"
-        print(f"{number + 1}. {drill.__doc__} lease {lease_s:g} s: {result}: {verdict}")
+        status = "ok" if passed else "FAILED"
+        print(f"{number + 1}. {drill.__doc__} lease {lease_s:g} s: {result}: {status}")
     return 1 if failed else 0

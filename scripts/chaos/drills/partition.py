@@ -380,7 +380,7 @@ def _print_unfinished(fleet: SplitFleet, client: coordq.Client) -> None:
 
 
 def print_report(output: Output, history: PartitionHistory, events: dict[str, list[Event]]) -> None:
-    """Prints what each side did, and when. events: of each side's Redis."""
+    """Prints what each side did, and when. `events` has those of each side's Redis."""
     times = history.times
     seen = [*history.observations("split"), *history.observations("healed")]
     for side, role in (("a", "minority"), ("b", "majority")):

@@ -206,7 +206,10 @@ class ProxiedConnection:
         """Stops reading at the other end while this one cannot take more."""
         other = self._server if is_client else self._client
         if other is not None and not other.is_closing():
-            (other.pause_reading if paused else other.resume_reading)()
+            if paused:
+                other.pause_reading()
+            else:
+                other.resume_reading()
 
     def abort(self) -> None:
         """Breaks both connections."""

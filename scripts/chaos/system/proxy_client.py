@@ -25,7 +25,7 @@ class ProxyClient:
     def open(self, name: str, ports: list[int], *, engine: str = "single") -> list[int]:
         """Opens routes from one process to the servers on these ports; returns their own ports.
 
-        engine: with sentinel the replies of the first server name the others, with cluster all do.
+        With Sentinel, the replies of the first server name the others. In a Cluster, all do.
         """
         answer = self._execute(do="open", name=name, ports=ports, engine=engine)
         return [int(port) for port in answer["ports"]]

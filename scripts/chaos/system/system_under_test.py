@@ -196,7 +196,8 @@ class SystemUnderTest:
             roots = [keys.root(NAMESPACE, shard) for shard in range(settings.shards)]
             self.redis = ClusterSetup(folder, roots)
         else:
-            self.redis = (SentinelSetup if settings.engine == "sentinel" else SingleServer)(folder)
+            setup = SentinelSetup if settings.engine == "sentinel" else SingleServer
+            self.redis = setup(folder)
         self._stack.callback(self.redis.close)
         if any(fault.kind == "rotate-password" for fault in settings.schedule()):
             self.password = PasswordFile(folder / "password")

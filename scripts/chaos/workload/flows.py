@@ -55,7 +55,7 @@ class FlowProducer:
     """Starts the flows of one producer."""
 
     def __init__(self, plan_file: Path, journal: Journal, known: set[str]) -> None:
-        """known: the ids of flows that the journals call acknowledged."""
+        """`known` has the ids of flows that the journals call acknowledged."""
         self._plan_file = plan_file
         self._journal = journal
         self._pending = _read(plan_file)

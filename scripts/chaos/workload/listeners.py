@@ -172,7 +172,9 @@ def _end(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> 
     attempt = ctx.message.attempt
     fails = attempt <= body.get("failures", 0)
     # a run that was told to stop does not count, whatever it returns
-    outcome = "stopped" if ctx.cancelled else "failed" if fails else "done"
+    outcome = "failed" if fails else "done"
+    if ctx.cancelled:
+        outcome = "stopped"
     recorder.journal.write("delivery-ended", *_run(recorder, ctx, group), outcome, monotonic_ms())
     if fails:
         raise ValueError(f"delivery {attempt} of those that fail")

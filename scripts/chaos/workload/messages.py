@@ -98,7 +98,7 @@ class MessageProducer:
     """Sends the messages of one producer. Sessions of an earlier process are left as they are."""
 
     def __init__(self, seed: int, producer: int, journal: Journal, sent: int) -> None:
-        """sent: how many messages and turns were acknowledged to earlier processes."""
+        """`sent` is how many messages and turns were acknowledged to earlier processes."""
         self._seed = seed
         self._producer = producer
         self._journal = journal

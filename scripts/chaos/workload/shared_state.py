@@ -54,7 +54,8 @@ class SharedStateThread(threading.Thread):
 
     def __init__(self, options: ProducerOptions) -> None:
         super().__init__(daemon=True)
-        self._options, self._folder = options, Path(options.folder)
+        self._options = options
+        self._folder = Path(options.folder)
 
     def run(self) -> None:
         """An unexpected error ends the producer, which the rule `exit` reports."""

@@ -22,7 +22,7 @@ SKIPPED_FOLDERS: Final = frozenset(
 
 
 def audit_flow(files: Sequence[Path]) -> Flow:
-    """The flow that `coordq demo` runs. Its tasks are in workers/audit.py."""
+    """Returns the flow that `coordq demo` runs. Its tasks are in workers/audit.py."""
     flow = Flow("audit", description=f"{len(files):,} files, map and reduce", ttl=3600)
     summaries = [_summarize(flow, part) for part in chunks(files, FILES_PER_SUMMARY)]
     flow.join("audit_report", summaries, into="summaries", key="report")
@@ -49,7 +49,7 @@ def _analyze(flow: Flow, audit: Step, file: Path) -> Step:
 
 
 def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
-    """The Python files in `path`, by default those of Python's standard library.
+    """Returns the Python files in `path`, by default those of Python's standard library.
 
     Skips installed packages, caches and hidden folders. Raises InvalidOption if there are no files.
     """

@@ -177,7 +177,7 @@ class _DemoRun:
                 self.screen.say(f"killed the child process {pid} of the worker")
 
     def _totals(self, flow: FlowHandle) -> dict[str, Any] | None:
-        """The result of the last task of the flow; None if it failed."""
+        """Returns the result of the last task of the flow; None if it failed."""
         try:
             return dict(flow.result(timeout=START_S)["report"])
         except FlowFailed as error:
@@ -191,7 +191,7 @@ class _DemoRun:
             self.cursor = event.at
 
     def _dead_letters(self) -> list[str]:
-        """The error messages of the dead letters; each starts with the path of the file."""
+        """Returns the error messages of the dead letters; each starts with the path of the file."""
         errors = [
             self.client.tasks.get(task_id).error or {} for task_id in self.history.ended("failed")
         ]
@@ -227,7 +227,7 @@ class DemoWorker:
             )
 
     def children(self, client: Client) -> list[dict[str, Any]]:
-        """The info of the child processes that run tasks: pid, running and others."""
+        """Returns the info of the child processes that run tasks: pid, running and others."""
         for view in client.workers.list():
             if view.info.get("pid") == self._process.pid:
                 return [child for child in view.info["children"] if child["state"] == "serving"]

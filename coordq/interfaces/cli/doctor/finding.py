@@ -19,10 +19,10 @@ class DoctorFinding:
     """Values for programs, such as `held` and `expired` of the check `claims`."""
 
     def to_json(self) -> dict[str, Any]:
-        """The fields and facts as plain JSON."""
+        """Returns the fields and facts as plain JSON."""
         return {"check": self.check, "grade": self.grade, "message": self.message, **self.facts}
 
 
 def finding(check: str, grade: Grade, message: str, **facts: Any) -> DoctorFinding:
-    """A finding with its facts as keyword arguments."""
+    """Returns a finding with its facts as keyword arguments."""
     return DoctorFinding(check, grade, message, facts)

@@ -161,7 +161,7 @@ def agent_stats(cli: GlobalOptions) -> None:
 
 
 def _operator() -> str:
-    """The user's name if it is a valid name for an operator."""
+    """Returns the user's name if it is a valid name for an operator."""
     try:
         return check_name("operator", user_name())
     except InvalidInput:

@@ -98,7 +98,7 @@ def _check_topology(client: Client, pings: tuple[AgentPing, ...]) -> CheckResult
 
 
 def _answers(ping: AgentPing) -> bool:
-    """An agent outside of workers cannot be asked; its heartbeats count as its answer."""
+    """Returns an agent outside of workers cannot be asked; its heartbeats count as its answer."""
     return ping.ok or ping.state == "external"
 
 

@@ -68,7 +68,7 @@ def _settings(
     log_format: Format,
     log_level: str,
 ) -> FleetSettings:
-    """The settings of the fleet; options override the file."""
+    """Returns the settings of the fleet; options override the file."""
     from coordq.fleet.spawner.fleet_file_fields import check_short_name
     from coordq.fleet.spawner.launch_spec import FleetSettings
     from coordq.fleet.spawner.spawner import host_name

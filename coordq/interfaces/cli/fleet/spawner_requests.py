@@ -66,7 +66,7 @@ def send_fleet_command(
 
 
 def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, Any] | None:
-    """The next answer of the fleet; None when none has come within BLOCK_S."""
+    """Returns the next answer of the fleet; None when none has come within BLOCK_S."""
     block_s = BLOCK_S if deadline is None else min(BLOCK_S, max(0.01, deadline - monotonic()))
     reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
     if reply is None:
@@ -78,7 +78,7 @@ def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, 
 
 
 def _fleet_name(engine: Engine, fleet: str) -> str:
-    """The name of the fleet to control. Raises NotFound (fleet-not-found)."""
+    """Returns the name of the fleet to control. Raises NotFound (fleet-not-found)."""
     names = [str(facts["name"]) for facts in engine.run(list_spawners()) if facts.get("name")]
     if not names:
         raise NotFound(
@@ -114,5 +114,5 @@ def _fleet_ended(name: str) -> NotFound:
 
 
 def _error(answer: dict[str, Any]) -> CoordqError:
-    """The error that the fleet answered."""
+    """Returns the error that the fleet answered."""
     return errors.from_code(str(answer.get("code", CoordqError.code)), str(answer.get("message")))

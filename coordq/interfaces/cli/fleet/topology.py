@@ -46,7 +46,7 @@ topology_command = CLIGroup(
 def _parse(
     *, kind: str | None, members: tuple[str, ...], file: Path | None, **options: Any
 ) -> tuple[str | Topology, tuple[str, ...] | None, dict[str, Any]]:
-    """The arguments for `client.topology.set`.
+    """Returns the arguments for `client.topology.set`.
 
     Raises UsageError or InvalidInput (invalid-topology).
     """

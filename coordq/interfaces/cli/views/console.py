@@ -29,5 +29,5 @@ class EscapingConsole(Console):
 
 
 def styled(text: str = "", style: str = "") -> Text:
-    """A text of one line in a style; `+` joins several."""
+    """Returns a text of one line in a style; `+` joins several."""
     return Text.assemble((printable(text), style))

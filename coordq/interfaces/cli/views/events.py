@@ -73,7 +73,7 @@ STYLES: Final = {
 
 
 def sentence(event: Event) -> str:
-    """An event as a sentence about its subject."""
+    """Returns an event as a sentence about its subject."""
     describe = _SENTENCES.get(event.kind)
     return one_line(describe(event) if describe is not None else event.detail)
 

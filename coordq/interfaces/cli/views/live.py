@@ -51,7 +51,7 @@ class TerminalDashboard:
         self._last: tuple[float, int] | None = None
 
     def draw(self) -> RenderableType:
-        """The view as it is now."""
+        """Returns the view as it is now."""
         stats = stats_with_jobs(self._client)
         fleet = self._client.fleet.status()
         dead = (

@@ -50,7 +50,7 @@ def print_entry(entry: MemoryEntry) -> None:
 
 
 def stats_fields(stats: Mapping[str, Any]) -> Fields:
-    """The JSON form of the statistics as named values."""
+    """Returns the JSON form of the statistics as named values."""
     return [(name.replace("_", " "), _stats_value(value) or "-") for name, value in stats.items()]
 
 

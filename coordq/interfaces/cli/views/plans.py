@@ -70,19 +70,19 @@ def _field_text(field: str, value: Any) -> str:
 
 
 def item_fields(item: Mapping[str, Any]) -> Fields:
-    """The fields of an item that are not empty."""
+    """Returns the fields of an item that are not empty."""
     return [(name, _field_text(name, value)) for name, value in item.items() if value]
 
 
 def progress_lines(name: str, progress: PlanProgress) -> list[str]:
-    """A line for the plan, and lines for each of its milestones."""
+    """Returns a line for the plan, and lines for each of its milestones."""
     expected = f", expected {format_time(progress.expected_ms)}" if progress.expected_ms else ""
     share = f"{progress.done} of {progress.total} done, {100 * progress.fraction:.0f} %"
     return [f"plan {name}: {share}{expected}", *milestone_lines(progress.milestones)]
 
 
 def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:
-    """A line for each milestone, followed by its reasons."""
+    """Yields a line for each milestone, followed by its reasons."""
     for milestone in milestones:
         parts = (
             f"{milestone.done} of {len(milestone.needs)} done",
@@ -96,7 +96,7 @@ def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:
 
 
 def _side(kind: str, value: Any, by: str | None) -> str:
-    """The value that a conflict kept or lost, with its author."""
+    """Returns the value that a conflict kept or lost, with its author."""
     is_removed = value is None and kind in ("concurrent-write", "not-repeated")
     text = "removed" if is_removed else _text(value)
     return f"{text} ({by})" if by else text

@@ -38,7 +38,7 @@ class Bar:
     style: str = ""
 
     def text(self) -> str:
-        """The line without a terminal: `audit  57 %  4 of 7 have ended`."""
+        """Returns the line without a terminal: `audit  57 %  4 of 7 have ended`."""
         percent = "" if self.fraction is None else f"{100 * self.fraction:3.0f} %"
         parts = ("  " * self.depth + self.name, percent, self.note)
         return printable("  ".join(part for part in parts if part))
@@ -53,20 +53,27 @@ def flow_bars(progress: FlowProgress) -> list[Bar]:
     if len(progress.active_tasks) > ACTIVE_SHOWN:
         more = format_number(len(progress.active_tasks) - ACTIVE_SHOWN)
         bars.append(Bar(f"and {more} more", depth=1, style="dim"))
-    for one in progress.milestones:
-        by = f" by {format_time(one.by_ms)}" if one.by_ms else ""
-        blocked = f": {', '.join(one.blockers[:3])}" if one.status in ("late", "missed") else ""
+    for milestone in progress.milestones:
+        reached = f"{milestone.done} of {len(milestone.needs)}"
+        by = f" by {format_time(milestone.by_ms)}" if milestone.by_ms else ""
+        blocked = (
+            f": {', '.join(milestone.blockers[:3])}"
+            if milestone.status in ("late", "missed")
+            else ""
+        )
         bars.append(
             Bar(
-                f"milestone {one_line(one.name)}",
-                one.done / len(one.needs) if one.needs else 1.0,
-                f"{one.done} of {len(one.needs)}{by}, {one.status}{one_line(blocked)}",
+                f"milestone {one_line(milestone.name)}",
+                milestone.done / len(milestone.needs) if milestone.needs else 1.0,
+                f"{reached}{by}, {milestone.status}{one_line(blocked)}",
                 depth=1,
-                style=_STYLES.get(one.status, ""),
+                style=_STYLES.get(milestone.status, ""),
             )
         )
     if not flow.ended and (bottlenecks := progress.forecast.bottlenecks[:3]):
-        names = ", ".join(f"{one.name} ({format_duration(one.total_ms)})" for one in bottlenecks)
+        names = ", ".join(
+            f"{group.name} ({format_duration(group.total_ms)})" for group in bottlenecks
+        )
         bars.append(Bar("bottlenecks", None, names, depth=1, style="dim"))
     return bars
 
@@ -101,7 +108,7 @@ def _step_bar(one: ActiveTask) -> Bar:
 
 
 def task_bars(tasks: Iterable[Task]) -> list[Bar]:
-    """One line for each task."""
+    """Returns one line for each task."""
     bars = []
     for task in tasks:
         progress = read_progress(task.progress)
@@ -120,7 +127,7 @@ def task_bars(tasks: Iterable[Task]) -> list[Bar]:
 
 
 def draw(bars: Sequence[Bar], *, empty: str) -> RenderableType:
-    """The lines for a terminal; `empty` when there are none."""
+    """Returns the lines for a terminal; `empty` when there are none."""
     from rich.progress_bar import ProgressBar
     from rich.table import Table
 

@@ -20,7 +20,7 @@ NO_SUPERVISOR: Final = (
 
 
 def fleet_lines(status: FleetStatus) -> list[Cell]:
-    """The fleet in a few lines, the rates last."""
+    """Returns the fleet in a few lines, the rates last."""
     lines = [_leader_line(status)]
     if status.read_only is not None:
         reason = f": {status.read_only.reason}" if status.read_only.reason else ""
@@ -60,14 +60,14 @@ def _health_line(status: FleetStatus) -> Cell:
 
 
 def health_text(counts: Mapping[str, int]) -> str:
-    """How many workers are in which health, the worst first: `1 dead, 3 healthy`."""
+    """Returns how many workers are in which health, the worst first: `1 dead, 3 healthy`."""
     from coordq.fleet.supervisor.membership.status import WORST_FIRST
 
     return ", ".join(f"{counts[health]} {health}" for health in WORST_FIRST if health in counts)
 
 
 def rate_lines(rates: Mapping[str, Any]) -> list[str]:
-    """What the leader measured over the last minute; empty without a leader."""
+    """Returns what the leader measured over the last minute; empty without a leader."""
     if not rates:
         return []
     names = ("enqueued", "ended", "failed", "retried")
@@ -89,19 +89,19 @@ def _number(rates: Mapping[str, Any], name: str) -> float:
 
 
 def rate_text(per_second: float) -> str:
-    """A rate: `12/s`, `0.4/s`."""
+    """Returns a rate: `12/s`, `0.4/s`."""
     if per_second >= 10 or not per_second:  # noqa: PLR2004 - two digits
         return f"{format_number(per_second)}/s"
     return f"{per_second:.2g}/s"
 
 
 def percent_text(value: Any) -> str:
-    """A percentage; "-" when it is unknown."""
+    """Returns a percentage; "-" when it is unknown."""
     return f"{value:.1f} %" if isinstance(value, int | float) else "-"
 
 
 def duration_text(ms: Any) -> str:
-    """A duration; "-" when it is unknown."""
+    """Returns a duration; "-" when it is unknown."""
     return format_duration(ms) if isinstance(ms, int | float) else "-"
 
 

@@ -57,12 +57,12 @@ Fields = list[tuple[str, str | Cell]]
 
 
 def failure_count(amount: int) -> Cell:
-    """A number that is red unless it is 0."""
+    """Returns a number that is red unless it is 0."""
     return Cell(format_number(amount), "red" if amount else "")
 
 
 def on_terminal() -> bool:
-    """Whether stdout is a terminal."""
+    """Returns whether stdout is a terminal."""
     return sys.stdout.isatty()
 
 
@@ -137,7 +137,7 @@ def print_rich(renderable: RenderableType) -> None:
 
 
 def table(columns: Columns[T], items: Iterable[T]) -> Table:
-    """A table for rich. It has no borders, so that people can copy from it."""
+    """Returns a table for rich. It has no borders, so that people can copy from it."""
     from rich.cells import cell_len
 
     listed = [_cells(columns, item) for item in items]
@@ -204,7 +204,7 @@ def _cells(columns: Columns[T], item: T) -> list[str | Cell]:
 
 
 def _width(column: Column[T], lengths: Sequence[int]) -> int:
-    """The smallest width that a column needs, in characters."""
+    """Returns the smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
     short = (length if length <= column.short_max else TRUNCATED_WIDTH_MIN for length in lengths)
@@ -212,7 +212,7 @@ def _width(column: Column[T], lengths: Sequence[int]) -> int:
 
 
 def _cut_or_wrap(cell: str | Cell, width: int, *, truncate: bool) -> RenderableType:
-    """A cell that is at most `width` wide: cut, or on several lines."""
+    """Returns a cell that is at most `width` wide: cut, or on several lines."""
     from rich.cells import cell_len, chop_cells, set_cell_size
     from rich.console import Group
 

@@ -41,12 +41,12 @@ if TYPE_CHECKING:
 
 
 def state_cell(state: str) -> Cell:
-    """A state or kind of event in its colour."""
+    """Returns a state or kind of event in its colour."""
     return Cell(state, STYLES.get(state, ""))
 
 
 def _task_note(task: Task) -> str:
-    """The note of a task; for one of RQ's jobs, after its description."""
+    """Returns the note of a task; for one of RQ's jobs, after its description."""
     from coordq.interfaces.rq_jobs import is_job
 
     text = note(task.error, None if task.state.ended else task.worker)
@@ -68,14 +68,14 @@ TASK_COLUMNS: Final[Columns[Task]] = (
 
 
 def note(error: dict[str, Any] | None, worker: str | None) -> str:
-    """The error of a task, or else the worker that runs it."""
+    """Returns the error of a task, or else the worker that runs it."""
     if error:
         return error_line(error)
     return f"on {worker}" if worker else ""
 
 
 def error_line(error: dict[str, Any]) -> str:
-    """An error on one line: `timeout: TimeoutError: took too long`."""
+    """Returns an error on one line: `timeout: TimeoutError: took too long`."""
     reason = error.get("reason")
     kind = error.get("type")
     head = ": ".join(dict.fromkeys(str(word) for word in (reason, kind) if word))
@@ -252,7 +252,7 @@ HEALTH_STYLES: Final = {
 
 
 def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
-    """The table of workers. `notes` has the health and overhead that are known."""
+    """Returns the table of workers. `notes` has the health and overhead that are known."""
 
     def overhead(worker: WorkerView) -> str:
         _, text = notes.get(worker.name, ("-", "-"))
@@ -292,7 +292,7 @@ def _worker_state(worker: WorkerView) -> Cell:
 
 
 def _slots(info: dict[str, Any]) -> float:
-    """How many tasks a worker can run at once."""
+    """Returns how many tasks a worker can run at once."""
     known = _number(info.get("slots"))
     return known or _number(info.get("concurrency")) * max(1, _number(info.get("processes")))
 
@@ -306,7 +306,7 @@ def _list(value: Any) -> list[Any]:
 
 
 def _names(listed: Any) -> str:
-    """The names in a list of names, or of objects that have one."""
+    """Returns the names in a list of names, or of objects that have one."""
     names = (
         entry.get("name", "?") if isinstance(entry, dict) else entry for entry in _list(listed)
     )
@@ -314,7 +314,7 @@ def _names(listed: Any) -> str:
 
 
 def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:
-    """An event as time, kind, subject, name, queue and sentence."""
+    """Returns an event as time, kind, subject, name, queue and sentence."""
     time = format_time(event.ms, with_ms=True) if with_date else format_time_of_day(event.ms)
     return (time, event.kind, event.subject, event.name, event.queue, sentence(event))
 
@@ -326,7 +326,7 @@ AUDIT_COLUMNS: Final[Columns[AuditFinding]] = (
 
 
 def summary_line(stats: NamespaceStats) -> str:
-    """The whole namespace in one line."""
+    """Returns the whole namespace in one line."""
     ready = sum(queue.ready for queue in stats.queues)
     scheduled = sum(queue.scheduled for queue in stats.queues)
     others = "".join(

@@ -28,7 +28,7 @@ Line = tuple[str, str, str]
 
 
 def draw(topology: Topology) -> list[Line]:
-    """The lines of a drawing, from top to bottom."""
+    """Returns the lines of a drawing, from top to bottom."""
     match topology.kind:
         case "mesh":
             lines = _mesh(topology.members)
@@ -65,7 +65,7 @@ def _tree(topology: Topology) -> Iterator[Line]:
 
 
 def _mesh(members: Sequence[str]) -> Iterator[Line]:
-    """All agents, connected with each other."""
+    """Yields all agents, connected with each other."""
     for index, member in enumerate(members):
         if len(members) == 1:
             yield "─── ", member, ""
@@ -90,7 +90,7 @@ def _ring(members: Sequence[str]) -> Iterator[Line]:
 
 
 def _groups(groups: Iterable[Sequence[str]]) -> Iterator[Line]:
-    """The leads of the groups, each with its group below."""
+    """Yields the leads of the groups, each with its group below."""
     for index, group in enumerate(groups):
         yield "◆ ", group[0], "leads talk to each other" if index == 0 else ""
         for place, member in enumerate(group[1:], 2):

@@ -83,7 +83,10 @@ def dev_command(
 
 
 def _find_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
-    """The targets of the worker. Raises InvalidInput for missing ones, as a reload cannot help."""
+    """Returns the targets of the worker.
+
+    Raises InvalidInput for missing ones, as a reload cannot help.
+    """
     from coordq.work.worker.executor.loader import builtin_workers, source_files
 
     if not (targets or Path("workers").is_dir() or django_settings_module()):
@@ -112,7 +115,7 @@ def _worker_command(
 
 
 def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:
-    """The environment for processes that use the same Redis and namespace."""
+    """Returns the environment for processes that use the same Redis and namespace."""
     chosen = {"COORDQ_NAMESPACE": client.namespace, "PYTHONUNBUFFERED": "1"}
     if cli.url:
         chosen["COORDQ_URL"] = cli.url

@@ -99,7 +99,7 @@ def init_command(cli: GlobalOptions, *, folder: Path) -> None:
 
 
 def _files(folder: Path) -> dict[Path, str]:
-    """The text of each file of the project."""
+    """Returns the text of each file of the project."""
     from coordq.work.worker.executor.loader import builtin_workers
 
     workers = sorted(builtin_workers().glob("*.py"))

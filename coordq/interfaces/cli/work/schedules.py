@@ -180,7 +180,7 @@ def _next_run(view: ScheduleView, next_runs: list[datetime]) -> str:
 
 
 def _local_time(view: ScheduleView, ms: int | None) -> str:
-    """A time in the schedule's time zone; "" for None."""
+    """Returns a time in the schedule's time zone; "" for None."""
     return "" if ms is None else view.schedule.occurrence_time(ms).isoformat(" ", "seconds")
 
 

@@ -29,5 +29,5 @@ _MODULES: Final = (
 )
 
 PAGES: Final = [page for module in _MODULES for page in module.PAGES]
-ACTIONS: Final = {name: one for module in _MODULES for name, one in module.ACTIONS.items()}
+ACTIONS: Final = {name: action for module in _MODULES for name, action in module.ACTIONS.items()}
 NAVIGATION: Final = [module.PAGES[0] for module in _MODULES]

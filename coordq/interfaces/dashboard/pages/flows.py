@@ -16,8 +16,8 @@ from coordq.work.flows.status.view import FlowView, StepView
 
 def _flows(visit: Visit) -> Context:
     filters = {name: visit.params[name].strip() for name in ("state", "name")}
-    found = visit.attempt(visit.slice_of, visit.client.flows.list, **filters)
-    return {"flows": found, "tabs": {"": "All"} | {one: one.capitalize() for one in STATES}}
+    flows = visit.attempt(visit.slice_of, visit.client.flows.list, **filters)
+    return {"flows": flows, "tabs": {"": "All"} | {state: state.capitalize() for state in STATES}}
 
 
 def _read_flow(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:

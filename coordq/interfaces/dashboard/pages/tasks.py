@@ -156,7 +156,7 @@ def _output(visit: Visit) -> Context:
 
 
 def _task_id(visit: Visit, *, cancel: bool) -> str:
-    """The task to cancel or retry: for one of RQ's jobs, the task that runs it."""
+    """Returns the task to cancel or retry: for one of RQ's jobs, the task that runs it."""
     try:
         return visit.client.tasks.get(visit.params["id"], load_blobs=False).id
     except TaskNotFound as error:

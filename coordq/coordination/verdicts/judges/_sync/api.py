@@ -270,8 +270,8 @@ class JudgesAPI:
             )
         if (stored.namespace, stored.group) != (self._namespace, group):
             raise InvalidInput(
-                f"The list of judges is for the group {stored.group!r} in {stored.namespace!r}, not "
-                f"for {group!r} in {self._namespace!r}. Name its group and namespace.",
+                f"The list of judges is for the group {stored.group!r} in {stored.namespace!r}, "
+                f"not for {group!r} in {self._namespace!r}. Name its group and namespace.",
                 code="invalid-judge-list",
             )
         trusted = (

@@ -50,7 +50,7 @@ def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
 
 
 def read_lines(file: str) -> list[str]:
-    """The lines of a file; - is stdin. Raises InvalidInput (invalid-message)."""
+    """Returns the lines of a file; - is stdin. Raises InvalidInput (invalid-message)."""
     try:
         with click.open_file(file, "rb") as opened:
             return [line.decode("utf-8-sig") for line in file_reader.read_lines(opened)]

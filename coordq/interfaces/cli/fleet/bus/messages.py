@@ -160,7 +160,7 @@ def _print_message(cli: GlobalOptions, message: Message) -> None:
 
 
 def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """The body of a message, and the other options that were given."""
+    """Returns the body of a message, and the other options that were given."""
     content, envelope = take_body(options)
     return content, {key: value for key, value in options.items() if value} | envelope
 

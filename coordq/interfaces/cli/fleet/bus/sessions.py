@@ -188,7 +188,7 @@ class _TranscriptView:
         self._day = ""
 
     def lines(self, turn: Turn) -> Iterator[str]:
-        """The lines for the next turn."""
+        """Yields the lines for the next turn."""
         self._numbers[turn.message.id] = turn.number
         time = " " * len("12:00:01")
         if sent_ms := turn.message.sent_ms:  # turns of the system have no time
@@ -222,7 +222,7 @@ class _TranscriptView:
 
 
 def _system_turn(turn: Turn) -> str:
-    """A turn without a speaker, such as `- eve joined as critic`."""
+    """Returns a turn without a speaker, such as `- eve joined as critic`."""
     fields = turn.body if isinstance(turn.body, dict) else {}
     if turn.kind == "closed":
         return f"- closed: {one_line(str(fields.get('why', '')))}"

@@ -47,7 +47,7 @@ class CheckedFile:
     invalid: list[tuple[int, str]] = field(default_factory=list)
 
     def errors(self) -> list[dict[str, Any]]:
-        """The invalid lines as JSON."""
+        """Returns the invalid lines as JSON."""
         return [{"line": number, "message": message} for number, message in self.invalid]
 
 
@@ -60,7 +60,7 @@ class LineParser:
     builder: TaskBuilder
 
     def parse(self, line: bytes) -> Item:
-        """The task in a line. Raises InvalidInput or click.BadParameter."""
+        """Returns the task in a line. Raises InvalidInput or click.BadParameter."""
         try:
             value = read_json(line)
         except (ValueError, RecursionError) as error:
@@ -151,7 +151,7 @@ def _lines(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _numbered(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """The lines that are not blank, with their numbers."""
+    """Returns the lines that are not blank, with their numbers."""
     return ((number, line) for number, line in enumerate(_lines(file), 1) if line.strip())
 
 

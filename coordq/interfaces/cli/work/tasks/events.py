@@ -75,7 +75,7 @@ def _check_kinds(kinds: tuple[str, ...]) -> None:
 
 
 def _last_events(client: Client, amount: int, matches: Filter, positions: Positions) -> list[Event]:
-    """The last matching events in the order of their times. Updates `positions`."""
+    """Returns the last matching events in the order of their times. Updates `positions`."""
     last: dict[int, deque[Event]] = {}
     for event in client.events():
         positions[event.shard] = position(event)
@@ -86,7 +86,7 @@ def _last_events(client: Client, amount: int, matches: Filter, positions: Positi
 
 
 def _new_events(client: Client, positions: Positions) -> Iterator[Event]:
-    """The events after `positions`, without end."""
+    """Yields the events after `positions`, without end."""
     # The client reads all shards from the same position, so events of some shards come again.
     complete = len(positions) == client.engine.shards
     ms, sequence = min(positions.values(), default=(0, 0)) if complete else (0, 0)
@@ -96,7 +96,7 @@ def _new_events(client: Client, positions: Positions) -> Iterator[Event]:
 
 
 def position(event: Event) -> tuple[int, int]:
-    """The position of an event in the stream of its shard; positions can be compared."""
+    """Returns the position of an event in the stream of its shard; positions can be compared."""
     ms, _, number = event.at.partition("-")
     return int(ms), int(number or 0)
 

@@ -80,7 +80,7 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
 
 
 def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
-    """The options that were given, with durations turned into times by Redis's clock."""
+    """Returns the options that were given, with durations turned into times by Redis's clock."""
     from coordq.engine.schema import read_time
 
     if empty := [name for name, value in options.items() if value == "" and name != "cursor"]:
@@ -224,7 +224,10 @@ def _has_ended(client: Client, task_id: str) -> bool:
 
 
 def new_lines(before: list[str], now: list[str]) -> list[str]:
-    """The lines of a log that are new since `before`. Old lines may have been dropped since."""
+    """Returns the lines of a log that are new since `before`.
+
+    Old lines may have been dropped since.
+    """
     if now[: len(before)] == before:
         return now[len(before) :]
     for dropped in range(1, len(before)):

@@ -56,7 +56,7 @@ def progress_command(
 
 
 def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], list[Task]]:
-    """The flows and tasks to show. Raises TaskNotFound for an id that neither has."""
+    """Returns the flows and tasks to show. Raises TaskNotFound for an id that neither has."""
     if not ids:
         running = client.flows.list(state="running", limit=FLOWS_SHOWN)
         return [client.flows.progress(flow.id) for flow in running], list(_single_tasks(client))
