@@ -35,10 +35,9 @@ LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".sh": "sh", "": "text"}
 """By suffix, where they differ from it."""
 NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
 HIDDEN_MEMBERS: Final = {
-    "Context": "    options:\n      merge_init_into_class: false\n"
-    '      filters: ["!^(_|finish_|on_direct|set_batch|stop|close)"]\n'
+    "Context": '    options:\n      merge_init_into_class: false\n      filters: ["!^_"]\n'
 }
-"""What only the worker calls, where other classes have public methods of the same names."""
+"""Only the worker creates a context, so its constructor is left out."""
 
 NAME_PAGES: Final = {
     "client": ("Client", ("coordq.connection", "coordq._sync.client", "coordq.interfaces")),

@@ -10,10 +10,10 @@ from typing import Any, Final, TypeVar
 from coordq.base.ids import child_id, new_id
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, Refused
-from coordq.work.handlers.context import Context
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers import run_control
+from coordq.work.handlers.context import Context, sending_method
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.messaging_context import sending_method
 from coordq.work.handlers.wait_state import Approval, SavedState
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.steps import StoredStep
@@ -89,7 +89,7 @@ class FakeContext(Context[Any]):
         self.published: list[tuple[str, Any]] = []
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
-    def on_direct_call(self, handler: Handler, call: Callable[[], Any]) -> Any:
+    def _on_direct_call(self, handler: Handler, call: Callable[[], Any]) -> Any:
         """Take name, queue, agent and attempts from the first task that gets this context."""
         if self._handler is not None:
             return call()
@@ -103,7 +103,7 @@ class FakeContext(Context[Any]):
 
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         result = await call()
-        await self.check_all_awaited()
+        await run_control.check_all_awaited(self)
         return result
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:

@@ -7,7 +7,7 @@ from collections.abc import Container
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.durable_context import ContextBackendProtocol
+    from coordq.work.handlers.context_protocols import ContextBackendProtocol
     from coordq.work.handlers.wait_state import Waits
 
 

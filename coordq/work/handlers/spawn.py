@@ -17,7 +17,7 @@ from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.durable_context import SpawnRequest
+    from coordq.work.handlers.context_protocols import SpawnRequest
 
 
 T = TypeVar("T")

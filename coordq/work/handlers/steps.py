@@ -25,7 +25,7 @@ from coordq.work.tasks import type_codec
 from coordq.work.tasks.calls.steps import StoredStep
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.durable_context import ContextBackendProtocol
+    from coordq.work.handlers.context_protocols import ContextBackendProtocol
     from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.wait_state import Waits
 

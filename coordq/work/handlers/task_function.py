@@ -278,8 +278,10 @@ class TaskFunction(Generic[P, R]):
 
         A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.
         """
-        if isinstance(ctx := args[0] if args else kwargs.get("ctx"), Context):
-            return ctx.on_direct_call(self.handler, lambda: self.handler.fn(*args, **kwargs))
+        ctx = args[0] if args else kwargs.get("ctx")
+        if isinstance(ctx, Context):
+            call = functools.partial(self.handler.fn, *args, **kwargs)
+            return ctx._on_direct_call(self.handler, call)  # noqa: SLF001 - not for handlers
         return self.handler.fn(*args, **kwargs)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute

@@ -9,7 +9,7 @@ import pytest
 from coordq import Agent, CoordqError, Quorum, TaskOptions
 from coordq.coordination.verdicts.model import is_answer, to_dissent_views
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.options import make_template
 

@@ -47,8 +47,7 @@ from coordq.work.flows.file.values import (
     read_text,
 )
 from coordq.work.flows.file.values import refuse as refuse_file
-from coordq.work.flows.flow import Flow
-from coordq.work.flows.flow_base import EDGE_OPTIONS, as_list
+from coordq.work.flows.flow import EDGE_OPTIONS, Flow, as_list
 from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.step import ERROR, FirstResult, Step, StepGroup, StepResult
 from coordq.work.tasks.ambiguous_values import from_yaml

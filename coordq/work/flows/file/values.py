@@ -18,7 +18,7 @@ from coordq.base.file_reader import (
     variables_in,
 )
 from coordq.errors import CoordqError, InvalidFlow
-from coordq.work.flows.flow_base import as_list
+from coordq.work.flows.flow import as_list
 from coordq.work.tasks.options import NAMES
 
 DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "estimate", "result_ttl")

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import uuid4
 
 from coordq.base import features, tracing
@@ -17,23 +17,33 @@ from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
-from coordq.errors import Conflict, FlowNotFound, InvalidOption, TaskNotFound
+from coordq.errors import (
+    Conflict,
+    FlowNotFound,
+    InvalidOption,
+    RedisUnreachable,
+    TaskNotFound,
+    UnrecognizedData,
+)
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
-from coordq.work.tasks.calls.cancel import Cancellation
+from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.listing._sync.api import TaskListAPI
-from coordq.work.tasks.model import Task
+from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
+from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
+from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
@@ -49,11 +59,15 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.listing._sync.search import TaskSearch
     from coordq.work.tasks.output._sync.streams import OutputStreams
     from coordq.work.tasks.output.model import OutputItem
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
+COUNT_MAX: Final = 5_000
+CANCEL_PASSES: Final = 3
+CANCEL_PAGES_MAX: Final = 5000
 
 
 class TaskHandle(Generic[R]):
@@ -102,7 +116,7 @@ class TaskHandle(Generic[R]):
         return f"TaskHandle({self.id!r})"
 
 
-class TasksAPI(TaskListAPI):
+class TasksAPI(APIBase):
     """The tasks of a namespace."""
 
     def __init__(self, client: Client) -> None:
@@ -320,7 +334,7 @@ class TasksAPI(TaskListAPI):
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
         shard = shard_of(queries.check_task_id(task_id))
         key = keys.log(keys.root(self._namespace, shard), task_id)
-        lines: list[bytes] = self._engine.execute(shard, "LRANGE", key, 0, -1)
+        lines: builtins.list[bytes] = self._engine.execute(shard, "LRANGE", key, 0, -1)
         return [line.decode(errors="replace") for line in lines]
 
     def progress(self, task_id: str) -> dict[str, Any] | None:
@@ -381,6 +395,120 @@ class TasksAPI(TaskListAPI):
             streams = self._streams.setdefault("output", OutputStreams(self._engine))
         limit = arguments.timeout("timeout", timeout)
         return streams.read(task_id, after or "", limit, children=children)
+
+    # -- list, count and cancel ------------------------------------------------------------------
+
+    def _search(self, wanted: Selection, *, ended: bool = True) -> TaskSearch:
+        with features.loading:  # a process that only enqueues does not import it
+            from coordq.work.tasks.listing._sync.search import TaskSearch
+
+        return TaskSearch(self._engine, wanted, ended=ended)
+
+    def list(
+        self,
+        *,
+        state: TaskState | str | None = None,
+        limit: int = 100,
+        cursor: str | None = None,
+        max_scanned: int | None = None,
+        large_results: bool = True,
+        **filters: Unpack[Filters],
+    ) -> TaskPage:
+        """Returns a page of the tasks that match all given filters.
+
+        Tasks that have ended come newest first, and scheduled ones in the order in which they are
+        due. The others come newest first within each queue or flow. Without `state`, the states
+        share each page equally, and the page is sorted by state.
+
+        A page has no task twice, but the pages are not a snapshot: a task that changes its state
+        meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
+
+        Args:
+            state: only tasks in this state.
+            limit: how many tasks a page has at most.
+            cursor: the `cursor` of the previous page, which had the same filters.
+            max_scanned: stop after looking at about this many entries, and return a short page
+                with a cursor. Default: search until the page is full or the end is reached.
+            large_results: if False, results of about 16 KiB or more are not read, and are None.
+            **filters: `queue`, `name` and `tenant` select by these names. `since` (inclusive) and
+                `until` (exclusive) select by when a task entered its state, as an aware datetime
+                or as seconds since 1970.
+
+        Raises:
+            InvalidOption: If a state, a number or a time is not valid.
+            InvalidInput: If a name (invalid-name) or the cursor (invalid-cursor) is not valid.
+        """
+        search = self._search(select(state, **filters))
+        search.large_results = large_results
+        return search.page(limit, cursor, max_scanned)
+
+    def count(
+        self,
+        *,
+        state: TaskState | str | None = None,
+        max_scanned: int | None = COUNT_MAX,
+        **filters: Unpack[Filters],
+    ) -> TaskCount:
+        """Counts the tasks that match. Filters and errors are those of `list`.
+
+        It looks at about `max_scanned` entries, or at all for None. If there are more, the count
+        is a lower bound, and its `exact` is False.
+        """
+        search = self._search(select(state, **filters))
+        return TaskCount(len(search.rows(max_scanned)), exact=not search.positions)
+
+    def cancel_many(
+        self,
+        *,
+        state: TaskState | str | None = None,
+        reason: str = "cancelled by request",
+        **filters: Unpack[Filters],
+    ) -> int:
+        """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
+
+        Returns their number, including running tasks whose workers were asked to stop them. Tasks
+        that are enqueued during the call may be left. Raises InvalidOption without any filter.
+        """
+        wanted = select(state, **filters)
+        reason = check_is_text("reason", reason)
+        if wanted == Selection():
+            raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
+        done: set[str] = set()
+        for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
+            search = self._search(wanted, ended=False)
+            before = len(done)
+            for row in search.rows():
+                with suppress(TaskNotFound, UnrecognizedData):
+                    if row.id not in done:
+                        result = self._cancel(row.id, reason, wanted.state)
+                        if result.requested or result.state is TaskState.CANCELLED:
+                            done.add(row.id)
+            if len(done) == before:
+                break
+        return len(done)
+
+    def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
+        """Cancels a waiting task, or asks the worker of a running one to stop it.
+
+        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+
+        Raises:
+            TaskNotFound: There is no such task, or it has expired.
+        """
+        queries.check_task_id(task_id)
+        return self._cancel(task_id, check_is_text("reason", reason))
+
+    def _cancel(self, task_id: str, reason: str, state: TaskState | None = None) -> Cancellation:
+        first = self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
+        cancellation, more = first
+        for _ in range(CANCEL_PAGES_MAX if more else 0):
+            page = self._engine.run(promote_due(shard_of(task_id)))
+            if page.due_in_ms != 0:
+                break
+        if self._shards > 1:
+            with suppress(RedisUnreachable):
+                flush_outboxes(self._engine, shard_of(task_id))
+        return cancellation
 
     # -- change --------------------------------------------------------------------------------
 

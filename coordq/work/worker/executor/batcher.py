@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
+from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
 from coordq.work.tasks.progress import Progress
@@ -188,7 +189,7 @@ class TaskBatcher:
         tasks = tuple(self._context(item.run) for item in items)
         reporter = _BatchReporter(self._reporter, [item.run.claim for item in items])
         ctx = self._context(run, reporter=reporter)
-        ctx.set_batch(tasks)
+        run_control.set_batch(ctx, tasks)
         try:
             value = await self._middleware.call(
                 run, ctx, collect_arguments([item.arguments for item in items])

@@ -6,6 +6,7 @@ from typing import Any
 
 from coordq.base import features
 from coordq.errors import InvalidArguments, InvalidInput, TooFewAnswers
+from coordq.work.handlers import run_control
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware
@@ -34,7 +35,7 @@ def builtin() -> Agent:
         from coordq.work.flows.dynamic_map import expand
 
         made = expand(ctx.task_id, args)
-        await ctx.add_tasks(made.steps, made.edges)
+        await run_control.add_tasks(ctx, made.steps, made.edges)
         return made.result
 
     @agent.task(name=SYNTHESIZE, no_retry_on=(InvalidInput, TooFewAnswers))

@@ -31,7 +31,7 @@ from coordq.errors import (
     TaskCancelled,
 )
 from coordq.work.flows.resolve_inputs import resolve_outcomes
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.handlers.wait_state import dump_pending_result

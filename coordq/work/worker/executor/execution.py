@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.terminal import printable
+from coordq.work.handlers import run_control
 from coordq.work.tasks.stored_error import is_own_frame
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ class Execution:
     @property
     def suspension(self) -> Suspended | None:
         """What the handler waits for, if it was suspended: then the run is over."""
-        return None if self.ctx is None else self.ctx.stop_reason
+        return None if self.ctx is None else run_control.stop_reason(self.ctx)
 
     def deadline(self) -> float | None:
         """When the run will be stopped, in monotonic seconds: its timeout, or the total timeout.
@@ -155,7 +156,7 @@ class Execution:
         """Make the outcome final, and ask the threads that outlive the handler to stop."""
         self.ended = True
         if self.ctx is not None:
-            self.ctx.stop()
+            run_control.stop(self.ctx)
 
     def stop(self, reason: str) -> bool:
         """Stop the run. False if it is too late."""
@@ -165,7 +166,7 @@ class Execution:
         if first or reason == "lost":
             self.reason = reason
         if self.ctx is not None:
-            self.ctx.stop()
+            run_control.stop(self.ctx)
         if first:
             self._cancel()
         return True
@@ -222,7 +223,7 @@ class Execution:
         """End the run: no timer fires any more, and reports of a late thread are dropped."""
         self._stop_timer()
         if self.ctx is not None:
-            self.ctx.close()
+            run_control.close(self.ctx)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

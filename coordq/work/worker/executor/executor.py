@@ -30,6 +30,7 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidArguments, Refused
+from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -337,12 +338,12 @@ class Executor:
             if mode.wants_context:
                 ctx = self._context(run)
                 value = await handler.fn(ctx, **arguments)
-                await ctx.check_all_awaited()
+                await run_control.check_all_awaited(ctx)
             else:
                 value = await handler.fn(**arguments)
         except Exception:
             if run.ctx is not None:
-                await run.ctx.finish_steps()
+                await run_control.finish_steps(run.ctx)
             raise
         is_plain = run.reason is None and run.ctx is None
         return self._succeeded(run, value) if is_plain else await self._returned(run, value)
@@ -402,7 +403,7 @@ class Executor:
         if run.suspension is not None:
             return await self._suspended(run, None)
         if run.ctx is not None:
-            await run.ctx.finish_output()
+            await run_control.finish_output(run.ctx)
         return self._succeeded(run, value)
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:

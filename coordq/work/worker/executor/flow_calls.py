@@ -13,7 +13,7 @@ from coordq.errors import InvalidOption
 from coordq.work.flows.calls import add_dependent_task, add_tasks
 from coordq.work.flows.model import Edge, PlannedStep
 from coordq.work.flows.task_validation import CheckedTaskBuilder
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import TaskRequest
 

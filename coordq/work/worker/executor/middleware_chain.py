@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
+from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import DependencyContainer
 from coordq.work.tasks.control_exceptions import ControlException
@@ -119,18 +120,22 @@ class MiddlewareChain:
     async def _call_handler(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
         try:
             value = await self._call(run.handler, ctx, arguments)
-            await ctx.check_all_awaited()
+            await run_control.check_all_awaited(ctx)
         except asyncio.CancelledError:
             # Dependencies and middleware must stay open while a thread uses them.
             await self._threads.wait(run)
             raise
         except Exception as error:
-            await ctx.finish_steps(reopen=run.handler.hooks.has_run_hooks)  # these may go on
-            if ctx.stop_reason is None:
+            await run_control.finish_steps(
+                ctx, reopen=run.handler.hooks.has_run_hooks
+            )  # these may go on
+            wait = run_control.stop_reason(ctx)
+            if wait is None:
                 raise
-            raise ctx.stop_reason from error  # the handler caught it
-        if ctx.stop_reason is not None:
-            raise ctx.stop_reason from RuntimeError("the handler caught it, and returned")
+            raise wait from error  # the handler caught it
+        wait = run_control.stop_reason(ctx)
+        if wait is not None:
+            raise wait from RuntimeError("the handler caught it, and returned")
         return value
 
     async def _call(self, handler: Handler, ctx: Context, arguments: dict[str, Any]) -> Any:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
+from coordq.work.handlers import run_control
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
@@ -43,7 +44,9 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     good, note = _verdict(await ctx.wait_for(task_id, key=key))
     if good:
         return
-    await ctx.start_over()  # the next attempt must not continue from a state that led here
+    await run_control.start_over(
+        ctx
+    )  # the next attempt must not continue from a state that led here
     raise CoordqError(
         f"The result of task {ctx.task_id} was rejected by an agent with the role {role!r} "
         f"({task_id}): {note or 'no reason was given'}.",

@@ -8,7 +8,7 @@ from coordq.base.ids import child_id
 from coordq.engine.call import Call
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import as_spawn
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue

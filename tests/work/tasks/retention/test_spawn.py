@@ -12,7 +12,7 @@ import pytest
 from coordq import Client
 from coordq.errors import QueueFull, StaleClaim, TaskCancelled
 from coordq.work.flows import calls
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import keep_tasks, spawn_digest
 from coordq.work.tasks.calls.claim import Claim
 from tests.raising import raises_code

@@ -9,7 +9,7 @@ import pytest
 
 from coordq.base.ids import child_id
 from coordq.errors import TaskCancelled
-from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue

@@ -1,0 +1,110 @@
+"""What a `Context` needs from whoever runs the handler.
+
+A worker's executor implements these protocols with Redis, and `coordq.testing.FakeContext`
+implements them in memory. A claim is a worker's right to run one task, or to handle one message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from coordq.work.tasks.result_refs import ParentOutcome
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.steps import StoredStep
+
+T = TypeVar("T")
+
+
+class ClaimLike(Protocol):
+    """The fields of a claim that a context reads."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def fence(self) -> int: ...
+    @property
+    def attempt(self) -> int: ...
+    @property
+    def queue(self) -> str: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def spec(self) -> Any: ...
+    @property
+    def args(self) -> bytes: ...
+    @property
+    def key(self) -> str: ...
+
+
+class ContextBackendProtocol(Protocol):
+    """Sends to Redis what a handler asks for, on the worker's event loop."""
+
+    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
+        """Save a state; if the claim is lost, the run is stopped."""
+
+    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
+        """The steps that earlier runs have stored."""
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """The JSON of a stored result, which is read from the blob store if it is large."""
+
+    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
+        """Store a step; if the claim is lost, the run is stopped."""
+
+    async def book_spending(self, claim: Any, /) -> None:
+        """Book now what the run has reported with `spend`."""
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Raise BudgetExceeded if a budget of the task is used up."""
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk of output; if the claim is lost, the run is stopped."""
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Cancel what a suspended handler still awaits beside the caller."""
+
+    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Call a blocking function outside the event loop."""
+
+    def spawn(self, claim: Any, child: SpawnRequest, /) -> Coroutine[Any, Any, str]:
+        """Make a task, and return its id."""
+
+    def add_tasks(
+        self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /
+    ) -> Coroutine[Any, Any, None]:
+        """Add planned tasks and edges to the claim's flow."""
+
+    def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
+        """Keep the records of tasks for as long as the claim's task can run again.
+
+        Those of its flow that have failed count as handled from now on.
+        """
+
+    def get_outcomes(
+        self, ids: Sequence[str], /
+    ) -> Coroutine[Any, Any, dict[str, tuple[str, ParentOutcome]]]:
+        """For each task its id, or that of a fallback that runs instead, and the outcome."""
+
+    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+        """Run a coroutine on the event loop, and wait for it in a thread."""
+
+
+@dataclass(frozen=True, slots=True)
+class SpawnRequest:
+    """A task that a handler makes."""
+
+    task: Any
+    """Its name, or a function made with @agent.task."""
+    args: Mapping[str, Any] | None
+    key: str
+    """Its name among the tasks of the same handler; its id is computed from it."""
+    has_key: bool
+    """Whether the handler gave the key; otherwise it follows from the name of the task."""
+    after: tuple[str, ...]
+    """Ids of tasks that must succeed first."""
+    options: Mapping[str, Any]
+    detached: bool = False
+    """Whether it is independent of its parent, and of the parent's flow."""
