@@ -1,15 +1,13 @@
 """Operations on the registry of agents, on shard 0.
 
 What two callers could decide differently is decided in lua/agents.
-`directory.py` combines what
-is read here with what workers send.
+`directory.py` combines what is read here with what workers send.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
@@ -83,14 +81,19 @@ class RegistryDelta:
 
 
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
-    """Register the agents of a worker; returns how many are new or changed, -1 for no room."""
-    args = [text for name, one in agents.items() for text in (name, one.text())]
+    """Registers the agents of a worker. Returns how many are new or changed, -1 for no room."""
+    args = [text for name, profile in agents.items() for text in (name, profile.text())]
     return paged("agents/set_hosted", 0, (worker, *args), sum_of_pages)
 
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:
-    """Remove the agents of a worker; returns those that no worker has now."""
-    return paged("agents/clear_hosted", 0, (worker,), lambda got: [*map(bytes.decode, got[1])])
+    """Removes the agents of a worker. Returns those that no worker has now."""
+
+    def read(reply: Any) -> list[str]:
+        _, names = reply
+        return [name.decode() for name in names]
+
+    return paged("agents/clear_hosted", 0, (worker,), read)
 
 
 def register_agent(
@@ -100,10 +103,11 @@ def register_agent(
     load: float | None = None,
     expected_version: int | None = None,
 ) -> Call[UpdateResult]:
-    """Register or update an agent outside workers.
+    """Registers or updates an agent outside workers.
 
-    expected_version: the version that it must have, 0 for a new agent, None for any. A repeated
-    call has one effect.
+    Args:
+        expected_version: The version that it must have, 0 for a new agent, None for any. A repeated
+            call has one effect.
     """
     expected: Argument = "" if expected_version is None else expected_version
     args: NamedArguments = {
@@ -117,55 +121,64 @@ def register_agent(
 
 
 def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
-    """Renew an external agent. Returns for how many ms, 0 if unknown, -1 if workers host it."""
+    """Renews an external agent. Returns for how many ms, 0 if unknown, -1 if workers host it."""
     return Call("agents/heartbeat", 0, (name, _load_text(load)), int)
 
 
 def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[UpdateResult]:
-    """Replace the overrides of an operator.
+    """Replaces the overrides of an operator.
 
-    overrides: JSON, as `model.overrides_text` makes it.
+    Args:
+        overrides: JSON, as `model.overrides_text` makes it.
     """
     return Call("agents/override", 0, (name, version, overrides, by), _read_result)
 
 
 def unregister_agent(name: str, *, delete: bool = False) -> Call[UpdateResult]:
-    """Take an external agent offline; with `delete` it is deleted."""
+    """Takes an external agent offline; with `delete` it is deleted."""
     return Call("agents/unregister", 0, (name, int(delete)), _read_result)
 
 
 def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
-    """Let an agent act for another; by="" ends that. Returns ok, unknown, nobody or circle."""
+    """Lets an agent act for another; by="" ends that. Returns ok, unknown, nobody or circle."""
     return Call("agents/set_stand_in", 0, (name, by, set_by), lambda reply: reply.decode())
 
 
 def expire_agents(epoch: int, *, after_s: float = STAND_IN_AFTER_S) -> Call[tuple[int, int]]:
-    """Mark agents without workers as offline, and start stand-ins; returns how many of each."""
-    args = (epoch, round(after_s * 1000))
-    return paged("agents/expire", 0, args, lambda got: (sum(got[1]), sum(got[2])))
+    """Marks agents without workers as offline, and starts stand-ins. Returns how many of each."""
+
+    def read(reply: Any) -> tuple[int, int]:
+        _, offline_by_page, replaced_by_page = reply
+        return sum(offline_by_page), sum(replaced_by_page)
+
+    return paged("agents/expire", 0, (epoch, round(after_s * 1000)), read)
 
 
 def get_agents(since: int = 0, *, live: bool = True) -> Call[RegistryDelta]:
-    """Read the changes since a revision; 0: everything. live: also the infos of workers."""
+    """Reads the changes since a revision; 0: everything.
+
+    Args:
+        live: Also the infos of workers.
+    """
     return paged("agents/get", 0, (since, int(live)), _read_delta)
 
 
 def read_stand_ins(flat: Sequence[Any]) -> dict[str, StandIn]:
-    """Parse HASH stand-ins: the stand-in by agent."""
+    """Parses HASH stand-ins: the stand-in by agent."""
     return dict(_parse_values(flat, _stand_in))
 
 
 def resolve_stand_ins(stand_ins: Mapping[str, StandIn]) -> dict[str, str]:
-    """The agent that acts for each, also when its stand-in has a stand-in itself."""
-    found: dict[str, str] = {}
-    for name, one in stand_ins.items():
-        stand_in = one.by
+    """Returns the agent that acts for each, also when its stand-in has a stand-in itself."""
+    acting: dict[str, str] = {}
+    for name, direct in stand_ins.items():
+        stand_in = direct.by
         visited = {name}
         while stand_in in stand_ins and stand_in not in visited:
             visited.add(stand_in)
             stand_in = stand_ins[stand_in].by
-        found[name] = stand_in
-    return found
+        acting[name] = stand_in
+    return acting
 
 
 # -- reading ---------------------------------------------------------------------------------------
@@ -176,15 +189,18 @@ def _load_text(load: float | None) -> str:
 
 
 def _read_result(reply: Any) -> UpdateResult:
-    return UpdateResult(reply[0].decode(), int(reply[1]))
+    status, number = reply
+    return UpdateResult(status.decode(), int(number))
 
 
 def _read_delta(reply: Any) -> RegistryDelta:
-    _, now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
+    _, now_ms, revision, is_complete, records, stand_ins, external, offline_since, infos, totals = (
+        reply
+    )
     return RegistryDelta(
         now_ms,
         int(revision),
-        every == 1,
+        is_complete == 1,
         {name: _read_record(text) for name, text in _pairs(records)},
         read_stand_ins(stand_ins),
         None if external is None else dict(_parse_values(external, _read_external)),
@@ -195,12 +211,12 @@ def _read_delta(reply: Any) -> RegistryDelta:
 
 
 def _pairs(flat: Sequence[Any]) -> Iterator[tuple[str, Any]]:
-    for name, value in list(pairwise(flat))[::2]:
+    for name, value in zip(flat[::2], flat[1::2], strict=False):
         yield name.decode(errors="replace"), value
 
 
 def _parse_values(flat: Sequence[Any], parse: Any) -> Iterator[tuple[str, Any]]:
-    """Parse values; unreadable ones are left out."""
+    """Parses values; unreadable ones are left out."""
     for name, text in _pairs(flat):
         try:
             yield name, parse(text)
@@ -209,7 +225,7 @@ def _parse_values(flat: Sequence[Any], parse: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _read_record(text: bytes | None) -> AgentRecord | None:
-    """None when there is no entry, or coordq did not write it."""
+    """Parses an entry of HASH agents. Returns None without one, or if it is unreadable."""
     try:
         head, base, override_json = (text or b"").split(b"\n")
         version, revision, created, changed, kind = head.split(b" ")

@@ -91,7 +91,7 @@ class BreakerView:
     """The reason for its state."""
 
     def to_json(self) -> dict[str, Any]:
-        """The fields, with the counts of the window and in total grouped."""
+        """Returns the fields, with the counts of the window and in total grouped."""
         return {
             "subject": self.subject,
             "state": self.state,
@@ -120,7 +120,7 @@ def record_calls(
     *,
     ask: bool = False,
 ) -> Call[BreakerReply]:
-    """Report calls, and ask whether the next one is allowed.
+    """Reports calls, and asks whether the next one is allowed.
 
     A report that is repeated after a lost reply counts once, and gets the same probe.
     """
@@ -156,7 +156,7 @@ def _answer(reply: Any) -> BreakerReply:
 
 
 def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[bool]:
-    """Open or close a breaker until it is reset; returns whether that changed anything.
+    """Opens or closes a breaker until it is reset. Returns whether that changed anything.
 
     Raises InvalidOption, InvalidInput (invalid-name).
     """
@@ -168,22 +168,27 @@ def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[boo
 
 
 def set_thresholds(subject: str, thresholds: Thresholds | None) -> Call[bool]:
-    """Set the thresholds of a breaker; None resets them to the defaults."""
+    """Sets the thresholds of a breaker; None resets them to the defaults."""
     text = "" if thresholds is None else thresholds.to_text()
     return Call("breakers/set", 0, (check_subject(subject), text), lambda reply: reply == 1)
 
 
 def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
-    """Read breakers; without names all, up to 1,000, last used first."""
+    """Reads breakers; without names all, up to 1,000, last used first."""
     for subject in subjects:
         check_subject(subject)
-    return paged("breakers/get", 0, subjects, lambda got: tuple(_view(*one) for one in got[1]))
+
+    def read(reply: Any) -> tuple[BreakerView, ...]:
+        _, rows = reply
+        return tuple(_view(*row) for row in rows)
+
+    return paged("breakers/get", 0, subjects, read)
 
 
 def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:
-    wait_ms, since, opened, window, totals, good, tried, own, thresholds, who, why = rest
-    calls, failures = (count_or_zero(each) for each in window)
-    all_calls, all_failures, refused = (count_or_zero(each) for each in totals)
+    wait_ms, since, opened, window, totals, good, tried, own, thresholds, set_by, reason = rest
+    calls, failures = (count_or_zero(count) for count in window)
+    all_calls, all_failures, refused = (count_or_zero(count) for count in totals)
     return BreakerView(
         subject=subject.decode(errors="replace"),
         known=known == 1,
@@ -201,8 +206,8 @@ def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -
         probes_running=tried,
         has_own_thresholds=own == 1,
         thresholds=read_thresholds(thresholds),
-        set_by=who.decode(errors="replace"),
-        reason=why.decode(errors="replace"),
+        set_by=set_by.decode(errors="replace"),
+        reason=reason.decode(errors="replace"),
     )
 
 

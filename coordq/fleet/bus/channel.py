@@ -16,7 +16,7 @@ from coordq.work.handlers.topics import check_topic
 
 PATTERNS_MAX: Final = 64
 """Patterns of one group."""
-BROADCAST: Final = "*"
+BROADCAST: Final = CHANNEL.BROADCAST
 """The channel that every agent receives."""
 LANES: Final = {"critical": LANE.CRITICAL, "normal": LANE.NORMAL, "low": LANE.LOW}
 """The letter of each priority in keys."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from coordq.base.content_hash import digest
+from coordq.engine.codes import CHANNEL
 from coordq.errors import (
     AnswerRestarted,
     AskFailed,
@@ -28,7 +29,7 @@ def channel_of(to: str) -> str:
     """Returns where a question goes: `topic:<topic>`, a topic with a dot, or an agent's mailbox."""
     if isinstance(to, str) and to.startswith(TOPIC):
         return check_channel(to.removeprefix(TOPIC))
-    if isinstance(to, str) and (to[:1] == "@" or "." in to):
+    if isinstance(to, str) and (to[:1] == CHANNEL.MAILBOX or "." in to):
         return check_channel(to)
     return mailbox(to)
 
@@ -50,7 +51,9 @@ def check_received(to: str, receivers: int) -> None:
     """Raises NotFound (group-not-found) when nobody received the question."""
     if receivers == 0:
         channel = channel_of(to)
-        hint = "" if "." in channel or channel[0] == "@" else f" An agent is '@{channel}'."
+        hint = (
+            "" if "." in channel or channel[0] == CHANNEL.MAILBOX else f" An agent is '@{channel}'."
+        )
         raise NotFound(
             f"No group subscribes to {channel!r}, so there is nobody to answer.{hint}",
             code="group-not-found",

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from coordq.engine.codes import CHANNEL
 from coordq.errors import Refused
 from coordq.fleet.topology.access import AccessView
 
 
 def needs_topology_check(channel: object, envelope: dict[str, Any]) -> bool:
     """Returns whether the topology matters: an agent sends to a mailbox, or to all of them."""
-    return bool(envelope.get("sender")) and isinstance(channel, str) and channel[:1] in {"@", "*"}
+    if not envelope.get("sender") or not isinstance(channel, str):
+        return False
+    return channel[:1] in {CHANNEL.MAILBOX, CHANNEL.BROADCAST}
 
 
 def any_needs_check(items: Sequence[Any], envelope: dict[str, Any]) -> bool:

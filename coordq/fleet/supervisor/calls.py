@@ -78,10 +78,11 @@ class LeadershipStatus:
 
 
 def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> Call[ElectionReply]:
-    """Become the leader, or renew the lease, unless another supervisor leads.
+    """Becomes the leader, or renews the lease, unless another supervisor leads.
 
-    above_epoch: the new epoch is above this. A leader passes one less than its epoch to keep it;
-    any other candidate passes the highest epoch that it knows.
+    Args:
+        above_epoch: The new epoch is above this. A leader passes one less than its epoch to keep
+            it; any other candidate passes the highest epoch that it knows.
     """
 
     def read(reply: Any) -> ElectionReply:
@@ -99,25 +100,26 @@ def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> C
 
 
 def release_leadership(name: str) -> Call[bool]:
-    """Release the lease of a supervisor that shuts down; true when it led."""
+    """Releases the lease of a supervisor that shuts down. Returns True when it led."""
     return Call("supervisor/release_leadership", 0, (name,), lambda reply: reply == 1)
 
 
 def publish_epoch(shard: int, epoch: int) -> Call[None]:
-    """Announce an epoch to a shard. Raises StaleEpoch when the shard has seen a newer one."""
+    """Announces an epoch to a shard. Raises StaleEpoch when the shard has seen a newer one."""
     return Call("supervisor/publish_epoch", shard, (epoch,), lambda _: None)
 
 
 def get_leader() -> Call[LeadershipStatus]:
-    """The current leader and all running supervisors."""
+    """Returns the current leader and all running supervisors."""
 
     def read(reply: Any) -> LeadershipStatus:
         fields, flat, now_ms = reply
-        supervisors = tuple(
-            SupervisorInfo(flat[at].decode(), flat[at + 1], parse_object(flat[at + 2]))
-            for at in range(0, len(flat), 3)
-        )
-        return LeadershipStatus(_read_leader(fields) if fields else None, supervisors, now_ms)
+        supervisors = []
+        for start in range(0, len(flat), 3):
+            name, last_seen_ms, info = flat[start : start + 3]
+            supervisors.append(SupervisorInfo(name.decode(), last_seen_ms, parse_object(info)))
+        leader = _read_leader(fields) if fields else None
+        return LeadershipStatus(leader, tuple(supervisors), now_ms)
 
     return Call("supervisor/get_leader", 0, (), read)
 
@@ -136,10 +138,12 @@ LeaderEvent = tuple[str, str, str]
 
 
 def add_leader_events(shard: int, epoch: int | None, events: Iterable[LeaderEvent]) -> Call[None]:
-    """Write events to a shard's stream, once however often the call is repeated.
+    """Writes events to a shard's stream, once however often the call is repeated.
 
-    epoch: the leader's; None for a writer that does not lead, such as a fleet spawner.
     Raises StaleEpoch.
+
+    Args:
+        epoch: The leader's; None for a writer that does not lead, such as a fleet spawner.
     """
     args: list[Argument] = ["" if epoch is None else epoch, new_id()]
     for kind, subject, detail in events:
@@ -148,7 +152,7 @@ def add_leader_events(shard: int, epoch: int | None, events: Iterable[LeaderEven
 
 
 def set_leader_report(epoch: int, name: str, facts: dict[str, Any], ttl_ms: int) -> Call[None]:
-    """Publish the report of a service, which replaces its last one and expires after `ttl_ms`.
+    """Publishes the report of a service, which replaces its last one and expires after `ttl_ms`.
 
     Raises StaleEpoch.
     """
@@ -157,7 +161,7 @@ def set_leader_report(epoch: int, name: str, facts: dict[str, Any], ttl_ms: int)
 
 
 def get_leader_reports(*names: str) -> Call[dict[str, dict[str, Any]]]:
-    """The current reports by name; without names, all. Expired reports are missing."""
+    """Returns the current reports by name; without names, all. Expired reports are missing."""
     wanted = names or REPORTS
 
     def read(reply: Any) -> dict[str, dict[str, Any]]:

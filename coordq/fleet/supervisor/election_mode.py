@@ -3,6 +3,9 @@
 The first leader that a store elects binds them. Until an operator ends that, they refuse all other
 leaders, and changes of the fleet's settings that bypass the store.
 See lua/supervisor/lib/election_mode.lua.
+
+Without a binding the fleet is in *lease mode*: a lease in Redis alone decides who leads. The
+*voters* are the members of the store, such as the servers of etcd.
 """
 
 from __future__ import annotations
@@ -59,9 +62,15 @@ def get_binding(shard: int = 0) -> Call[StoreBinding]:
 
     def read(reply: Any) -> StoreBinding:
         store_id, url, majority, unbound_us, copying, copied, replicas, now_ms = reply
-        store = _text(store_id), _text(url)
         return StoreBinding(
-            *store, majority == 1, unbound_us, copying, copied, replicas == 1, now_ms
+            store_id=_text(store_id),
+            url=_text(url),
+            has_majority=majority == 1,
+            unbound_us=unbound_us,
+            copying=copying,
+            copied=copied,
+            has_replicas=replicas == 1,
+            now_ms=now_ms,
         )
 
     return Call("supervisor/get_election_mode", shard, (), read)
@@ -83,9 +92,10 @@ def confirm_leader(
 ) -> Call[bool]:
     """Tells a shard whom the store has elected. Raises StaleEpoch, WrongConsensusStore.
 
-    server: that of `register_candidate`. The caller must check its lease after reading it.
+    Args:
+        server: That of `register_candidate`. The caller must check its lease after reading it.
     """
-    on_minority = ({"on_minority": "auto"} | leader.settings)["on_minority"]
+    on_minority = leader.settings.get("on_minority", "auto")
     settings = "" if shard else json.dumps(leader.settings)
     args: NamedArguments = {
         "epoch": epoch,

@@ -17,19 +17,20 @@ Facts = dict[str, Any]
 
 
 def inbox_name(name: str) -> str:
-    """Name of the inbox of a fleet's spawner."""
+    """Returns the name of the inbox of a fleet's spawner."""
     return f"fleet.{name}"
 
 
 def register_spawner(
     name: str, info: Facts, *, instance: str, replaced_instance: str = "", ttl_ms: int = TTL_MS
 ) -> Call[Facts | None]:
-    """Register a spawner, or renew its registration.
+    """Registers a spawner, or renews its registration.
 
     Returns None, or what another running spawner of the same name has registered.
 
-    instance: unique id of this spawner, also in `info`. replaced_instance: instance of a dead
-    spawner that this one replaces.
+    Args:
+        instance: Unique id of this spawner, also in `info`.
+        replaced_instance: Instance of a dead spawner that this one replaces.
     """
     assert info["instance"] == instance, "the script compares it with the entry's owner"
     text = json.dumps(info, separators=(",", ":"))
@@ -52,22 +53,24 @@ def register_spawner(
 
 
 def unregister_spawner(name: str, *, instance: str) -> Call[bool]:
-    """Unregister a spawner that ends; true when the name was its own."""
+    """Unregisters a spawner that ends. Returns True when the name was its own."""
     return Call("spawner/unregister", 0, (name, instance), lambda reply: reply == 1)
 
 
 def list_spawners() -> Call[list[Facts]]:
-    """What all running spawners have registered, sorted by name."""
-    return Call(
-        "spawner/list",
-        0,
-        (),
-        lambda reply: [one for one in map(parse_object, reply) if has_shape(one, {"name": str})],
-    )
+    """Returns what all running spawners have registered, sorted by name."""
+
+    def read(reply: Any) -> list[Facts]:
+        return [info for info in map(parse_object, reply) if has_shape(info, {"name": str})]
+
+    return Call("spawner/list", 0, (), read)
 
 
 def send_spawner_command(name: str, message: Facts, *, ttl_ms: int = COMMAND_TTL_MS) -> Call[bool]:
-    """Send a command to a spawner; false when none of this name runs. `message` needs an `id`."""
+    """Sends a command to a spawner.
+
+    Returns False when none of this name runs. `message` needs an `id`.
+    """
     assert message["id"], "the spawner drops repetitions by their id"
     text = json.dumps(message, separators=(",", ":"))
     return Call("spawner/send_command", 0, (name, text, ttl_ms), lambda reply: reply == 1)

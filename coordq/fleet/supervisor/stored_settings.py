@@ -51,7 +51,7 @@ class StoredSettings:
     def with_overrides(self, agent: str, text: str, *, by: str) -> StoredSettings:
         """Returns these settings with other overrides for one agent."""
         merged = (self.overrides | {agent: text}).items()
-        kept = {name: one for name, one in merged if one != NO_OVERRIDES}
+        kept = {name: overrides for name, overrides in merged if overrides != NO_OVERRIDES}
         return self if kept == self.overrides else replace(self, overrides=kept, overrides_by=by)
 
     def encode(self) -> bytes:

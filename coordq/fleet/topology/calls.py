@@ -36,11 +36,14 @@ def set_topology(
     reason: str = "",
     epoch: int | None = None,
 ) -> Call[int]:
-    """Set the topology; returns its version.
+    """Sets the topology. Returns its version.
 
-    topology: a valid one; None removes it. expected_version: the version that must be set now;
-    None: any. epoch: a leader's. Setting the same topology again makes no new version. Raises
-    Conflict, StaleEpoch.
+    Raises Conflict, StaleEpoch.
+
+    Args:
+        topology: A valid one; None removes it.
+        expected_version: The version that must be set now; None: any.
+        epoch: A leader's. Setting the same topology again makes no new version.
     """
 
     def read(reply: Any) -> int:
@@ -63,7 +66,7 @@ def set_topology(
 
 
 def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, str, str, str]:
-    """The topology, who set it, why, and a summary, as they are stored."""
+    """Returns the topology, who set it, why, and a summary, as they are stored."""
     return (
         "" if topology is None else topology.to_text(),
         one_line(by) or "-",
@@ -73,7 +76,7 @@ def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, 
 
 
 def version_conflict(version: int, expected: int | None) -> Conflict:
-    """The error for a change of a version that is not the current one."""
+    """Returns the error for a change of a version that is not the current one."""
     return Conflict(
         f"The topology is version {version} now, not {expected}: read it again.",
         version=version,
@@ -82,13 +85,17 @@ def version_conflict(version: int, expected: int | None) -> Conflict:
 
 
 def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:
-    """The current topology; None when it is still version `known`. Raises UnrecognizedData."""
+    """Returns the current topology; None when it is still version `known`.
+
+    Raises UnrecognizedData.
+    """
 
     def read(reply: Any) -> TopologyVersion | None:
         if len(reply) == 1:
             return None
         current = _read(*reply)
-        if current.topology is None and reply[4]:
+        *_, stored_text = reply
+        if current.topology is None and stored_text:
             raise UnrecognizedData(
                 f"The topology (version {current.version}, by {current.set_by}) cannot be read: "
                 "another version of coordq may have written it. Set it again, or upgrade.",
@@ -100,20 +107,21 @@ def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:
 
 
 def get_history() -> Call[tuple[TopologyVersion, ...]]:
-    """The last versions, newest first, up to 32."""
+    """Returns the last versions, newest first, up to 32."""
 
     def read(reply: Any) -> tuple[TopologyVersion, ...]:
-        entries = dict.fromkeys(map(tuple, reply[1]))  # a new version repeats one on the next page
+        _, rows = reply
+        entries = dict.fromkeys(map(tuple, rows))  # a new version repeats one on the next page
         return tuple(_read(*entry) for entry in entries)
 
     return paged("topology/history", 0, (), read)
 
 
-def _read(version: int, at_ms: bytes, who: bytes, why: bytes, text: bytes) -> TopologyVersion:
+def _read(version: int, at_ms: bytes, set_by: bytes, reason: bytes, text: bytes) -> TopologyVersion:
     return TopologyVersion(
         int(version),
         load_topology(text) if text else None,
         count_or_zero(at_ms),
-        who.decode(errors="replace"),
-        why.decode(errors="replace"),
+        set_by.decode(errors="replace"),
+        reason.decode(errors="replace"),
     )

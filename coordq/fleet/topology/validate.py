@@ -103,8 +103,8 @@ def _names(topology: Topology) -> Iterator[Problem]:
 
 def _loops(topology: Topology) -> Iterator[Problem]:
     """Yields a problem for the agents that have a link to themselves."""
-    given = (*topology.links, *topology.reports)
-    loops = list(dict.fromkeys(agent for agent, other in given if agent == other))
+    links = (*topology.links, *topology.reports)
+    loops = list(dict.fromkeys(agent for agent, other in links if agent == other))
     if loops:
         yield _problem(
             "self-loop", "Agents with a link or reporting line to themselves: {}.", loops

@@ -15,16 +15,21 @@ from zlib import crc32
 from coordq.base.json_fields import read_json
 from coordq.base.names import NAME
 from coordq.engine.call import Argument, Call
+from coordq.engine.codes import STATE
 from coordq.work.tasks.calls.claim import Claim, read_claim
 from coordq.work.tasks.spec import TaskSpec, write_spec
 
 TASK_NAME: Final = "rq.job"
 TASK_FIELD: Final = "coordq_task"
 """The field of a job's hash that holds the id of its latest task."""
-SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
-"""An outcome is one of these, followed by JSON: a result, or an error."""
-RETRIED, RETURNED, SKIPPED = "rq-retried", "rq-returned", "rq-skipped"
-"""The reasons of a cancelled task whose job RQ goes on with."""
+# An outcome is one of these states, followed by JSON: a result, or an error.
+SUCCEEDED: Final = STATE.SUCCEEDED.encode()
+FAILED: Final = STATE.FAILED.encode()
+CANCELLED: Final = STATE.CANCELLED.encode()
+# The reasons of a cancelled task whose job RQ goes on with.
+RETRIED: Final = "rq-retried"
+RETURNED: Final = "rq-returned"
+SKIPPED: Final = "rq-skipped"
 
 
 class RQJobArgs(NamedTuple):
@@ -68,9 +73,12 @@ class RQClaimResult:
 
 
 def task_queue(rq_queue: str, prefix: str = "rq") -> str:
-    """The queue of the tasks for one of RQ's queues: `rq:default` for `default`.
+    """Returns the queue of the tasks for one of RQ's queues: `rq:default` for `default`.
 
-    prefix: that of RQ's keys. A name that coordq does not allow is simplified, and gets a checksum.
+    A name that coordq does not allow is simplified, and gets a checksum.
+
+    Args:
+        prefix: The prefix of RQ's keys.
     """
     name = f"{prefix}:{rq_queue}"
     if NAME.match(name):
@@ -80,31 +88,34 @@ def task_queue(rq_queue: str, prefix: str = "rq") -> str:
 
 
 def task_spec(queue: str, *, attempts: int) -> str:
-    """The spec line of a job's task. attempts: how often a job is started whose worker dies.
+    """Returns the spec line of a job's task.
 
     The task allows one more crash, since a worker must claim it once more to fail the job in RQ.
+
+    Args:
+        attempts: How often a job is started whose worker dies.
     """
     return write_spec(TaskSpec(queue, TASK_NAME, max_attempts=1, max_crashes=attempts + 1))
 
 
 def attempts_of(claim: Claim) -> int:
-    """How often the job of a claim may be started: the `attempts` that `task_spec` was given."""
+    """Returns how often a claim's job may be started, as `task_spec` was told."""
     return max(1, claim.spec.max_crashes - 1)
 
 
 def started_entry(job_id: str, claim: Claim) -> str:
-    """The entry that rq/claim makes in RQ's started registry, until the run has its own."""
+    """Returns the entry that rq/claim makes in RQ's started registry, until the run has its own."""
     return f"{job_id}:{claim.id}"
 
 
 def is_held(claim: Claim, record: bytes | None) -> bool:
-    """Whether the stored record of a claim's task says "running", with the fence of that claim."""
+    """Returns whether a task's stored record says "running", with the fence of this claim."""
     state, _, rest = (record or b"").partition(b" ")
-    return state.startswith(b"r") and rest.startswith(b"%d " % claim.fence)
+    return state.startswith(STATE.RUNNING.encode()) and rest.startswith(b"%d " % claim.fence)
 
 
 def read_job_args(args: bytes) -> RQJobArgs:
-    """Read the arguments of a task `rq.job`. Raises one of READ_ERRORS if they are others."""
+    """Reads the arguments of a task `rq.job`. Raises one of READ_ERRORS if they are others."""
     fields = read_json(args.decode(errors="replace"))
     return RQJobArgs(*(str(fields[name]) for name in RQJobArgs._fields))
 
@@ -118,20 +129,24 @@ def claim_job(
     job_prefix: str,
     suspended_key: str,
 ) -> Call[RQClaimResult]:
-    """Claim a task that lost its worker, or take a job from RQ and make it the task `task_id`."""
+    """Claims a task that lost its worker, or makes one of RQ's jobs the task `task_id`."""
 
     def read(reply: Any) -> RQClaimResult:
         granted, suspended, *lists = reply
-        texts = (tuple(one.decode(errors="replace") for one in found) for found in lists)
-        return RQClaimResult(read_claim(*granted) if granted else None, suspended == 1, *texts)
+        claim = read_claim(*granted) if granted else None
+        return RQClaimResult(claim, suspended == 1, *map(_decode_all, lists))
 
     words = (word for queue in queues for word in queue)
     args: tuple[Argument, ...] = (claimant, task_id, lease_ms, job_prefix, suspended_key, *words)
     return Call("rq/claim", 0, args, read)
 
 
+def _decode_all(texts: list[bytes]) -> tuple[str, ...]:
+    return tuple(text.decode(errors="replace") for text in texts)
+
+
 def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
-    """End a task with its committed outcome, else with `default`.
+    """Ends a task with its committed outcome, else with `default`.
 
     The reply is SUCCEEDED, FAILED, CANCELLED; b"open" without any outcome; or b"stale".
     """
@@ -139,5 +154,5 @@ def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
 
 
 def renew_started(job_prefix: str, started_key: str) -> Call[int]:
-    """Keep RQ from failing jobs that wait to run again. The reply is how many were renewed."""
+    """Keeps RQ from failing jobs that wait to run again. The reply is how many were renewed."""
     return Call("rq/renew_started", 0, (job_prefix, started_key), int)

@@ -42,25 +42,25 @@ def _none_if_negative(number: int) -> int | None:
 
 
 def read_limit_view(reply: list[Any]) -> LimitView:
-    """Read one limit from a reply of limits/get."""
-    slot, own, text, paused, held, spent, parked, tokens, wake = reply
+    """Reads one limit from a reply of limits/get."""
+    slot, is_exact, text, paused_ms, running, spent, waiting, tokens, next_start_ms = reply
     name = unquote(slot.decode())
-    limit = read_limit(name if own else name.partition(":")[0], text)
+    name_without_key, _, _ = name.partition(":")
     return LimitView(
-        name,
-        limit,
-        own == 1,
-        _none_if_negative(paused),
-        held,
-        float(spent),
-        parked,
-        _none_if_negative(tokens),
-        _none_if_negative(wake),
+        slot=name,
+        limit=read_limit(name if is_exact else name_without_key, text),
+        is_exact=is_exact == 1,
+        paused_ms=_none_if_negative(paused_ms),
+        running=running,
+        spent=float(spent),
+        waiting=waiting,
+        tokens=_none_if_negative(tokens),
+        next_start_ms=_none_if_negative(next_start_ms),
     )
 
 
 def merge_limits(parts: list[LimitView]) -> list[LimitView]:
-    """Combine the parts that the shards hold, those of shard 0 first; sorted by name."""
+    """Combines the parts that the shards hold, those of shard 0 first; sorted by name."""
     views: dict[str, LimitView] = {}
     for part in parts:
         old = views.get(part.slot)
@@ -68,42 +68,47 @@ def merge_limits(parts: list[LimitView]) -> list[LimitView]:
     return [views[slot] for slot in sorted(views)]
 
 
-def _add(one: LimitView, other: LimitView) -> LimitView:
-    if one.slot.partition(":")[0] != UNIQUE_KEY_LIMIT:  # shard 0 has its state
-        return replace(one, waiting=one.waiting + other.waiting)
-    pauses = (one.paused_ms, other.paused_ms)
+def _add(first: LimitView, second: LimitView) -> LimitView:
+    """Combines what two shards know of one limit.
+
+    Shard 0 has the state of a limit, and the others only add their waiting tasks. The limit of
+    unique keys is the exception: each shard keeps its own state of it.
+    """
+    if first.slot.partition(":")[0] != UNIQUE_KEY_LIMIT:  # shard 0 has its state
+        return replace(first, waiting=first.waiting + second.waiting)
+    pauses = (first.paused_ms, second.paused_ms)
     waits = [
         part.next_start_ms
-        for part in (one, other)
+        for part in (first, second)
         if part.waiting and part.next_start_ms is not None
     ]
     return replace(
-        one,
-        limit=one.limit or other.limit,
+        first,
+        limit=first.limit or second.limit,
         paused_ms=None if None in pauses else max(filter(None, pauses), default=0),
-        running=one.running + other.running,
-        waiting=one.waiting + other.waiting,
-        next_start_ms=min(waits, default=one.next_start_ms),
+        running=first.running + second.running,
+        waiting=first.waiting + second.waiting,
+        next_start_ms=min(waits, default=first.next_start_ms),
     )
 
 
 def set_limit(shard: int, limit: Limit, *, shards: int = 1) -> Call[bool]:
-    """Set a limit on one of `shards` shards. The reply is whether it replaced one."""
+    """Sets a limit on one of `shards` shards. The reply is whether it replaced one."""
     return Call("limits/set", shard, (limit.name, limit.to_redis(shards)), lambda reply: reply == 1)
 
 
 def delete_limit(shard: int, name: str) -> Call[bool]:
-    """Delete a limit on one shard. The reply is whether there was one."""
+    """Deletes a limit on one shard. The reply is whether there was one."""
     return Call("limits/set", shard, (name, ""), lambda reply: reply == 1)
 
 
 def release_waiting(shard: int, name: str) -> Call[None]:
-    """Let the tasks that wait for a limit try again."""
+    """Lets the tasks that wait for a limit try again."""
     return paged("limits/release_waiting", shard, (name,), lambda _: None)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
-    """Pause a limit for `ms`; None: until it is resumed; 0: resume it.
+    """Pauses a limit for `ms`; None: until it is resumed; 0: resume it.
 
     The reply is how long it is paused now.
     """
@@ -111,14 +116,14 @@ def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
 
 
 def list_slots(shard: int) -> Call[list[str]]:
-    """Name up to 1,000 limits of one shard that are set, paused or waited for."""
+    """Names up to 1,000 limits of one shard that are set, paused or waited for."""
     return Call(
-        "limits/get", shard, (), lambda reply: [one.decode(errors="replace") for one in reply]
+        "limits/get", shard, (), lambda reply: [slot.decode(errors="replace") for slot in reply]
     )
 
 
 def get_limits(shard: int, *slots: str) -> Call[list[LimitView]]:
-    """Read one or more limits on one shard."""
+    """Reads one or more limits on one shard."""
     return Call(
         "limits/get",
         shard,
@@ -141,12 +146,16 @@ class LimitWait:
         """Estimated time until it starts; None: that depends on other tasks, or on a pause."""
         view = self.view
         limit = self.view.limit
-        if view.next_start_ms is None or limit is None:
+        if view.next_start_ms is None or limit is None or not limit.rate:
             return view.next_start_ms
-        step_s = limit.rate[1] / limit.rate[0] if limit.rate else 0.0
-        return view.next_start_ms + round(1000 * step_s * self.position)
+        starts, period_s = limit.rate
+        interval_s = period_s / starts
+        return view.next_start_ms + round(1000 * interval_s * self.position)
 
 
 def read_limit_wait(reply: Any) -> LimitWait | None:
-    """Read what tasks/get_task returns about it."""
-    return LimitWait(int(reply[0]), read_limit_view(reply[1:])) if reply else None
+    """Parses the limit that a task waits for, from a reply of tasks/get_task; else None."""
+    if not reply:
+        return None
+    position, *view = reply
+    return LimitWait(int(position), read_limit_view(view))

@@ -13,6 +13,7 @@ from coordq.base.blocking_waits import current_message_claim, waiting
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine.codes import BUS_CLEANUP
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, RedisUnreachable, Refused
 from coordq.fleet.bus import keys as bus_keys
@@ -27,7 +28,7 @@ from coordq.work.handlers.hop_limit import channels_passed
 
 CLEANUP_PAGES_MAX: Final = 250
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
-_FIRST_CHANNEL: Final = "c0"
+_FIRST_CHANNEL: Final = f"{BUS_CLEANUP.CHANNELS}0"
 """The cursor at which bus/cleanup skips the groups, and begins with the channels."""
 
 

@@ -35,8 +35,10 @@ LEASE_S: Final = 30.0
 """How long the reservation of a crashed consumer lasts."""
 CHANNELS_MAX: Final = 64
 """Channels in one call."""
-NOTHING, UNREAD, LATER = 0, 1, 2
-"""What a channel still has for the group, see lua/bus/acquire_exclusive_consumer.lua."""
+# What a channel still has for the group, see lua/bus/acquire_exclusive_consumer.lua.
+NOTHING: Final = 0
+UNREAD: Final = 1
+LATER: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,7 @@ class ConsumerGroup(JSONFields):
         return any(map(includes_events, self.patterns))
 
     def text(self) -> str:
-        """The value in HASH bus:groups, see lua/bus/lib/group.lua."""
+        """Returns the value in HASH bus:groups, see lua/bus/lib/group.lua."""
         numbers = (
             round(self.visibility_s * 1000),
             self.max_deliveries,
@@ -93,16 +95,19 @@ class ConsumerGroup(JSONFields):
         return " ".join(map(str, (*numbers, *self.patterns)))
 
 
-def _check_seconds(option: str, value: object, least: float, most: float) -> None:
-    if not is_number(value, least, most):
-        raise invalid_time(option, f"{option}={value!r}: give seconds, from {least:g} to {most:g}.")
+def _check_seconds(option: str, value: object, minimum: float, maximum: float) -> None:
+    if not is_number(value, minimum, maximum):
+        raise invalid_time(
+            option, f"{option}={value!r}: give seconds, from {minimum:g} to {maximum:g}."
+        )
 
 
 def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
-    """Create a group from the options of `subscribe`.
+    """Creates a group from the options of `subscribe`.
 
-    visibility, abandon: seconds or a timedelta. max_deliveries, ordered, ephemeral: as in
-    `ConsumerGroup`. None means the default.
+    Args:
+        **options: `visibility` and `abandon` in seconds or as a timedelta, and `max_deliveries`,
+            `ordered` and `ephemeral` as in `ConsumerGroup`. None means the default.
     """
     values: dict[str, Any] = {}
     for option, value in options.items():
@@ -117,23 +122,27 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
 
 
 def explicit_settings(options: dict[str, Any]) -> tuple[int, ...]:
-    """The positions in `ConsumerGroup.text`, from 1, of the options that have a value."""
-    return tuple(at for at, option in enumerate(_FIELDS, 1) if options.get(option) is not None)
+    """Returns which options have a value, as positions from 1 in `ConsumerGroup.text`.
+
+    Scripts change only these settings of a group that exists already.
+    """
+    return tuple(
+        position for position, option in enumerate(_FIELDS, 1) if options.get(option) is not None
+    )
 
 
 def read_group(name: str, text: bytes) -> ConsumerGroup | None:
-    """Read a value of HASH bus:groups; None if coordq did not write it."""
+    """Reads a value of HASH bus:groups. Returns None if coordq did not write it."""
     words = text.decode(errors="replace").split(" ")
     try:
         visibility, deliveries, ordered, ephemeral, abandon, _ = map(int, words[:6])
         group = ConsumerGroup(
             name,
-            (),
-            visibility / 1000,
-            deliveries,
-            ordered == 1,
-            ephemeral == 1,
-            abandon / 1000,
+            visibility_s=visibility / 1000,
+            max_deliveries=deliveries,
+            ordered=ordered == 1,
+            ephemeral=ephemeral == 1,
+            abandon_s=abandon / 1000,
         )
         # the versions of a group may together have more patterns than each may ask for
         object.__setattr__(group, "patterns", tuple(map(check_pattern, words[6:])))
@@ -143,18 +152,20 @@ def read_group(name: str, text: bytes) -> ConsumerGroup | None:
 
 
 def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Call[bool]:
-    """Create or change a group on one shard. Every shard needs all groups.
+    """Creates or changes a group on one shard. Every shard needs all groups.
 
-    only_new: do not change a group that exists. True if the group is now as requested.
+    True if the group is now as requested.
+
+    Args:
+        only_new: Do not change a group that exists.
     """
-    usual = ConsumerGroup(group.name)
-    named = explicit_settings(
-        {
-            option: value
-            for option, field in _FIELDS.items()
-            if (value := getattr(group, field)) != getattr(usual, field)
-        }
-    )
+    defaults = ConsumerGroup(group.name)
+    changed = {
+        option: getattr(group, field)
+        for option, field in _FIELDS.items()
+        if getattr(group, field) != getattr(defaults, field)
+    }
+    named = explicit_settings(changed)
     args: NamedArguments = {
         "group": group.name,
         "settings": group.text(),
@@ -166,7 +177,10 @@ def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Ca
 
 
 def unsubscribe(shard: int, name: str) -> Call[bool]:
-    """Remove a group on one shard; False if it does not exist. `cleanup` releases its messages."""
+    """Removes a group on one shard.
+
+    Returns False if it does not exist. `cleanup` releases its messages.
+    """
     return Call("bus/unsubscribe", shard, (name,), lambda reply: reply == 1)
 
 
@@ -182,9 +196,10 @@ class ExclusiveConsumerReply(NamedTuple):
 def acquire_exclusive_consumer(
     shard: int, group: str, consumer: str, *, lease_s: float = LEASE_S, channels: Sequence[str] = ()
 ) -> Call[ExclusiveConsumerReply]:
-    """Reserve a group for another `lease_s` seconds, or end the reservation with 0.
+    """Reserves a group for another `lease_s` seconds, or end the reservation with 0.
 
-    channels: up to 64 channels to ask about.
+    Args:
+        channels: Up to 64 channels to ask about.
     """
 
     def read(reply: Any) -> ExclusiveConsumerReply:
@@ -230,17 +245,26 @@ class BusCleanupPage:
 def cleanup(
     shard: int, cursor: str = "", *, limit: int = 200, epoch: int | None = None
 ) -> Call[BusCleanupPage]:
-    """Clean up a page of groups or channels, and drop up to `limit` (at most 500) messages.
+    """Cleans up a page of groups or channels, and drops up to `limit` (at most 500) messages.
 
-    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    The reply raises StaleEpoch.
+
+    Args:
+        epoch: The epoch of the leader; None for other callers.
     """
     return Call("bus/cleanup", shard, ("" if epoch is None else epoch, cursor, limit), _read_page)
 
 
 def _read_page(reply: Any) -> BusCleanupPage:
-    cursor, groups, entries, consumers, forgotten = reply
-    dropped = tuple(
-        RemovedGroup(groups[at].decode(), groups[at + 1].decode(), groups[at + 2])
-        for at in range(0, len(groups), 3)
+    cursor, groups, released_messages, removed_consumers, removed_channels = reply
+    removed_groups = []
+    for start in range(0, len(groups), 3):
+        name, reason, messages = groups[start : start + 3]
+        removed_groups.append(RemovedGroup(name.decode(), reason.decode(), messages))
+    return BusCleanupPage(
+        cursor.decode(errors="replace"),
+        tuple(removed_groups),
+        released_messages,
+        removed_consumers,
+        removed_channels,
     )
-    return BusCleanupPage(cursor.decode(errors="replace"), dropped, entries, consumers, forgotten)

@@ -38,7 +38,11 @@ class GroupVersion(NamedTuple):
 def group_version(
     group: ConsumerGroup, listeners: Sequence[RegisteredListener], named: Sequence[int] = ()
 ) -> GroupVersion:
-    """The version of a group that has these settings and listeners. named: `explicit_settings`."""
+    """Returns the version of a group that has these settings and listeners.
+
+    Args:
+        named: `explicit_settings`.
+    """
     text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}\n"
     text += "".join(map(str, named))
     return GroupVersion(group.name, short_hash(text.encode()), text)
@@ -50,7 +54,7 @@ def register_listeners(
     version: GroupVersion,
     action: Literal["join", "renew", "leave", "quit"],
 ) -> Call[int]:
-    """Start, renew or end a worker's membership of a group. Every shard needs the call.
+    """Starts, renews or ends a worker's membership of a group. Every shard needs the call.
 
     Returns the `max_deliveries` for listeners that name none; 0: their default.
     """
@@ -72,7 +76,11 @@ def register_subscription(
     action: Literal["join", "renew", "leave"],
     named: Sequence[int] = (),
 ) -> Call[int]:
-    """Like `register_listeners`, for a subscription. named: its `explicit_settings`."""
+    """Like `register_listeners`, for a subscription.
+
+    Args:
+        named: Its `explicit_settings`.
+    """
     version = short_hash(" ".join(group.patterns).encode())
     args: NamedArguments = {
         "action": action,
@@ -86,17 +94,20 @@ def register_subscription(
 
 
 def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -> Call[set[str]]:
-    """Renew memberships cheaply. Returns the groups that need `register_listeners` instead."""
-    args = (worker, *(word for one in versions for word in (one.group, one.id)))
-    return Call("bus/renew_listeners", shard, args, lambda reply: {one.decode() for one in reply})
+    """Renews memberships cheaply. Returns the groups that need `register_listeners` instead."""
+    args = (worker, *(word for version in versions for word in (version.group, version.id)))
+    return Call(
+        "bus/renew_listeners", shard, args, lambda reply: {group.decode() for group in reply}
+    )
 
 
 def get_listeners(
     shard: int, group: str, *, restarting: bool = False
 ) -> Call[list[list[RegisteredListener]]]:
-    """The listeners of each version of a group that has a live member.
+    """Returns the listeners of each version of a group that has a live member.
 
-    restarting: after them, also of those that had one within the last ten minutes.
+    Args:
+        restarting: After them, also of those that had one within the last ten minutes.
     """
     return Call("bus/get_listeners", shard, (group, int(restarting)), _read_versions)
 
@@ -105,10 +116,10 @@ def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
     versions = []
     for text in reply:
         with suppress(*READ_ERRORS):
-            versions.append(
-                [
-                    RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
-                    for route, kind, patterns in read_json(text.split(b"\n")[1])
-                ]
-            )
+            _, listeners_json, *_ = text.split(b"\n")  # see `GroupVersion.text`
+            listeners = [
+                RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
+                for route, kind, patterns in read_json(listeners_json)
+            ]
+            versions.append(listeners)
     return versions

@@ -25,6 +25,7 @@ MODES: Final = ("wait", "reject", "shed")
 LOOP: Final = "loop"
 """The mode "wait" with a reserve, for a listener that publishes to where its message came from."""
 UNKNOWN: Final = -1
+"""The script's number of receivers for the mailbox of an agent that does not exist."""
 ONCE: Final = "!"
 """Prefix of a nonce that Redis remembers for five minutes, for messages with `once=True`."""
 
@@ -44,29 +45,36 @@ class PublishReply(NamedTuple):
 def publish(
     shard: int, messages: Sequence[OutgoingMessage], *, mode: str = "wait", nonce: str
 ) -> Call[list[PublishReply]]:
-    """Publish messages of one shard, in order.
+    """Publishes messages of one shard, in order.
 
-    mode: for full channels. "wait" and "reject" store the first messages that fit; "wait" also
-    subscribes to a notification when there is room. "shed" drops unread low-priority messages.
-    nonce: new for every call, and the same if a call is repeated. A nonce with the prefix ONCE
-    identifies the messages: a later call with the same nonce has no effect.
+    Args:
+        mode: For full channels. "wait" and "reject" store the first messages that fit; "wait" also
+            subscribes to a notification when there is room. "shed" drops unread low-priority
+            messages.
+        nonce: New for every call, and the same if a call is repeated. A nonce with the prefix ONCE
+            identifies the messages: a later call with the same nonce has no effect.
     """
     args: list[Argument] = [nonce, mode]
     run_lengths: list[int] = []
-    for stream, messages_of_stream in groupby(messages, attrgetter("channel", "lane")):
+    # The script takes runs: consecutive messages with the same channel and lane (priority).
+    for (channel, lane), messages_of_stream in groupby(messages, attrgetter("channel", "lane")):
         run = list(messages_of_stream)
         run_lengths.append(len(run))
-        args += (*stream, len(run))
-        for _, _, _, header, body, expires_ms in run:
-            is_joined = not expires_ms and len(header) + len(body) <= JOINED_MAX
-            args += (b"", header + b"\n" + body, b"") if is_joined else (expires_ms, header, body)
+        args += (channel, lane, len(run))
+        for _id, _channel, _lane, header, body, expires_ms in run:
+            if expires_ms or len(header) + len(body) > JOINED_MAX:
+                args += (expires_ms, header, body)
+            else:
+                args += (b"", header + b"\n" + body, b"")
 
     def read(reply: Any) -> list[PublishReply]:
-        numbers = [int(word) for word in b" ".join(reply[1]).split()]
+        _, pages = reply
+        # Two numbers for each run: its receivers, and how many of its messages were taken.
+        numbers = [int(word) for word in b" ".join(pages).split()]
         replies: list[PublishReply] = []
-        for at, length in enumerate(run_lengths):
-            receivers = numbers[2 * at]
-            taken = numbers[2 * at + 1]
+        for index, length in enumerate(run_lengths):
+            receivers = numbers[2 * index]
+            taken = numbers[2 * index + 1]
             run = messages[len(replies) : len(replies) + length]
             if receivers == UNKNOWN:
                 replies += [PublishReply(message.id, 0, unknown=True) for message in run]
@@ -79,12 +87,12 @@ def publish(
 
 
 def find_channel_cycle(source: str, target: str) -> Call[bool]:
-    """Record that a listener of `source` waits for room in `target`. True if that is a cycle."""
+    """Records that a listener of `source` waits for room in `target`. True if that is a cycle."""
     return Call("bus/find_channel_cycle", 0, (source, target), bool)
 
 
 def expire_nonces(shard: int, owners: Sequence[str]) -> Call[int]:
-    """Let the nonces of up to 500 handled messages expire in five minutes."""
+    """Lets the nonces of up to 500 handled messages expire in five minutes."""
     return Call("bus/expire_nonces", shard, tuple(owners), int)
 
 
@@ -108,7 +116,7 @@ class Reply(NamedTuple):
 
 
 def reply_address(shard: int, requester: str, question: str = "") -> str:
-    """The value of `Message.reply_to`."""
+    """Returns the value of `Message.reply_to`."""
     return f"{shard}:{requester}:{question}" if question else f"{shard}:{requester}"
 
 
@@ -122,11 +130,14 @@ def reply(
     nonce: str,
     group: str = "",
 ) -> Call[int]:
-    """Reply to a request.
+    """Replies to a request.
 
-    number: from 1, counted for each request. kind: "part" if more will follow; "error" for a body
-    {"code", "message"}. nonce: the same for all parts of an answer, and new for each delivery.
     Raises PayloadTooLarge, and InvalidInput (invalid-message) if it was not a request.
+
+    Args:
+        number: From 1, counted for each request.
+        kind: "part" if more will follow; "error" for a body {"code", "message"}.
+        nonce: The same for all parts of an answer, and new for each delivery.
     """
     shard, _, requester = message.reply_to.partition(":")
     if not requester or not shard.isdecimal():
@@ -151,18 +162,18 @@ def reply(
 
 
 def read_reply(fields: list[bytes]) -> Reply | None:
-    """Decode an entry of the stream; None if coordq did not write it."""
-    values = dict(zip(fields[::2], fields[1::2], strict=True))
+    """Decodes an entry of the stream. Returns None if coordq did not write it."""
     try:
+        values = dict(zip(map(bytes.decode, fields[::2]), fields[1::2], strict=True))
         return Reply(
-            values[REPLY_FIELD.REQUEST.encode()].decode(),
-            int(values[REPLY_FIELD.NUMBER.encode()]),
-            values[REPLY_FIELD.KIND.encode()].decode(),
-            values[REPLY_FIELD.SENDER.encode()].decode(),
-            bodies.load(values[REPLY_FIELD.BODY.encode()]),
-            values.get(REPLY_FIELD.GROUP.encode(), b"").decode(),
-            values.get(REPLY_FIELD.DELIVERY.encode(), b"").decode(),
-            values.get(REPLY_FIELD.QUESTION.encode(), b"").decode(),
+            request_id=values[REPLY_FIELD.REQUEST].decode(),
+            number=int(values[REPLY_FIELD.NUMBER]),
+            kind=values[REPLY_FIELD.KIND].decode(),
+            sender=values[REPLY_FIELD.SENDER].decode(),
+            body=bodies.load(values[REPLY_FIELD.BODY]),
+            group=values.get(REPLY_FIELD.GROUP, b"").decode(),
+            delivery=values.get(REPLY_FIELD.DELIVERY, b"").decode(),
+            question=values.get(REPLY_FIELD.QUESTION, b"").decode(),
         )
     except READ_ERRORS:
         return None

@@ -87,65 +87,68 @@ class GroupView(JSONFields):
         return self.group.name
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON."""
+        """Returns the fields as plain JSON."""
         return {**self.group.to_json(), **JSONFields.to_json(self), **self.counters}
 
 
 def list_channels(
     shard: int, *names: str, offset: int = 0, limit: int = 500
 ) -> Call[list[ChannelView]]:
-    """List a page of channels, the last used ones first; or only those with these names."""
+    """Lists a page of channels, the last used ones first; or only those with these names."""
 
     def read(reply: Any) -> list[ChannelView]:
-        return [_read_channel(shard, row) for row in reply[1]]
+        _, rows = reply
+        return [_read_channel(shard, row) for row in rows]
 
     return paged("bus/list_channels", shard, (" ".join(names), offset, limit), read)
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
     name, used, *numbers, groups, full_ms = reply
-    active = MEMBERSHIP.ACTIVE.encode()
-    groups_by_state = {
-        groups[at].decode(errors="replace"): groups[at + 1] for at in range(0, len(groups), 2)
-    }
+    active: list[str] = []
+    leaving: list[str] = []
+    for group, membership in zip(groups[::2], groups[1::2], strict=True):
+        names = active if membership == MEMBERSHIP.ACTIVE.encode() else leaving
+        names.append(group.decode(errors="replace"))
     counts = dict(zip(_COUNT_FIELDS, map(count_or_zero, numbers), strict=True))
     return ChannelView(
         name=name.decode(errors="replace"),
         shard=shard,
         used_ms=round(float(used)),
-        groups=tuple(sorted(group for group, how in groups_by_state.items() if how == active)),
-        leaving=tuple(sorted(group for group, how in groups_by_state.items() if how != active)),
+        groups=tuple(sorted(active)),
+        leaving=tuple(sorted(leaving)),
         full_ms=count_or_zero(full_ms),
         **counts,
     )
 
 
 def get_groups(shard: int, name: str = "") -> Call[list[GroupView]]:
-    """List all groups, or only the group `name`."""
+    """Lists all groups, or only the group `name`."""
     return paged("bus/get_groups", shard, (name,), _read_groups)
 
 
 def _read_groups(reply: Any) -> list[GroupView]:
-    views = {view.name: view for view in map(_read_group_view, reply[1]) if view is not None}
+    _, rows = reply
+    views = {view.name: view for view in map(_read_group_view, rows) if view is not None}
     return list(views.values())  # by name, because a scan may return a group twice
 
 
 def _read_group_view(reply: Any) -> GroupView | None:
-    name, text, places, held, figures, consumers = reply
+    name, text, unread_streams, in_flight, figures, consumers = reply
     group = read_group(name.decode(errors="replace"), text)
     if group is None:
         return None
     values = dict(zip(figures[::2], figures[1::2], strict=True))
     seen = {
-        consumers[at].decode(errors="replace"): round(float(consumers[at + 1]))
-        for at in range(0, len(consumers), 2)
+        consumer.decode(errors="replace"): round(float(seen_ms))
+        for consumer, seen_ms in zip(consumers[::2], consumers[1::2], strict=True)
     }
     counts = {figure: count_or_zero(values.get(figure.encode())) for figure in FIGURES}
-    return GroupView(group, places, held, counts, seen)
+    return GroupView(group, unread_streams, in_flight, counts, seen)
 
 
 def merge_groups(views: Iterable[GroupView]) -> list[GroupView]:
-    """Combine the states of groups from several shards. Sorted by name."""
+    """Combines the states of groups from several shards. Sorted by name."""
     merged: dict[str, GroupView] = {}
     for view in views:
         known = merged.get(view.name)
@@ -196,17 +199,17 @@ class DeliveryReport(JSONFields):
     @property
     def acknowledged(self) -> tuple[str, ...]:
         """The groups that have acknowledged it."""
-        return tuple(each.group for each in self.groups if each.state == "acknowledged")
+        return tuple(delivery.group for delivery in self.groups if delivery.state == "acknowledged")
 
     @property
     def missing(self) -> tuple[str, ...]:
         """The groups that have not acknowledged it."""
-        return tuple(each.group for each in self.groups if each.state != "acknowledged")
+        return tuple(delivery.group for delivery in self.groups if delivery.state != "acknowledged")
 
     @property
     def ended(self) -> bool:
         """Whether each group has acknowledged it or given it up."""
-        return not any(each.state in {"waiting", "held"} for each in self.groups)
+        return not any(delivery.state in {"waiting", "held"} for delivery in self.groups)
 
 
 class DeliveryLogLine(NamedTuple):
@@ -220,10 +223,11 @@ class DeliveryLogLine(NamedTuple):
 
 
 def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLine]]:
-    """Find all lines about a message, the newest first."""
+    """Finds all lines about a message, the newest first."""
 
     def read(reply: Any) -> list[DeliveryLogLine]:
-        return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in reply[1]]
+        _, lines = reply
+        return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in lines]
 
     return paged("bus/search_delivery_log", shard, (message_id,), read)
 
@@ -231,7 +235,7 @@ def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLin
 def get_open_deliveries(
     shard: int, place: str, entry_id: str, groups: Sequence[str]
 ) -> Call[list[GroupDelivery]]:
-    """Find those of up to 100 groups in which an entry waits or is held."""
+    """Finds those of up to 100 groups in which an entry waits or is held."""
 
     def read(reply: Any) -> list[GroupDelivery]:
         return [
@@ -244,7 +248,11 @@ def get_open_deliveries(
 
 def check_delivered(report: DeliveryReport) -> None:
     """Raises CoordqError (delivery-incomplete) unless all groups have acknowledged a message."""
-    missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
+    missing = [
+        f"{delivery.group} ({delivery.state})"
+        for delivery in report.groups
+        if delivery.state != "acknowledged"
+    ]
     if missing:
         more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
         raise CoordqError(
@@ -264,16 +272,18 @@ class ChannelCapacity(NamedTuple):
     max_bytes: int
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON."""
+        """Returns the fields as plain JSON."""
         return self._asdict()
 
 
 def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: int) -> Call[int]:
-    """Set the capacity of a channel, or of all channels that match a pattern, on one shard.
+    """Sets the capacity of a channel, or of all channels that match a pattern, on one shard.
 
-    entries: 0 restores the default. The exact name has precedence over the longest pattern; `**`
-    matches all other channels. Every shard needs all capacities.
     Raises InvalidInput (invalid-topic), InvalidOption.
+
+    Args:
+        entries: 0 restores the default. The exact name has precedence over the longest pattern;
+            `**` matches all other channels. Every shard needs all capacities.
     """
     if "*" in channel and channel != "*":
         check_pattern(channel)
@@ -285,14 +295,17 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
 
 
 def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
-    """All capacities that were set, sorted by name. They are the same on every shard."""
+    """Returns all capacities that were set, sorted by name. They are the same on every shard."""
     return paged("bus/get_channel_capacities", shard, (), _read_capacities)
 
 
 def _read_capacities(reply: Any) -> list[ChannelCapacity]:
-    found = []
-    for name, value in sorted(set(zip(reply[1][::2], reply[1][1::2], strict=True))):
+    capacities = []
+    _, flat = reply
+    for name, value in sorted(set(zip(flat[::2], flat[1::2], strict=True))):
         entries, _, size = value.partition(b" ")
         if entries.isdigit() and size.isdigit():  # otherwise coordq did not write it
-            found.append(ChannelCapacity(name.decode(errors="replace"), int(entries), int(size)))
-    return found
+            capacities.append(
+                ChannelCapacity(name.decode(errors="replace"), int(entries), int(size))
+            )
+    return capacities

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coordq.engine.call import Argument, Call
 
@@ -36,24 +36,24 @@ class QuestionWait(NamedTuple):
 
 
 def turn_resource(session_id: str, participant: str) -> str:
-    """The name of the resource of a participant, who handles one turn of a session at a time."""
+    """Names the resource of a participant, who handles one turn of a session at a time."""
     return f"~{session_id}@{participant}"
 
 
 def order_resource(channel: str) -> str:
-    """The name of the resource of an ordered group, which handles one message at a time."""
+    """Returns the name of the resource of an ordered group, which handles one message at a time."""
     return f"={channel}"
 
 
 def find_question_cycle(
     wait: QuestionWait, holds: Sequence[HeldResource], since_ms: int = 0
 ) -> Call[tuple[int, list[str]]]:
-    """Record a wait. Returns `since_ms` for the next call, and the agents of its cycle, if any."""
+    """Records a wait. Returns `since_ms` for the next call, and the agents of its cycle, if any."""
     args: list[Argument] = [since_ms]
     args += (json.dumps(wait._asdict() | hold._asdict()) for hold in holds)
-    return Call(
-        "bus/find_question_cycle",
-        0,
-        tuple(args),
-        lambda reply: (int(reply[0]), [agent.decode() for agent in reply[1]]),
-    )
+
+    def read(reply: Any) -> tuple[int, list[str]]:
+        next_since_ms, cycle = reply
+        return int(next_since_ms), [agent.decode() for agent in cycle]
+
+    return Call("bus/find_question_cycle", 0, tuple(args), read)

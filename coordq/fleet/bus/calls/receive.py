@@ -1,4 +1,9 @@
-"""Delivers messages: a consumer settles the last ones and receives more in one round trip."""
+"""Delivers messages: a consumer settles the last ones and receives more in one round trip.
+
+An *entry* is one element of a Redis stream, and its *place* names that stream. To *settle* an entry
+is to say what became of it. The header of lua/bus/ack_and_receive.lua describes the arguments and
+the reply, which are flat lists because this is the hot path of the bus.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,7 @@ from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
 BATCH_MAX: Final = 500
+_COMPACT_WIDTH: Final = 2
 EVENTS: Final = LANE.EVENTS
 """The place of events of coordq, which are in the event stream of the shard."""
 SUSPECT: Final = SUSPICION.SUSPECT
@@ -52,7 +58,7 @@ class ReceivedEntry(NamedTuple):
     """False: it was prefetched, and this delivery counts only after `start_deliveries`."""
 
     def message(self) -> Message:
-        """The message. Raises ValueError if coordq did not write it."""
+        """Returns the message. Raises ValueError if coordq did not write it."""
         channel_name, priority, is_session = _parse_place(self.place)
         turn = int(self.entry_id.partition("-")[0]) if is_session else 0
         channel = self.channel or channel_name
@@ -69,8 +75,10 @@ class ReceivedEntry(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def _parse_place(place: str) -> tuple[str, str, bool]:
-    """The channel and priority of a place, and whether it is a session."""
-    return place[1:], PRIORITIES.get(place[0], "normal"), place[1:2] == CHANNEL.SESSION
+    """Returns the channel and priority of a place, and whether it is a session."""
+    lane = place[0]
+    channel = place[1:]
+    return channel, PRIORITIES.get(lane, "normal"), channel.startswith(CHANNEL.SESSION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,19 +86,15 @@ class Settlement:
     """The outcome of messages of one group from one place."""
 
     action: str
-    """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter).
-
-    Workers also use p (returned and deferred for a listener), s (a suspect begins to run) and
-    x (dropped, with a reason).
-    """
+    """One of SETTLEMENT. Only workers use DEFER, RUN_ALONE and DROP."""
     group: str
     place: str
     entries: tuple[tuple[str, int], ...]
     """Up to 500 entry ids, with the size if acknowledged, else with the attempt."""
     delay_ms: int = 0
-    """For n: time until the redelivery."""
+    """For NACK: time until the redelivery."""
     reason: str = ""
-    """For d, and for n after the last delivery: the reason of the dead letter. For p: the route."""
+    """The reason of a dead letter, also for a NACK of the last delivery. For DEFER: the route."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,19 +124,22 @@ def ack_and_receive(
     prefetch: bool = False,
     hold_ms: int = 0,
 ) -> Call[ReceiveResult]:
-    """Settle messages, and receive up to `limit` (0 to 500) new ones for some groups.
+    """Settles messages, and receives up to `limit` (0 to 500) new ones for some groups.
 
-    consumer: the name of the consumer, which stays the same after a restart. is_first_call: whether
-    this is its first call; then messages that an earlier process of that name held are redelivered
-    at once.
-    prefetch: the messages may wait for a handler, see `ReceivedEntry.counted`.
-    hold_ms: a worker holds them for so long at least, whatever the visibility time is.
-    nonce: new for every call, and the same if a call is repeated.
-    listener_limits: given by workers, for all groups. interrupt_wait: wake that worker's waiter.
+    Args:
+        consumer: The name of the consumer, which stays the same after a restart.
+        is_first_call: Whether this is its first call; then messages that an earlier process of that
+            name held are redelivered at once.
+        prefetch: The messages may wait for a handler, see `ReceivedEntry.counted`.
+        hold_ms: A worker holds them for so long at least, whatever the visibility time is.
+        nonce: New for every call, and the same if a call is repeated.
+        listener_limits: Given by workers, for all groups.
+        interrupt_wait: Wake that worker's waiter.
     """
     lines = [" ".join(groups)]
     if listener_limits is not None:
-        lines += (str(int(interrupt_wait)), *(_limits_line(listener_limits[one]) for one in groups))
+        lines.append(str(int(interrupt_wait)))
+        lines += [_limits_line(listener_limits[group]) for group in groups]
     settled: list[Argument] = []
     for settlement in settlements:
         ids, numbers = zip(*settlement.entries, strict=True)
@@ -155,81 +162,103 @@ def ack_and_receive(
 
 
 def _limits_line(routes: dict[str, int]) -> str:
+    """Encodes the room of a group's listeners: `<greatest room> <route> <room> ...`."""
     line = str(max(routes.values()))
     for name, room in routes.items():
         line += f" {name} {room}"
     return line
 
 
-def settle_all(action: str, given: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:
-    """Settlements with the same action for many messages."""
+def settle_all(action: str, received: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:
+    """Returns settlements with one action for many entries, grouped by group and place."""
     places: dict[tuple[str, str], list[tuple[str, int]]] = {}
-    for each in given:
-        number = each.size if action == SETTLEMENT.ACK else each.attempt
-        places.setdefault((each.group, each.place), []).append((each.entry_id, number))
+    for entry in received:
+        number = entry.size if action == SETTLEMENT.ACK else entry.attempt
+        places.setdefault((entry.group, entry.place), []).append((entry.entry_id, number))
     return [
-        Settlement(action, group, place, tuple(entries[at : at + BATCH_MAX]), **more)
+        Settlement(action, group, place, tuple(entries[start : start + BATCH_MAX]), **more)
         for (group, place), entries in places.items()
-        for at in range(0, len(entries), BATCH_MAX)
+        for start in range(0, len(entries), BATCH_MAX)
     ]
 
 
 def _read_result(reply: Any) -> ReceiveResult:
+    """Parses the reply, in which each batch is a heading and then `width` words for each entry."""
     _, words, next_due_ms, more, missing = reply
-    given: list[ReceivedEntry] = []
-    at = 0
-    while at < len(words):
-        group, place, *numbers = words[at].decode().split(" ")
-        attempt, amount, width = map(int, numbers[:3])
-        end = at + 1 + width * amount
-        ids, texts, *rest = (words[at + column : end : width] for column in range(1, width + 1))
-        parts = zip(texts, *rest, strict=True) if rest else [one.partition(b"\n") for one in texts]
-        batch = [
-            ReceivedEntry(
-                group, place, entry.decode(), len(header) + len(body), attempt, header, body
-            )
-            for entry, (header, _, body) in zip(ids, parts, strict=True)
-        ]
-        for note in numbers[3:]:
-            tried = tuple(filter(None, note[1:].split(",")))
-            batch = [one._replace(suspicion=note[0].strip("-"), tried=tried) for one in batch]
-        if attempt < 0:
-            batch = [each._replace(attempt=-attempt, counted=False) for each in batch]
-        given += map(_with_details, batch, rest[0]) if rest else batch
-        at = end
+    entries: list[ReceivedEntry] = []
+    start = 0
+    while start < len(words):
+        group, place, attempt, amount, width, *notes = words[start].decode().split(" ")
+        end = start + 1 + int(width) * int(amount)
+        batch = _read_batch(group, place, abs(int(attempt)), words[start + 1 : end], int(width))
+        for note in notes:  # for workers: the letter of a suspicion, then the routes that failed
+            suspicion = "" if note[0] == SUSPICION.NONE else note[0]
+            tried = tuple(route for route in note[1:].split(",") if route)
+            batch = [entry._replace(suspicion=suspicion, tried=tried) for entry in batch]
+        if int(attempt) < 0:
+            batch = [entry._replace(counted=False) for entry in batch]
+        entries += batch
+        start = end
     return ReceiveResult(
-        tuple(given),
-        None if next_due_ms < 0 else next_due_ms,
-        more == 1,
-        tuple(name.decode() for name in missing),
+        entries=tuple(entries),
+        next_due_ms=None if next_due_ms < 0 else next_due_ms,
+        more=more == 1,
+        missing_groups=tuple(name.decode() for name in missing),
     )
 
 
-def _with_details(given: ReceivedEntry, details: bytes) -> ReceivedEntry:
-    """Add when a message expires, and the channel of a requeued one."""
+def _read_batch(
+    group: str, place: str, attempt: int, words: list[bytes], width: int
+) -> list[ReceivedEntry]:
+    """Parses the entries of one batch.
+
+    A compact entry has two words: its id, and its header and body on two lines. Any other has
+    four: id, header, details and body.
+    """
+    entries = []
+    details = b""
+    for start in range(0, len(words), width):
+        if width == _COMPACT_WIDTH:
+            header, _, body = words[start + 1].partition(b"\n")
+        else:
+            header, details, body = words[start + 1 : start + width]
+        entry_id = words[start].decode()
+        size = len(header) + len(body)
+        entry = ReceivedEntry(group, place, entry_id, size, attempt, header, body)
+        entries.append(_with_details(entry, details) if details else entry)
+    return entries
+
+
+def _with_details(entry: ReceivedEntry, details: bytes) -> ReceivedEntry:
+    """Adds when a message expires, and the channel of a requeued one."""
     expires, _, channel = details.decode(errors="replace").partition(" ")
     is_plain = not expires and not channel
-    return given if is_plain else given._replace(expires_ms=count_or_zero(expires), channel=channel)
+    return entry if is_plain else entry._replace(expires_ms=count_or_zero(expires), channel=channel)
 
 
 def extend_consumer(shard: int, consumer: str, *, keep_s: float, hold_ms: int = 0) -> Call[int]:
-    """Extend all messages that a consumer holds. keep_s: its longest visibility time."""
+    """Extends all messages that a consumer holds.
+
+    Args:
+        keep_s: Its longest visibility time.
+    """
     return Call("bus/extend_consumer", shard, (consumer, round(keep_s * 1000), hold_ms), int)
 
 
 def extend_visibility(
     shard: int, consumer: str, held: Sequence[ReceivedEntry], *, hold_ms: int = 0
 ) -> Call[int]:
-    """Extend the visibility time of messages. Returns how many this consumer still holds."""
+    """Extends the visibility time of messages. Returns how many this consumer still holds."""
     args: list[Argument] = [consumer, hold_ms]
-    for each in settle_all(SETTLEMENT.ACK, held):
-        args += (each.group, each.place, len(each.entries), *(entry for entry, _ in each.entries))
+    for batch in settle_all(SETTLEMENT.ACK, held):  # only to group them; nothing is acknowledged
+        entry_ids = [entry_id for entry_id, _ in batch.entries]
+        args += (batch.group, batch.place, len(entry_ids), *entry_ids)
     return Call("bus/extend_visibility", shard, tuple(args), int)
 
 
 def start_deliveries(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[list[int]]:
-    """Count a page of prefetched messages as delivered. Returns 1 for each that is still held."""
+    """Counts a page of prefetched messages as delivered. Returns 1 for each that is still held."""
     args: list[Argument] = [consumer]
-    for each in held:
-        args += (each.group, each.place, each.entry_id, each.attempt)
+    for entry in held:
+        args += (entry.group, entry.place, entry.entry_id, entry.attempt)
     return Call("bus/start_deliveries", shard, tuple(args), list)

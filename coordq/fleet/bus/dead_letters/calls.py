@@ -16,7 +16,7 @@ from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
 PAGE_MAX: Final = 500
-_ID: Final = re.compile(r"([0-9]{1,4})/([0-9]{1,19}-[0-9]{1,19})\Z")
+_ID: Final = re.compile(r"(?P<shard>[0-9]{1,4})/(?P<entry>[0-9]{1,19}-[0-9]{1,19})\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,16 +43,18 @@ class DeadMessage(JSONFields):
     @property
     def at_ms(self) -> int:
         """When it became a dead letter, in milliseconds since 1970, by the clock of Redis."""
-        return int(self.id.partition("/")[2].partition("-")[0])
+        _, _, entry_id = self.id.partition("/")
+        stored_ms, _, _ = entry_id.partition("-")
+        return int(stored_ms)
 
     def message(self) -> Message:
-        """The message. Raises ValueError if coordq did not write it."""
+        """Returns the message. Raises ValueError if coordq did not write it."""
         return read_message(
             self.channel, self.priority, self.header, self.body, attempt=max(1, self.deliveries)
         )
 
     def to_json(self) -> dict[str, Any]:
-        """As plain JSON. A body that cannot be decoded is shown as text."""
+        """Returns the fields as plain JSON. A body that cannot be decoded is shown as text."""
         try:
             message: Any = self.message().to_json()
         except READ_ERRORS:
@@ -63,10 +65,17 @@ class DeadMessage(JSONFields):
 def list_dead_letters(
     shard: int, before: str = "+", *, limit: int = 100
 ) -> Call[list[DeadMessage]]:
-    """List dead letters of a shard, newest first. before: the entry id at which to start."""
+    """Lists dead letters of a shard, newest first.
+
+    Args:
+        before: The entry id at which to start.
+    """
 
     def read(reply: Any) -> list[DeadMessage]:
-        return [_read_dead_message(shard, entry.decode(), fields) for entry, fields in reply[1]]
+        _, entries = reply
+        return [
+            _read_dead_message(shard, entry_id.decode(), fields) for entry_id, fields in entries
+        ]
 
     return paged("bus/list_dead_letters", shard, (before, limit), read)
 
@@ -74,45 +83,50 @@ def list_dead_letters(
 def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
     values = dict(zip(fields[::2], fields[1::2], strict=True))
 
-    def text(name: str) -> str:
-        return values.get(name.encode(), b"").decode(errors="replace")
+    def raw(name: str) -> bytes:
+        return values.get(name.encode(), b"")
 
-    deliveries = text(DEAD_FIELD.DELIVERIES)
+    def text(name: str) -> str:
+        return raw(name).decode(errors="replace")
+
     return DeadMessage(
-        f"{shard}/{entry}",
-        text(DEAD_FIELD.GROUP),
-        text(DEAD_FIELD.CHANNEL),
-        PRIORITIES.get(text(DEAD_FIELD.LANE), "normal"),
-        text(DEAD_FIELD.REASON),
-        count_or_zero(deliveries),
-        values.get(DEAD_FIELD.HEADER.encode(), b""),
-        values.get(DEAD_FIELD.BODY.encode(), b""),
-        text(DEAD_FIELD.TRACEBACK),
+        id=f"{shard}/{entry}",
+        group=text(DEAD_FIELD.GROUP),
+        channel=text(DEAD_FIELD.CHANNEL),
+        priority=PRIORITIES.get(text(DEAD_FIELD.LANE), "normal"),
+        reason=text(DEAD_FIELD.REASON),
+        deliveries=count_or_zero(text(DEAD_FIELD.DELIVERIES)),
+        header=raw(DEAD_FIELD.HEADER),
+        body=raw(DEAD_FIELD.BODY),
+        traceback=text(DEAD_FIELD.TRACEBACK),
     )
 
 
 def by_shard(ids: Sequence[str], shards: int) -> dict[int, list[str]]:
-    """Group ids of dead letters by shard, as entry ids. Raises InvalidOption."""
-    found: dict[int, list[str]] = {}
+    """Groups ids of dead letters by shard, as entry ids. Raises InvalidOption."""
+    entries: dict[int, list[str]] = {}
     for message_id in ids:
         match = _ID.match(message_id) if isinstance(message_id, str) else None
-        if match is None or int(match[1]) >= shards:
+        if match is None or int(match["shard"]) >= shards:
             raise InvalidOption(
                 f"{message_id!r} is not the id of a dead letter, such as 0/1763740000000-0: "
                 "`coordq bus dead-letter list` shows them."
             )
-        found.setdefault(int(match[1]), []).append(match[2])
-    return found
+        entries.setdefault(int(match["shard"]), []).append(match["entry"])
+    return entries
 
 
 def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> Call[int]:
-    """Deliver up to 500 dead letters again, each to its group. Returns how many were requeued.
+    """Delivers up to 500 dead letters again, each to its group. Returns how many were requeued.
 
-    The others, or their groups, do not exist any more. nonce: as in `publish`.
+    The others, or their groups, do not exist any more.
+
+    Args:
+        nonce: As in `publish`.
     """
     return paged("bus/requeue_dead_letters", shard, (nonce, *entries), sum_of_pages)
 
 
 def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:
-    """Delete up to 500 dead letters. Returns how many were deleted."""
+    """Deletes up to 500 dead letters. Returns how many were deleted."""
     return Call("bus/purge_dead_letters", shard, tuple(entries), int)

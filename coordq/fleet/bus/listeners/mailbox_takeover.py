@@ -16,6 +16,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import CHANNEL
 from coordq.errors import CoordqError
 from coordq.fleet.agents.calls import read_stand_ins, resolve_stand_ins
 from coordq.fleet.bus.channel import mailbox
@@ -71,7 +72,10 @@ class StandInTracker:
 
     def rejection_reason(self, group: str, message: Message) -> str:
         """Returns why the topology forbids this message for this group; "" if it does not."""
-        is_for_an_agent = message.channel[0] in "@*" and group[0] == "@"
+        is_for_an_agent = (
+            message.channel[0] in {CHANNEL.MAILBOX, CHANNEL.BROADCAST}
+            and group[0] == CHANNEL.MAILBOX
+        )
         if not message.sender or not is_for_an_agent:
             return ""
         view = self._topology.view

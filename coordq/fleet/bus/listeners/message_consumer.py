@@ -273,7 +273,7 @@ class MessageConsumer:
             reason = f"the agent is away, and its stand-in {group} gets the broadcast itself"
             self._end_message(consumer, entry, SETTLEMENT.DROP, reason=reason)
             return
-        # Most messages have neither, and save the call.
+        # Only a message with a sender or a suspicion can be refused.
         if message.sender or received.suspicion:
             reason = self._refusal(received, message)
             if reason:

@@ -67,10 +67,12 @@ def open_session(
     rules: SessionRules,
     participants: Sequence[tuple[str, str]],
 ) -> Call[None]:
-    """Open a session. The call may be repeated.
+    """Opens a session. The call may be repeated.
 
-    participants: names and roles of the participants. The reply raises AgentNotFound, Refused
-    (session-full).
+    The reply raises AgentNotFound, Refused (session-full).
+
+    Args:
+        participants: Names and roles of the participants.
     """
 
     def read(reply: Any) -> None:
@@ -95,10 +97,13 @@ def open_session(
 def update_participants(
     session_id: str, action: str, name: str, *, role: str = "", history: bool = False
 ) -> Call[int]:
-    """Let an agent join (j) or leave (l), or invite it (i). Returns the number of the last turn.
+    """Lets an agent join or leave, or invites it. Returns the number of the last turn.
 
-    history: whether a new participant receives all earlier turns. The reply raises NotFound
-    (session-not-found), Refused (session-closed, session-full, not-participant), AgentNotFound.
+    The reply raises NotFound (session-not-found), Refused (session-closed, session-full,
+    not-participant), AgentNotFound.
+
+    Args:
+        history: Whether a new participant receives all earlier turns.
     """
 
     def read(reply: Any) -> int:
@@ -128,13 +133,16 @@ def append_turn(
     expected_turn: int = -1,
     answers: tuple[str, str, str] = ("", "", ""),
 ) -> Call[SentTurn]:
-    """Add a turn. The call may be repeated, even much later.
+    """Adds a turn. The call may be repeated, even much later.
 
-    to: who receives it; by default all other participants. expected_turn: the number that the last
-    turn must have. answers: for a reply, the requester, the id of the request and
-    `Reply.delivery`; nobody else receives the turn then.
     The reply raises NotFound (session-not-found), Refused (session-closed, not-participant,
     not-your-turn, session-full), Conflict.
+
+    Args:
+        to: Who receives it; by default all other participants.
+        expected_turn: The number that the last turn must have.
+        answers: For a reply, the requester, the id of the request and `Reply.delivery`; nobody else
+            receives the turn then.
     """
     recipients = f" {' '.join(to)} " if to else ""
 
@@ -161,7 +169,7 @@ def append_turn(
 
 
 def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:
-    """Reply to a request in a session. The reply is also a turn, unless it repeats one.
+    """Replies to a request in a session. The reply is also a turn, unless it repeats one.
 
     Raises InvalidInput (invalid-message), PayloadTooLarge; the reply of Redis as `append_turn`.
     """
@@ -183,7 +191,7 @@ def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> 
 def reply_to(
     message: Message, body: Any, group: str, *, number: int, kind: str, sender: str, nonce: str
 ) -> Call[Any]:
-    """Reply to any request, as a consumer of `group`. In a session, the last reply is a turn.
+    """Replies to any request, as a consumer of `group`. In a session, the last reply is a turn.
 
     Arguments and errors are those of `publish.reply`.
     """
@@ -195,7 +203,7 @@ def reply_to(
 
 
 def close(session_id: str, reason: str) -> Call[None]:
-    """Close a session. The reply raises NotFound (session-not-found)."""
+    """Closes a session. The reply raises NotFound (session-not-found)."""
 
     def read(reply: Any) -> None:
         _check_reply(session_id, reply.decode(), "")
@@ -206,15 +214,17 @@ def close(session_id: str, reason: str) -> Call[None]:
 def get_session(
     session_id: str, *, after: int = 0, limit: int = 0
 ) -> Call[tuple[SessionView, list[Turn]]]:
-    """Read a session, and its turns after a number. The reply raises NotFound."""
+    """Reads a session, and its turns after a number. The reply raises NotFound."""
 
     def read(reply: Any) -> tuple[SessionView, list[Turn]]:
         if not reply[1:]:
             _check_reply(session_id, "unknown", "")
-        _, turns, fields, people, places = reply
-        found = [read_turn(session_id, entry, words) for entry, words in turns]
-        view = read_view(session_id, fields, raw_participants=people, raw_deliveries=places)
-        return view, [turn for turn in found if turn is not None]
+        _, turns, fields, participants, deliveries = reply
+        parsed_turns = [read_turn(session_id, entry, words) for entry, words in turns]
+        view = read_view(
+            session_id, fields, raw_participants=participants, raw_deliveries=deliveries
+        )
+        return view, [turn for turn in parsed_turns if turn is not None]
 
     return paged("sessions/get", shard_of(session_id), (session_id, after, limit), read)
 
@@ -222,15 +232,16 @@ def get_session(
 def list_sessions(
     shard: int, name: str = "", *, offset: int = 0, limit: int = LIST_PAGE
 ) -> Call[list[SessionView]]:
-    """List a page of sessions without their participants. Those with the latest turns come first.
+    """Lists a page of sessions without their participants. Those with the latest turns come first.
 
-    name: only open sessions in which this agent takes part.
+    Args:
+        name: Only open sessions in which this agent takes part.
     """
 
     def read(reply: Any) -> list[SessionView]:
         return [
-            read_view(id_.decode(), fields, updated_ms=float(moved), participant_count=present)
-            for id_, moved, fields, present in reply
+            read_view(id_.decode(), fields, updated_ms=float(updated_ms), participant_count=present)
+            for id_, updated_ms, fields, present in reply
             if fields
         ]
 
@@ -250,16 +261,19 @@ class SessionCleanupPage:
 def cleanup_sessions(
     shard: int, *, limit: int = 200, epoch: int | None = None
 ) -> Call[SessionCleanupPage]:
-    """Close sessions whose time is over, and delete expired ones.
+    """Closes sessions whose time is over, and deletes expired ones.
 
-    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    The reply raises StaleEpoch.
+
+    Args:
+        epoch: The epoch of the leader; None for other callers.
     """
-    return Call(
-        "sessions/cleanup",
-        shard,
-        ("" if epoch is None else epoch, limit),
-        lambda reply: SessionCleanupPage(reply[0], reply[1], reply[2] == 1),
-    )
+
+    def read(reply: Any) -> SessionCleanupPage:
+        closed, deleted, more = reply
+        return SessionCleanupPage(closed, deleted, more == 1)
+
+    return Call("sessions/cleanup", shard, ("" if epoch is None else epoch, limit), read)
 
 
 _ERRORS: Final[dict[str, tuple[str, str, str]]] = {
@@ -294,9 +308,11 @@ _ERRORS: Final[dict[str, tuple[str, str, str]]] = {
 
 
 def _check_reply(session_id: str, outcome: str, detail: str) -> None:
-    """Raise the error for a reply, unless it is ok."""
+    """Raises the error for a reply, unless it is ok."""
     if outcome == "ok":
         return
-    code, words, fact = _ERRORS[outcome]
-    facts = {"id": session_id} | ({fact: detail} if fact else {})
-    raise from_code(code, words.format(id=session_id, detail=detail), **facts)
+    code, template, fact = _ERRORS[outcome]
+    facts = {"id": session_id}
+    if fact:
+        facts[fact] = detail
+    raise from_code(code, template.format(id=session_id, detail=detail), **facts)

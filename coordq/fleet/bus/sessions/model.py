@@ -194,13 +194,9 @@ def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | No
     fields = dict(zip(flat[::2], flat[1::2], strict=True))
     number = int(entry.partition(b"-")[0])
     try:
-        message = read_message(
-            f"~{session_id}",
-            "normal",
-            fields[ENTRY_FIELD.HEADER.encode()],
-            fields[ENTRY_FIELD.BODY.encode()],
-            turn=number,
-        )
+        header = fields[ENTRY_FIELD.HEADER.encode()]
+        body = fields[ENTRY_FIELD.BODY.encode()]
+        message = read_message(f"~{session_id}", "normal", header, body, turn=number)
     except READ_ERRORS:
         return None
     recipients = fields.get(ENTRY_FIELD.RECIPIENTS.encode(), b"*").decode(errors="replace")

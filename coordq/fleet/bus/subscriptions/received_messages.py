@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import uuid4
 
-from coordq.engine.codes import ENTRY_FIELD
+from coordq.engine.codes import CHANNEL, ENTRY_FIELD
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, new_group
 from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry, Settlement, settle_all
@@ -85,7 +85,11 @@ def consumer_group(patterns: Sequence[str], name: str | None, **options: object)
     group belongs to this consumer alone, and ends with it. Raises InvalidInput (invalid-topic,
     invalid-name), InvalidOption.
     """
-    mailboxes = [pattern for pattern in patterns if isinstance(pattern, str) and pattern[:1] == "@"]
+    mailboxes = [
+        pattern
+        for pattern in patterns
+        if isinstance(pattern, str) and pattern[:1] == CHANNEL.MAILBOX
+    ]
     topics = [pattern for pattern in patterns if pattern not in mailboxes]
     if len(mailboxes) > 1 or (mailboxes and name not in {None, mailboxes[0]}):
         raise InvalidOption(
@@ -120,9 +124,8 @@ def read_messages(shard: int, received: ReceivedEntry) -> Iterator[Message]:
     if received.place[:1] != EVENTS or received.header:
         yield received.message()
         return
-    for event in read_entry(
-        shard, (received.entry_id.encode(), [ENTRY_FIELD.EVENTS.encode(), received.body])
-    ):
+    fields = [ENTRY_FIELD.EVENTS.encode(), received.body]
+    for event in read_entry(shard, (received.entry_id.encode(), fields)):
         yield Message(
             id=f"{shard}/{received.entry_id}/{event.subject}",
             channel=received.place[1:],

@@ -59,7 +59,10 @@ class WorkerInfo:
 
 
 def read_worker_info(info: bytes) -> WorkerInfo:
-    """Parse a worker's info. Missing or invalid fields get defaults: anybody may write to Redis."""
+    """Parses a worker's info.
+
+    Missing or invalid fields get defaults: anybody may write to Redis.
+    """
     facts = parse_object(info)
     beat_ms = whole_or_zero(facts.get("beat_ms")) or DEFAULT_BEAT_MS
     return WorkerInfo(
@@ -104,7 +107,7 @@ class Member(JSONFields):
 
 
 def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -> Member:
-    """A member for a worker that joins or rejoins."""
+    """Returns a member for a worker that joins or rejoins."""
     return Member(
         name=name,
         zone=info.zone,
@@ -120,18 +123,19 @@ def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -
 
 
 def read_member(name: str, text: bytes) -> Member | None:
-    """Parse a field of HASH members; None when coordq did not write it."""
+    """Parses a field of HASH members. Returns None when coordq did not write it."""
     try:
         facts = read_json(text)
         penalty = check_shape(float(facts.pop("penalty", 0)), float)
-        zone, health = str(facts.pop("zone")), WorkerHealth(facts.pop("health"))
+        zone = str(facts.pop("zone"))
+        health = WorkerHealth(facts.pop("health"))
         numbers = {key: read_int(facts[key]) for key in _WHOLE_FIELDS}
         return Member(name=name, zone=zone, health=health, penalty=penalty, **numbers)
     except READ_ERRORS:
         return None
 
 
-_WHOLE_FIELDS: Final = tuple(one.name for one in fields(Member) if one.type == "int")
+_WHOLE_FIELDS: Final = tuple(item.name for item in fields(Member) if item.type == "int")
 
 Verb = Literal["add", "set", "dead", "drop"]
 
@@ -177,10 +181,11 @@ class FleetSnapshot:
 def read_heartbeats(
     epoch: int, *, last_read_ms: int = 0, wanted: Sequence[str] = ()
 ) -> Call[FleetSnapshot]:
-    """Read all heartbeats. Raises StaleEpoch.
+    """Reads all heartbeats. Raises StaleEpoch.
 
-    last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
-    workers whose info is needed.
+    Args:
+        last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none.
+        wanted: Workers whose info is needed.
     """
     return paged("supervisor/read_heartbeats", 0, (epoch, last_read_ms, *wanted), _read_snapshot)
 
@@ -193,27 +198,33 @@ def _read_snapshot(reply: Any) -> FleetSnapshot:
         grace_ms=grace_ms,
         member_count=known,
         beats=read_beats(beats),
-        worker_infos={
-            infos[at].decode(): read_worker_info(infos[at + 1]) for at in range(0, len(infos), 2)
-        },
+        worker_infos=read_worker_infos(infos),
         policy=FleetPolicy(expect, writable == 1),
     )
 
 
+def read_worker_infos(flat: list[bytes]) -> dict[str, WorkerInfo]:
+    """Parses the infos of workers, from a list of names and infos in turn."""
+    pairs = zip(flat[::2], flat[1::2], strict=True)
+    return {name.decode(): read_worker_info(info) for name, info in pairs}
+
+
 def read_beats(flat: list[bytes]) -> dict[str, int]:
-    """The last heartbeat by worker, from a ZRANGE with scores."""
-    return {flat[at].decode(): int(float(flat[at + 1])) for at in range(0, len(flat), 2)}
+    """Returns the last heartbeat by worker, from a ZRANGE with scores."""
+    pairs = zip(flat[::2], flat[1::2], strict=True)
+    return {name.decode(): int(float(score)) for name, score in pairs}
 
 
 def update_members(
     epoch: int, changes: Iterable[MemberChange], *, detector_state: str = ""
 ) -> Call[dict[str, str]]:
-    """Store changes of the member list. Raises StaleEpoch.
+    """Stores changes of the member list. Raises StaleEpoch.
 
     Returns by worker: "ok"; "alive", it has sent a heartbeat, so it is not dead; "unknown",
     somebody has forgotten it.
 
-    detector_state: JSON of the leader's other state, "" to leave it as it is.
+    Args:
+        detector_state: JSON of the leader's other state, "" to leave it as it is.
     """
     changes = list(changes)
     args: list[Argument] = [epoch, detector_state]
@@ -229,9 +240,12 @@ def update_members(
 
 
 def forget_on_shard(shard: int, epoch: int, last_beats: Mapping[str, int]) -> Call[int]:
-    """Delete dead workers from another shard unless it has heard them since. Raises StaleEpoch.
+    """Deletes dead workers from another shard unless it has heard them since. Raises StaleEpoch.
 
-    heard: by worker, its last heartbeat in ms. Returns how many were deleted.
+    Returns how many were deleted.
+
+    Args:
+        last_beats: By worker, its last heartbeat in ms.
     """
     args: list[Argument] = [epoch]
     for name, last_seen_ms in last_beats.items():
@@ -251,8 +265,8 @@ class MemberList:
 
 
 def read_members(flat: list[bytes]) -> MemberList:
-    """Parse HASH members, from an HGETALL."""
-    fields = {flat[at].decode(): flat[at + 1] for at in range(0, len(flat), 2)}
+    """Parses HASH members, from an HGETALL."""
+    fields = {name.decode(): text for name, text in zip(flat[::2], flat[1::2], strict=True)}
     detector_state = fields.pop(STATE_FIELD, b"")
     texts = {name: text for name, text in fields.items() if name[:1] != "*"}
     read = (read_member(name, text) for name, text in texts.items())
@@ -261,7 +275,7 @@ def read_members(flat: list[bytes]) -> MemberList:
 
 
 def forget_worker(shard: int, worker: str, silence_ms: int) -> Call[str]:
-    """Delete a worker from a shard, but not its claims.
+    """Deletes a worker from a shard, but not its claims.
 
     Returns "forgotten"; "alive" when it sent a heartbeat less than `silence_ms` ago, and nothing
     was changed; "unknown" when the shard does not know it.
@@ -274,10 +288,13 @@ def forget_worker(shard: int, worker: str, silence_ms: int) -> Call[str]:
 def set_fleet_policy(
     name: Literal["expect", "writable"], value: int, *, epoch: int | None = None
 ) -> Call[None]:
-    """Change a setting of the operator; 0 resets it.
+    """Changes a setting of the operator; 0 resets it.
 
-    epoch: the leader's, which resets `writable` once the fleet is complete; None for an operator.
     Raises StaleEpoch.
+
+    Args:
+        epoch: The leader's, which resets `writable` once the fleet is complete; None for an
+            operator.
     """
     args = ("" if epoch is None else epoch, name, value)
     return Call("supervisor/set_fleet_policy", 0, args, lambda _: None)

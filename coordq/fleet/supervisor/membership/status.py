@@ -23,7 +23,7 @@ from coordq.fleet.supervisor.membership.member_list import (
     new_member,
     read_beats,
     read_members,
-    read_worker_info,
+    read_worker_infos,
 )
 from coordq.fleet.supervisor.membership.partition import Partition, read_detector_state
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
@@ -53,10 +53,7 @@ def get_members() -> Call[FleetData]:
         return FleetData(
             now_ms=now_ms,
             beats=read_beats(beats),
-            worker_infos={
-                infos[at].decode(): read_worker_info(infos[at + 1])
-                for at in range(0, len(infos), 2)
-            },
+            worker_infos=read_worker_infos(infos),
             member_list=read_members(stored),
             policy=FleetPolicy(expect, writable == 1),
             read_only=parse_read_only(readonly),

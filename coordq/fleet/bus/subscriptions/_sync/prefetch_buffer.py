@@ -50,7 +50,7 @@ PREFETCH_MAX: Final = 500
 START_PAGE: Final = 200
 PREFETCH_S: Final = 0.1
 """For so long a message may wait in the buffer: Redis adds this to its visibility timeout."""
-GAP: Final = "ebus.gap"
+GAP: Final = f"{EVENTS}bus.gap"
 """The stream name of the notice that events were missed. Redis does not store that notice."""
 EVENTS_EVERY_S: Final = 0.25
 """How often to fetch events: nothing wakes those who wait for them."""
