@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.fleet.spawner.autoscaler import ScalingInput, ScalingRule, decide, too_large
+from coordq.fleet.spawner.fleet_file import AutoscaleConfig
 
 RULE = ScalingRule(1, 8, scale_up_age_s=5, utilisation=0.7, cooldown_s=30)
 
@@ -60,6 +61,15 @@ def test_a_group_may_scale_to_zero() -> None:
     assert decide(load(1, None, 0.01, idle_s=30), rule) == 1, "the last worker runs a task"
     assert decide(load(0, None, 0.0), rule) == 0
     assert decide(load(0, 0.0, 0.0), rule) == 1, "at once: nobody else is there"
+
+
+def test_a_rule_has_the_defaults_of_the_fleet_file() -> None:
+    """Both name them, and must not drift apart."""
+    config = AutoscaleConfig()
+
+    assert ScalingRule(1, 8) == ScalingRule(
+        1, 8, config.scale_up_age, config.utilisation, config.cooldown
+    )
 
 
 def test_a_group_at_most_doubles() -> None:

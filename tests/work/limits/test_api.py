@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -12,6 +13,7 @@ import coordq
 from coordq import Client
 from coordq.base.ids import shard_of
 from coordq.testing import InProcessWorker
+from coordq.work.limits.calls import LimitWait
 from coordq.work.tasks.calls.claim import claim
 from tests.raising import raises_code
 from tests.waiting import wait_until
@@ -162,3 +164,23 @@ def test_a_rate_limited_handler_holds_back_other_tasks(client: Client) -> None:
         other.result(timeout=60)
 
     assert first.get().attempt == 0
+
+
+def test_the_start_of_a_waiting_task_is_estimated_by_the_rate(client: Client) -> None:
+    """Each task before it adds the time between two starts."""
+    view = replace(client.limits.set("api", rate="4/min"), next_start_ms=100)
+
+    assert LimitWait(2, view).starts_in_ms == 30_100
+    assert LimitWait(2, replace(view, next_start_ms=None)).starts_in_ms is None
+
+
+def test_a_timedelta_keeps_its_days(client: Client) -> None:
+    """As the period of a quota, and as the length of a pause."""
+    client.limits.set("api", quota=(5, timedelta(days=2)))
+    client.limits.pause("api", timedelta(days=2))
+
+    view = client.limits.get("api")
+
+    assert view.limit is not None
+    assert view.limit.quota == (5, 172_800)
+    assert view.paused_ms == pytest.approx(172_800_000, rel=0.1)
