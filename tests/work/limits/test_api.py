@@ -182,5 +182,5 @@ def test_a_timedelta_keeps_its_days(client: Client) -> None:
     view = client.limits.get("api")
 
     assert view.limit is not None
-    assert view.limit.quota == (5, 172_800)
+    assert view.limit.quota == (5.0, 172_800.0)
     assert view.paused_ms == pytest.approx(172_800_000, rel=0.1)

@@ -215,18 +215,23 @@ def _read_batch(
     A compact entry has two words: its id, and its header and body on two lines. Any other has
     four: id, header, details and body.
     """
-    entries = []
-    details = b""
-    for start in range(0, len(words), width):
-        if width == _COMPACT_WIDTH:
-            header, _, body = words[start + 1].partition(b"\n")
-        else:
-            header, details, body = words[start + 1 : start + width]
-        entry_id = words[start].decode()
-        size = len(header) + len(body)
-        entry = ReceivedEntry(group, place, entry_id, size, attempt, header, body)
-        entries.append(_with_details(entry, details) if details else entry)
-    return entries
+    # Whole columns are sliced at once, which is faster than a loop over the words.
+    ids, *columns = (words[column::width] for column in range(width))
+    if width == _COMPACT_WIDTH:
+        (texts,) = columns
+        rows = [text.partition(b"\n") for text in texts]
+    else:
+        rows = list(zip(*columns, strict=True))
+    entries = [
+        ReceivedEntry(
+            group, place, entry_id.decode(), len(header) + len(body), attempt, header, body
+        )
+        for entry_id, (header, _, body) in zip(ids, rows, strict=True)
+    ]
+    if width == _COMPACT_WIDTH:
+        return entries
+    _headers, details, _bodies = columns
+    return list(map(_with_details, entries, details))
 
 
 def _with_details(entry: ReceivedEntry, details: bytes) -> ReceivedEntry:

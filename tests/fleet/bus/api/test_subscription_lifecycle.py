@@ -97,3 +97,18 @@ def test_other_events_do_not_delay_the_wanted_one(client: Client) -> None:
         client.tasks.cancel(client.tasks.enqueue("job").id)
 
         assert events.receive(0) is not None
+
+
+def test_a_publisher_wakes_an_async_consumer(client: Client, url: str) -> None:
+    """Without the wake-up, each message would wait for the next poll."""
+
+    async def main() -> None:
+        async with connect_async(url) as other, other.bus.subscribe("t.*") as messages:
+            assert await messages.receive(0) is None
+            client.bus.publish("t.x", 0)
+
+            await messages._watch(0)
+
+            assert messages._woken.is_set()
+
+    asyncio.run(main())
