@@ -70,11 +70,11 @@ def why_task_waits(client: Client, task_id: str) -> str:
 
 def why_flow_waits(client: Client, flow_id: str) -> str:
     """Returns why the step that has waited longest is not running; "" while any step runs."""
-    steps = [one for one in client.flows.get(flow_id).steps if not one.ended]
-    steps = [one for one in steps if one.state != "waiting"]
-    if not steps or any(one.state == "running" for one in steps):
+    steps = [node for node in client.flows.get(flow_id).steps if not node.ended]
+    steps = [node for node in steps if node.state != "waiting"]
+    if not steps or any(node.state == "running" for node in steps):
         return ""
-    oldest = min(steps, key=lambda one: one.since_ms)
+    oldest = min(steps, key=lambda node: node.since_ms)
     return f"step {oldest.key}: {client.tasks.why(oldest.id)}"
 
 

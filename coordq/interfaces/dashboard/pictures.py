@@ -89,6 +89,9 @@ def _title(node: RenderNode) -> str:
 
 def _width(node: RenderNode) -> int:
     """Similar steps get room for the counts of three states, so that boxes rarely move."""
-    counts = max(3, len(node.states)) * (len(f"{node.count:,}") + 3) if node.states else 0
-    title = len(_title(node)) + (len(f"{node.count:,}") + 3 if node.states else 0)
-    return max(WIDTH_MIN, round(CHARACTER * max(title, counts - 3)) + AROUND_TEXT)
+    characters = len(_title(node))
+    if node.states:
+        per_count = len(f"{node.count:,}") + 3
+        row_of_counts = max(3, len(node.states)) * per_count - 3
+        characters = max(characters + per_count, row_of_counts)
+    return max(WIDTH_MIN, round(CHARACTER * characters) + AROUND_TEXT)

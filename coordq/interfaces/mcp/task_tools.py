@@ -94,8 +94,8 @@ async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
 
 async def _has_ended_after(ctx: ToolContext, id: str, pause_s: float) -> bool:
     await asyncio.sleep(pause_s)
-    found = await _get(ctx, id)
-    return found.state.ended if isinstance(found, Task) else found.ended
+    subject = await _get(ctx, id)
+    return subject.state.ended if isinstance(subject, Task) else subject.ended
 
 
 async def task_result(
@@ -106,10 +106,10 @@ async def task_result(
     max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
 ) -> Answer:
     """Get the result or the error of a task or flow. If it has not ended, this says why."""
-    found = await _get(ctx, id)
+    subject = await _get(ctx, id)
     details = Answer()
-    api = ctx.client.tasks if isinstance(found, Task) else ctx.client.flows
-    has_ended = found.state.ended if isinstance(found, Task) else found.ended
+    api = ctx.client.tasks if isinstance(subject, Task) else ctx.client.flows
+    has_ended = subject.state.ended if isinstance(subject, Task) else subject.ended
     try:
         if wait or has_ended:  # asking for a result that is not there writes to Redis
             result = await api.result(id, timeout=wait)
@@ -123,13 +123,18 @@ async def task_result(
             raise
         await ctx.wait_for(partial(_has_ended_after, ctx, id), wait)
         return await task_result(ctx, id=id, max_chars=max_chars)
-    found = await _get(ctx, id) if wait else found
+    subject = await _get(ctx, id) if wait else subject
     details = details or {"why": await ctx.client.tasks.why(id)}
-    if not isinstance(found, Task):
-        return {"state": found.state, "steps": found.total, "steps_left": found.left, **details}
-    if found.error and not found.state.ended:
-        details["last_error"] = shortened(found.error.get("message", ""), max_chars)
-    return without_empty(state=found.state, progress=found.progress, **details)
+    if not isinstance(subject, Task):
+        return {
+            "state": subject.state,
+            "steps": subject.total,
+            "steps_left": subject.left,
+            **details,
+        }
+    if subject.error and not subject.state.ended:
+        details["last_error"] = shortened(subject.error.get("message", ""), max_chars)
+    return without_empty(state=subject.state, progress=subject.progress, **details)
 
 
 async def task_why(ctx: ToolContext, *, id: TaskOrFlow) -> Answer:

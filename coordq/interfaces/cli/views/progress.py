@@ -49,7 +49,7 @@ def flow_bars(progress: FlowProgress) -> list[Bar]:
     flow = progress.flow
     style = state_cell(flow.state).style
     bars = [Bar(f"{flow.name} {flow.id}", flow.fraction, _flow_note(progress), style=style)]
-    bars += [_step_bar(one) for one in progress.active_tasks[:ACTIVE_SHOWN]]
+    bars += [_step_bar(active) for active in progress.active_tasks[:ACTIVE_SHOWN]]
     if len(progress.active_tasks) > ACTIVE_SHOWN:
         more = format_number(len(progress.active_tasks) - ACTIVE_SHOWN)
         bars.append(Bar(f"and {more} more", depth=1, style="dim"))
@@ -97,14 +97,16 @@ def _rate(per_s: float) -> str:
     return f"{per_s:.1f}/s" if per_s >= 1 else f"{per_s * 60:.1f}/min"
 
 
-def _step_bar(one: ActiveTask) -> Bar:
-    fraction = one.progress.fraction if one.progress else None
-    text = progress_line(one.progress.to_json()) if one.progress else one.step.state
-    if one.left_s is not None and (one.progress is None or one.progress.remaining_s is None):
-        text = f"{text}, about {format_duration(one.left_s * 1000)} left"
-    if one.step.kind == "approval":
-        text = f"coordq approve {one.step.id}"
-    return Bar(one_line(one.step.key), fraction, text, depth=1)
+def _step_bar(active: ActiveTask) -> Bar:
+    fraction = active.progress.fraction if active.progress else None
+    text = progress_line(active.progress.to_json()) if active.progress else active.step.state
+    if active.left_s is not None and (
+        active.progress is None or active.progress.remaining_s is None
+    ):
+        text = f"{text}, about {format_duration(active.left_s * 1000)} left"
+    if active.step.kind == "approval":
+        text = f"coordq approve {active.step.id}"
+    return Bar(one_line(active.step.key), fraction, text, depth=1)
 
 
 def task_bars(tasks: Iterable[Task]) -> list[Bar]:

@@ -30,7 +30,7 @@ def _flow(visit: Visit) -> Context:
     flow, picture = visit.shared(_read_flow, visit.client, params["id"].strip())
     boxes = (node for node, *_ in picture["boxes"]) if picture else ()
     group = next((node for node in boxes if params["group"] in node.members), None)
-    steps = [flow.by_id[one] for one in group.members] if group else flow.steps
+    steps = [flow.by_id[task_id] for task_id in group.members] if group else flow.steps
     steps = [step for step in steps if visit.matches(step.key, step.name)]
     held = _held_step(flow)
     counts = Counter[str](step.state for step in steps)
