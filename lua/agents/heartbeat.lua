@@ -6,8 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  name      of the agent
 ARGV[2]  load      0 idle to 1 busy, as text; "" when unknown
 
-Returns  how long it counts as online from now on, ms; 0: no such agent is known, register it; -1:
-         workers host it, and their heartbeats count
+Returns  for how many milliseconds it counts as online from now on, or:
+         0         no such agent is known, so register it
+         -1        workers host it, and their heartbeats count
 ]]
 --- @include agents/lib/agents
 local name = ARG.name

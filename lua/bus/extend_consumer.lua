@@ -10,8 +10,7 @@ ARGV[3]  hold_ms   for so long at least, whatever the visibility time of a group
 Returns  1
 
 STRING bus:consumer-extended:<consumer> has the time of the call, and hold_ms. bus/ack_and_receive
-  reads it before it
-takes a message away from that consumer.
+reads it before it takes a message away from that consumer.
 ]]
 -- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')

@@ -11,9 +11,8 @@ Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none
          wait is removed, so that no other wait of it is refused.
 
 ZSET bus:question-waits:<resource>: that JSON -> when the wait was last confirmed. Askers confirm at
-  least every second.
-Only older waits count that were confirmed after this one began, so a wait that has ended or whose
-process was killed needs no removal. At most 200 waits are read.
+least every second. Only older waits count that were confirmed after this one began, so a wait that
+has ended or whose process was killed needs no removal. At most 200 waits are read.
 ]]
 --- @include lib/clock
 local FRESH_MS = 3000

@@ -8,8 +8,7 @@ ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see bus/lib/group_versions
-ARGV[6...] named   for a subscription that joins: the positions of the settings that it names, from
-                   1
+ARGV[6...] named   the positions of the settings that a joining subscription names, from 1
 
 Returns  the max_deliveries that was named for the group itself (see bus/lib/save_group); 0 without
          one, and for leave and quit

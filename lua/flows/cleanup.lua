@@ -12,8 +12,7 @@ Returns  {tasks, flows, due_in_ms}
          due_in_ms until there is something to delete, 0 for at once; -1 when there is nothing
 
 ZSET flows:ended says when: for a flow that has ended, its ttl_s later; for one that was never
-  started, an hour
-after its first page was staged.
+started, an hour after its first page was staged.
 ]]
 --- @include lib/epoch
 --- @include flows/lib/delete_flow

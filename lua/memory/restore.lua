@@ -4,8 +4,8 @@ memory/restore: makes entries of the cold store known again after Redis has lost
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       of the leader
-ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might
-                     be gone
+ARGV[2]  deadline_ms a later call does nothing, because an entry might have been forgotten since,
+                     and its tombstone removed
 ARGV[3]  last_id     where the next page begins; '' at the end
 ARGV[4...] entries   id and state of each, see memory/lib/memory; at most 50
 

@@ -6,8 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  worker    its name
 ARGV[2]  silence_ms  it must have been silent for so long
 
-Returns  forgotten | alive: it sent a heartbeat lately, nothing was changed | unknown: no such
-         worker
+Returns  "forgotten"  it was removed
+         "alive"      it sent a heartbeat lately, so nothing was changed
+         "unknown"    there is no such worker
 
 Call it on every shard. tasks/release_worker_claims releases its claims. If it does come back, it
 joins as a new incarnation.

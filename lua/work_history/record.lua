@@ -16,8 +16,9 @@ ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; eac
                    left a tombstone for it
 ARGV[7...] entries  for each the 13 arguments of memory/add
 
-Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change
-         nothing
+Returns  "ok"      otherwise nothing was changed
+         "moved"   the cursor is elsewhere
+         "full"    the warm tier has no room
 ]]
 --- @include lib/epoch
 --- @include memory/lib/memory_add

@@ -2,9 +2,8 @@
 bus/lib/announcement: tells the many groups of a channel of new messages, over several calls.
 
 HASH bus:announcements: "<stream> <entry>" -> the cursor of a scan of bus:channel-groups:<channel>.
-  The publisher goes on
-until its announcement is done. Consumers help with any that they find, so it is also done if the
-publisher dies.
+The publisher goes on until its announcement is done. Consumers help with any that they find, so it
+is also done if the publisher dies.
 ]]
 --- @include bus/lib/group
 -- Lists the stream for the next groups. Returns whether the announcement is done.

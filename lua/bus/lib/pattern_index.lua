@@ -2,8 +2,7 @@
 bus/lib/pattern_index: keeps the patterns of groups and capacities sorted, for looking up topics.
 
 ZSET bus:pattern-index, all of score 0: "<pattern> <group>" for bus:patterns, "<pattern> #" for
-  bus:capacities, and
-"#<version>": the value of bus:version that it is up to date with. Without that,
+bus:capacities, and "#<version>": the value of bus:version that it is up to date with. Without that,
 bus/lib/find_patterns builds it again.
 ]]
 -- Replaces the patterns ("pattern pattern ...") of a group, or of #, and counts that change in

@@ -2,9 +2,8 @@
 bus/lib/remove_group: removes a consumer group, whose messages bus/cleanup then drops.
 
 HASH bus:removed-groups: group -> why. Until all its messages are dropped the group stays with its
-  channels, marked -,
-so that new messages are counted correctly; then the event bus-group-dropped says how many there
-were.
+channels, as LEAVING, so that new messages are counted correctly; then the event bus-group-dropped
+says how many there were.
 ]]
 --- @include bus/lib/pattern_index
 local function remove_group(group, why)

@@ -2,11 +2,10 @@
 bus/lib/save_group: creates a consumer group, or changes its settings and patterns.
 
 HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or
-  bus/subscribe has named,
-by their position in bus/lib/group. Listeners use them instead of their defaults. They are removed
-with the group.
+bus/subscribe has named, by their position in bus/lib/group. Listeners use them instead of their
+defaults. They are removed with the group.
 SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written
-  for them.
+for them.
 ]]
 --- @include lib/clock
 --- @include bus/lib/topic

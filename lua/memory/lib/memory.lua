@@ -6,7 +6,7 @@ FIELDS below, with spaces between them. The text is in HASH memory:entry:<id>, u
 cold store. STREAM memory:changes has ids only, so that nothing forgotten can be read there. A
 state's `bytes` are those of its text and vector in Redis.
 ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an entry's earlier
-  versions can be found.
+versions can be found.
 ]]
 --- @include lib/clock
 local memory = { root = KEYS[1] .. 'memory:' }
