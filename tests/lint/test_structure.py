@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import tomllib
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -21,6 +22,11 @@ def test_there_are_no_import_cycles() -> None:
     """Also inside a package: two modules that need each other are one module, or three."""
     graph = grimp.build_graph("coordq", cache_dir=None, exclude_type_checking_imports=True)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    for contract in project["tool"]["importlinter"]["contracts"]:
+        for exception in contract.get("ignored_imports", ()):  # local imports of later folders
+            importer, imported = exception.split(" -> ")
+            imports.get(importer, set()).discard(imported)
 
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the modules
 

@@ -24,7 +24,7 @@ from coordq.work.tasks import arguments
 class AsyncDelivery:
     """A received message. It is delivered again unless it is acknowledged in time."""
 
-    __slots__ = ("_ack", "_buffer", "_nonce", "_prefetched", "_replies", "message")
+    __slots__ = ("_ack", "_buffer", "_nonce", "_replies", "message", "prefetched")
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class AsyncDelivery:
     ) -> None:
         self._buffer = buffer
         self._ack = ack
-        self._prefetched = prefetched
+        self.prefetched = prefetched
         self._replies = 0
         self._nonce = ""
         self.message: Message = prefetched.message
@@ -42,7 +42,7 @@ class AsyncDelivery:
     @property
     def entry(self) -> EntryAck:
         """The entry that is acknowledged. For subscriptions."""
-        return self._prefetched.entry
+        return self.prefetched.entry
 
     @property
     def body(self) -> Any:
@@ -62,11 +62,11 @@ class AsyncDelivery:
     @property
     def missing(self) -> tuple[MissingMessage, ...]:
         """In causal order: earlier messages that were lost or did not come in time."""
-        return self._prefetched.missing
+        return self.prefetched.missing
 
     async def ack(self) -> None:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
-        if self.entry.ack_one():
+        if self.prefetched.acknowledge():
             try:
                 await self._ack(self.entry)
             except BaseException:
@@ -82,7 +82,7 @@ class AsyncDelivery:
                 letter.
         """
         delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
-        self._buffer.returned(self._prefetched)
+        self._buffer.returned(self.prefetched)
         await self._settle(SETTLEMENT.NACK, delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     async def reject(self, reason: str) -> None:

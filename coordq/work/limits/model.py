@@ -46,6 +46,7 @@ _STORED_QUOTA: Final = "budget"
 """The name of the quota in the stored JSON of a limit."""
 
 _UNITS: Final = {
+    "ms": 0.001,
     "s": 1,
     "sec": 1,
     "second": 1,

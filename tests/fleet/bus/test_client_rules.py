@@ -8,24 +8,28 @@ import pytest
 
 from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX
 from coordq.fleet.bus.calls.receive import ReceivedEntry
-from coordq.fleet.bus.model import OutgoingMessage, new_template
+from coordq.fleet.bus.model import Message, OutgoingMessage, new_template
 from coordq.fleet.bus.publishing import batches
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
+    PrefetchedMessage,
     consumer_group,
     redelivery_delay_ms,
 )
 
 EVENTS = ReceivedEntry("g", "etask.ready", "1-0", 0, 1, b"", b"")
+EVENT = Message(id="1", channel="task.ready", body={})
 
 
 def test_an_entry_is_acknowledged_once_with_its_last_message() -> None:
     """An earlier ack would lose the other events of the entry if the consumer crashed."""
     entry = EntryAck(EVENTS, open_messages=3)
+    first, second, last = (PrefetchedMessage(EVENT, entry) for _ in range(3))
 
-    assert [entry.ack_one() for _ in range(4)] == [False, False, True, False]
+    assert not any(message.acknowledge() for message in (first, first, first, second))
+    assert [last.acknowledge(), last.acknowledge()] == [True, False]
     entry.undo()
-    assert entry.ack_one(), "an ack that did not reach Redis can be repeated"
+    assert last.acknowledge(), "an ack that did not reach Redis can be repeated"
 
 
 def test_an_entry_that_was_given_back_is_not_acknowledged() -> None:
@@ -33,7 +37,7 @@ def test_an_entry_that_was_given_back_is_not_acknowledged() -> None:
     entry = EntryAck(EVENTS)
 
     assert entry.finish()
-    assert not entry.ack_one()
+    assert not PrefetchedMessage(EVENT, entry).acknowledge()
 
 
 @pytest.mark.parametrize(

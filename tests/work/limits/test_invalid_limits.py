@@ -153,3 +153,8 @@ def test_limits_are_not_divided_among_shards() -> None:
 def test_a_key_may_be_any_text() -> None:
     """Spaces and commas are separators where it is stored."""
     assert encode_limit_name("repo:my repo, the 2nd") == "repo:my%20repo%2C%20the%202nd"
+
+
+def test_milliseconds_are_not_the_plural_of_minutes() -> None:
+    """The limit would be 60,000 times too strict."""
+    assert make_limit("api", rate="1/100ms") == make_limit("api", rate="1/0.1s")

@@ -206,7 +206,7 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def ack_many(self, deliveries: Sequence[AsyncDelivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        await self._buffer.ack_many([delivery.entry for delivery in deliveries])
+        await self._buffer.ack_many([delivery.prefetched for delivery in deliveries])
 
     async def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry, together with others that are acknowledged at the same time."""

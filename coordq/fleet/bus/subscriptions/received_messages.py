@@ -41,16 +41,8 @@ class EntryAck:
     lost: bool = False
     """Whether it went back to the group while it was in the buffer."""
 
-    def ack_one(self) -> bool:
-        """Counts an acknowledged message. Returns whether the entry is to be acknowledged now."""
-        self.open_messages -= 1
-        if self.open_messages > 0:
-            return False
-        return self.finish()
-
     def undo(self) -> None:
         """Reopens the entry, because Redis was not told."""
-        self.open_messages = max(1, self.open_messages + 1)
         self.settled = False
 
     def finish(self) -> bool:
@@ -76,6 +68,14 @@ class PrefetchedMessage:
     entry: EntryAck
     missing: tuple[MissingMessage, ...] = ()
     """In causal order: predecessors that did not come."""
+    is_acknowledged: bool = False
+
+    def acknowledge(self) -> bool:
+        """Marks the message as acknowledged. Returns whether its entry is to be settled now."""
+        if not self.is_acknowledged:  # a repeated ack must not count for the entry's other events
+            self.is_acknowledged = True
+            self.entry.open_messages -= 1
+        return self.entry.open_messages == 0 and self.entry.finish()
 
 
 def consumer_group(patterns: Sequence[str], name: str | None, **options: object) -> ConsumerGroup:

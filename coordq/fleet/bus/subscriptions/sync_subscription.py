@@ -86,7 +86,7 @@ class Subscription(APIBase):
         whole("limit", limit, 1)
         timeout_s = arguments.timeout("timeout", timeout)
         deadline = None if timeout_s is None else monotonic() + timeout_s
-        complete = [delivery.entry for delivery in ack if delivery.entry.ack_one()]
+        complete = [delivery.entry for delivery in ack if delivery.prefetched.acknowledge()]
         try:
             messages = self._receive(limit, deadline, settlements(SETTLEMENT.ACK, complete))
         except BaseException as error:
@@ -160,7 +160,7 @@ class Subscription(APIBase):
 
     def ack_many(self, deliveries: Sequence[Delivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        self._buffer.ack_many([delivery.entry for delivery in deliveries])
+        self._buffer.ack_many([delivery.prefetched for delivery in deliveries])
 
     def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry."""

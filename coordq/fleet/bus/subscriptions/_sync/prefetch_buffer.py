@@ -100,9 +100,9 @@ class PrefetchBuffer:
                     )
                 )
 
-    def ack_many(self, entries: Sequence[EntryAck]) -> None:
-        """Acknowledges one message of each entry, in one round trip per shard."""
-        complete = [entry for entry in entries if entry.ack_one()]
+    def ack_many(self, messages: Sequence[PrefetchedMessage]) -> None:
+        """Acknowledges messages, in one round trip per shard."""
+        complete = [message.entry for message in messages if message.acknowledge()]
         try:
             self.settle(settlements(SETTLEMENT.ACK, complete))
         except BaseException:
