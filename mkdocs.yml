@@ -94,6 +94,7 @@ nav:
       - Developing:
           - guides/debugging.md
           - guides/testing.md
+          - guides/type-checking.md
           - guides/finding-tasks.md
           - guides/ready-made-agents.md
       - Frameworks:

@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent as Agent
     from coordq.work.handlers.batch import Batch as Batch
     from coordq.work.handlers.context import Context as Context
+    from coordq.work.handlers.context import SyncContext as SyncContext
     from coordq.work.handlers.injection import INJECTED as INJECTED
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import AttemptError as AttemptError
@@ -117,6 +118,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options import TaskOptions as TaskOptions
     from coordq.work.tasks.output.model import OutputItem as OutputItem
+    from coordq.work.tasks.typed_options import TaskOptionsDict as TaskOptionsDict
 
 __version__ = "0.1.0"
 
@@ -203,12 +205,14 @@ _MODULE_OF = {
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
     "StepRecord": "coordq.work.tasks.calls.steps",
+    "SyncContext": "coordq.work.handlers.context",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
     "Task": "coordq.work.tasks.model",
     "TaskHandle": "coordq.work.tasks._sync.api",
     "TaskLogFilter": "coordq.work.process.logs",
     "TaskOptions": "coordq.work.tasks.options",
+    "TaskOptionsDict": "coordq.work.tasks.typed_options",
     "TaskState": "coordq.work.tasks.model",
     "Topology": "coordq.fleet.topology.model",
     "TrackRecord": "coordq.fleet.agents.track_record",

@@ -11,7 +11,7 @@ from benchmarks.direct_calls import BATCH, run_all, script_us
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import PAYLOAD, Figures, enqueue
 from benchmarks.workers import RunTimesFile, worker
-from coordq import connect
+from coordq import Step, connect
 from coordq.base import clock
 from coordq.work.flows.flow import Flow
 
@@ -29,7 +29,7 @@ def _args(number: int) -> dict[str, object]:
 def fan() -> Flow:
     """A hundred stages: 99 parallel tasks, and one that follows them and precedes the next 99."""
     flow = Flow("fan")
-    after: list[object] = []
+    after: list[Step] = []
     for stage in range(STAGES):
         first = stage * TASKS // STAGES
         rest = range(first, first + TASKS // STAGES - 1)
@@ -41,7 +41,7 @@ def fan() -> Flow:
 def chain(length: int) -> Flow:
     """Tasks one after the other."""
     flow = Flow("chain")
-    after: list[object] = []
+    after: list[Step] = []
     for number in range(length):
         after = [flow.task("noop", _args(number), after=after)]
     return flow

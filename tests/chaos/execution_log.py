@@ -18,6 +18,7 @@ from typing import Any, Self
 from coordq import Client
 from coordq.errors import NotReplicated, QueueFull, RedisFull, TaskNotFound
 from coordq.work.tasks.model import Task
+from coordq.work.tasks.typed_options import Durability
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import WorkerProcess
@@ -120,7 +121,7 @@ class Producer:
         """Tasks that a replica has confirmed."""
         self.refused = 0
         """How often Redis had no room."""
-        self.durability = "primary"
+        self.durability: Durability = "primary"
         self._client, self._books = client, log
         self._interval_s = interval_s
         self._numbers = 0

@@ -18,6 +18,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.events.model import Event
+from coordq.work.tasks.typed_options import EnqueueOptionsDict
 from tests.chaos.execution_log import ExecutionLog, Producer
 from tests.clusters import Cluster, SlotMigration
 from tests.waiting import wait_until
@@ -112,7 +113,7 @@ def test_blocked_clients_follow_a_slot_that_moves(
         wait_until(lambda: started(tmp_path / "gate"), what="the start")
         follow.start()
         result = pool.submit(gated.result, 60)
-        more = {"queue": "narrow", "id": new_id(MOVED), "on_full_timeout": 60}
+        more: EnqueueOptionsDict = {"queue": "narrow", "id": new_id(MOVED), "on_full_timeout": 60}
         room = pool.submit(client.tasks.enqueue, "elsewhere", **more)
         wait_until(lambda: _blocked(cluster, namespace) >= 2, what="both to block")
 

@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
@@ -48,8 +48,16 @@ from coordq.work.flows.step import (
 )
 from coordq.work.flows.synthesis_step import synthesis_args
 from coordq.work.flows.task_validation import CheckedTask, CheckedTaskBuilder
+from coordq.work.flows.typed_options import (
+    CallbackNodeOptionsDict,
+    JoinNodeOptionsDict,
+    MapNodeOptionsDict,
+    NodeOptionsDict,
+    NodeStartOptionsDict,
+)
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
 from coordq.work.tasks.options import Seconds, to_seconds, to_unix_ms
+from coordq.work.tasks.typed_options import CommonOptionsDict
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
 """Names of the options that say when a task may start, not how it runs."""
@@ -87,7 +95,7 @@ class Flow:
         ttl: Seconds = TTL_S,
         description: str = "",
         labels: Mapping[str, str] | None = None,
-        **options: Any,
+        **options: Unpack[CommonOptionsDict],
     ) -> None:
         self.name = check_name("flow", name)
         self._tasks = CheckedTaskBuilder(name, options)
@@ -144,7 +152,7 @@ class Flow:
         *,
         key: str | None = None,
         fallback: Any = (),
-        **options: Any,
+        **options: Unpack[NodeOptionsDict],
     ) -> Step:
         """Add a task. Steps among its arguments become inputs and parents.
 
@@ -176,8 +184,8 @@ class Flow:
             InvalidOption: An option is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        edge_options = pop_edge_options(options)
-        checked = self._tasks.check(self._label(key, task), task, args, options)
+        edge_options, task_options = _split_options(options)
+        checked = self._tasks.check(self._label(key, task), task, args, task_options)
         step = self._add_step(checked, key, edge_options)
         self._add_fallbacks(step, fallback, args)
         return step
@@ -191,7 +199,7 @@ class Flow:
         *,
         into: str | None = None,
         key: str | None = None,
-        **options: Any,
+        **options: Unpack[MapNodeOptionsDict],
     ) -> StepGroup:
         """Add a task for each item of a list, or of a list that a parent will return.
 
@@ -228,8 +236,8 @@ class Flow:
         label = self._label(key, task)
         if options.pop("fallback", ()):
             refuse(self.name, label, "a map over a result has no fallback: give its tasks retries")
-        edge_options = pop_edge_options(options)
-        each = self._tasks.check(label, task, args, options, deferred=into or "*")
+        edge_options, task_options = _split_options(options)
+        each = self._tasks.check(label, task, args, task_options, deferred=into or "*")
         shared = {"queue": each.template.spec.queue, "priority": each.template.spec.priority}
         template, _ = self._tasks.template(label, EXPAND, shared)
         inputs = {"over": over.result if isinstance(over, Step) else over}
@@ -258,7 +266,7 @@ class Flow:
         args: Mapping[str, Any] | None = None,
         *,
         into: str | None = None,
-        **options: Any,
+        **options: Unpack[JoinNodeOptionsDict],
     ) -> Step:
         """Add a task after several steps; with `into` it gets the list of their results, in order.
 
@@ -267,8 +275,8 @@ class Flow:
             **options: As for `task`, such as `need` and `first`.
         """
         if into is None:
-            after = [*as_list(of), *as_list(options.pop("after", ()))]
-            return self.task(task, args, after=after, **options)
+            options["after"] = [*as_list(of), *as_list(options.get("after", ()))]
+            return self.task(task, args, **options)
         return self.task(task, {**(args or {}), into: of}, **options)
 
     def synthesize(
@@ -279,7 +287,7 @@ class Flow:
         *,
         same: str = "json",
         at_least: int | None = None,
-        **options: Any,
+        **options: Unpack[NodeStartOptionsDict],
     ) -> Step:
         """Add a step that compares the answers of others; it returns `coordq.synthesize` as JSON.
 
@@ -293,8 +301,8 @@ class Flow:
             **options: As for `task`.
         """
         args, inputs = synthesis_args(self.name, check_key(self.name, key), of, same, at_least)
-        edge_options = pop_edge_options(options)
-        checked = self._tasks.builtin(key, SYNTHESIZE, args, inputs, options)
+        edge_options, task_options = _split_options(options)
+        checked = self._tasks.builtin(key, SYNTHESIZE, args, inputs, task_options)
         return self._add_step(checked, key, edge_options)
 
     def chain(self, *parts: Any, into: str | None = None, **options: Any) -> StepGroup:
@@ -391,7 +399,7 @@ class Flow:
 
     # -- waits ---------------------------------------------------------------------------------
 
-    def approval(self, key: str, /, message: str = "", **options: Any) -> Step:
+    def approval(self, key: str, /, message: str = "", **options: Unpack[NodeOptionsDict]) -> Step:
         """Add a step that waits until somebody approves it with `coordq approve`.
 
         Its result is the value that comes with the approval. It fails if it is rejected, or not
@@ -401,7 +409,9 @@ class Flow:
             refuse(self.name, key, f"message={message!r:.60} is not text")
         return self._add_wait(key, APPROVAL, "approval", {"message": message}, options)
 
-    def signal(self, name: str, /, *, key: str | None = None, **options: Any) -> Step:
+    def signal(
+        self, name: str, /, *, key: str | None = None, **options: Unpack[NodeOptionsDict]
+    ) -> Step:
         """Add a step that waits for a signal; its result is the value of the signal.
 
         It fails if no signal comes within `timeout`. The other options are as for `approval`.
@@ -436,7 +446,11 @@ class Flow:
         return StepGroup(self, [spec.step for spec in copies])
 
     def on_success(
-        self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
+        self,
+        task: Task,
+        /,
+        args: Mapping[str, Any] | None = None,
+        **options: Unpack[CallbackNodeOptionsDict],
     ) -> Step:
         """Add a callback, a task that runs when the flow succeeds, after all its other tasks.
 
@@ -446,7 +460,11 @@ class Flow:
         return self._callback("success", task, args, options)
 
     def on_failure(
-        self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
+        self,
+        task: Task,
+        /,
+        args: Mapping[str, Any] | None = None,
+        **options: Unpack[CallbackNodeOptionsDict],
     ) -> Step:
         """Add a callback, a task that runs each time the flow fails, after all its other tasks.
 
@@ -502,7 +520,7 @@ class Flow:
         about = {name: value for name, value in self.about.items() if value}
         return FlowCompiler(self.name, self._specs).compile_flow(about, self.ttl_s, shard)
 
-    def _callback(self, outcome: str, task: Task, args: Any, options: dict[str, Any]) -> Step:
+    def _callback(self, outcome: str, task: Task, args: Any, options: Mapping[str, Any]) -> Step:
         label = self._label(options.get("key"), task)
         for name in (*EDGE_OPTIONS, "fallback"):
             if name in options:
@@ -612,14 +630,14 @@ class Flow:
         name: str,
         kind: str,
         args: Any,
-        options: dict[str, Any],
+        options: Mapping[str, Any],
         *,
         signal: str = "",
     ) -> Step:
         """Create a step that waits, without a handler."""
-        edge_options = pop_edge_options(options)
+        edge_options, task_options = _split_options(options)
         check_key(self.name, key)
-        template, delay_ms = self._tasks.template(key, name, options)
+        template, delay_ms = self._tasks.template(key, name, task_options)
         task = CheckedTask(name, template, delay_ms, self._tasks.dump(name, args), {})
         step = self._add_step(task, key, edge_options, kind=kind)
         self._specs[step].signal = signal
@@ -679,9 +697,11 @@ class Flow:
         return part, None, {}
 
 
-def pop_edge_options(options: dict[str, Any]) -> EdgeOptions:
-    """Remove the options that are about edges, and return them."""
-    return EdgeOptions(**{name: options.pop(name) for name in EDGE_OPTIONS if name in options})
+def _split_options(options: Mapping[str, Any]) -> tuple[EdgeOptions, dict[str, Any]]:
+    """Returns the options that say when a node may start, and those of its task."""
+    task_options = dict(options)
+    about_edges = {name: task_options.pop(name) for name in EDGE_OPTIONS if name in options}
+    return EdgeOptions(**about_edges), task_options
 
 
 def as_list(value: Any, *, tuples: bool = True) -> Iterable[Any]:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, Unpack
 
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.flows.model import refuse
+from coordq.work.flows.typed_options import JoinNodeOptionsDict
 from coordq.work.tasks.options import TaskTemplate
 
 
@@ -22,7 +23,16 @@ class FlowProtocol(Protocol):
 
     name: str
 
-    def join(self, task: Any, /, of: Any, args: Any = None, **options: Any) -> Step: ...
+    def join(
+        self,
+        task: Any,
+        /,
+        of: Any,
+        args: Any = None,
+        *,
+        into: str | None = None,
+        **options: Unpack[JoinNodeOptionsDict],
+    ) -> Step: ...
     def is_dynamic_map(self, step: Step) -> bool: ...
 
 
@@ -198,7 +208,13 @@ class StepGroup(Sequence[Step]):
         return FirstResult(tuple(one.result for one in self))
 
     def reduce(
-        self, task: Any, /, args: Any = None, *, into: str = "parts", **options: Any
+        self,
+        task: Any,
+        /,
+        args: Any = None,
+        *,
+        into: str = "parts",
+        **options: Unpack[JoinNodeOptionsDict],
     ) -> Step:
         """Add a task that gets all results as the list `into`. Options as for `Flow.task`."""
         return self.flow.join(task, self, args, into=into, **options)

@@ -16,7 +16,7 @@ import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, overload
 
 from coordq.base.names import check_name
 from coordq.errors import InvalidInput, invalid_agent
@@ -32,7 +32,9 @@ from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.options import DEFAULTS
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.task_function import DeclaredTask
     from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
+    from coordq.work.tasks.typed_options import DeclaredOptionsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -116,13 +118,17 @@ class Agent:
     @overload
     def task(
         self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
-    ) -> TaskFunction[P, R]: ...
+    ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], Coroutine[Any, Any, R]]: ...
     @overload
-    def task(self, fn: Callable[P, Coroutine[Any, Any, R]], /) -> TaskFunction[P, R]: ...
+    def task(
+        self, fn: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> DeclaredTask[P, R, P, Coroutine[Any, Any, R]]: ...
     @overload
-    def task(self, fn: Callable[Concatenate[Context[Any], P], R], /) -> TaskFunction[P, R]: ...
+    def task(
+        self, fn: Callable[Concatenate[Context[Any], P], R], /
+    ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], R]: ...
     @overload
-    def task(self, fn: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def task(self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
     @overload
     def task(
         self,
@@ -133,7 +139,7 @@ class Agent:
         name: str | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
-        **options: Any,
+        **options: Unpack[DeclaredOptionsDict],
     ) -> BatchDecorator: ...
     @overload
     def task(
@@ -145,7 +151,8 @@ class Agent:
         schedule: ScheduleDeclaration | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
-        **options: Any,
+        validate_by: str = "",
+        **options: Unpack[DeclaredOptionsDict],
     ) -> TaskDecorator: ...
     def task(
         self,
@@ -159,7 +166,7 @@ class Agent:
         retry_on: Any = (),
         no_retry_on: Any = (),
         validate_by: Any = "",
-        **options: Any,
+        **options: Unpack[DeclaredOptionsDict],
     ) -> Any:
         """Make a function a task of this agent: `@agent.task` or `@agent.task(timeout=30, ...)`.
 

@@ -6,6 +6,9 @@ an async handler and block in a sync one. `progress`, `log` and `spend` never bl
 If a handler waits for something that has not happened yet, its run ends. The task holds no slot
 meanwhile, and then runs again from its start, on any worker. Steps, spawns and messages of the
 earlier run are recognised, and not repeated.
+
+The type parameter of `Context` is the type of `ctx.client`. It also selects between the two
+overloads of each method that uses Redis: one returns a coroutine, and the other the result.
 """
 
 from __future__ import annotations
@@ -17,7 +20,17 @@ import threading
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
@@ -44,9 +57,14 @@ from coordq.work.tasks.spec import MAX_ATTEMPTS
 if TYPE_CHECKING:
     import typing_extensions
 
+    from coordq._sync.client import Client
     from coordq.client import AsyncClient
+    from coordq.fleet.bus.publishing import PublishResult
     from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.steps import StepCall, Steps
+    from coordq.work.handlers.task_function import TaskFunction
+    from coordq.work.handlers.wait_state import Approval
+    from coordq.work.tasks.typed_options import HasTaskId, TaskOptionsDict
 
     ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
 else:  # a default needs Python 3.13, and only type checkers read it
@@ -111,8 +129,9 @@ ClientProvider = Callable[[bool], Any]
 class Context(Generic[ClientT]):
     """One run of one task, as its handler sees it.
 
-    For type checkers `ctx.client` is an AsyncClient. A sync handler that uses it declares
-    `ctx: Context[Client]`.
+    An async handler declares `ctx: Context`, and awaits the methods that use Redis. A sync handler
+    declares `ctx: SyncContext`, whose methods are the same but block. Only type checkers see a
+    difference: at run time, the context follows the kind of the handler.
 
     `deadline` is the time at which the run is stopped, in seconds of `time.monotonic()`; None: it
     has no time limit.
@@ -326,6 +345,10 @@ class Context(Generic[ClientT]):
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
 
+    @overload
+    def blocked(self: Context[AsyncClient], *blockers: str) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def blocked(self: Context[Client], *blockers: str) -> Any: ...
     def blocked(self, *blockers: str) -> Any:
         """Report what the task needs, and return the memory entries that may help, best first.
 
@@ -379,12 +402,26 @@ class Context(Generic[ClientT]):
 
     @overload
     def step(
-        self, key: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+        self: Context[AsyncClient],
+        key: str,
+        fn: Callable[P, Awaitable[T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
     ) -> Coroutine[Any, Any, T]: ...
-
     @overload
-    def step(self, key: str, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
-
+    def step(
+        self: Context[AsyncClient],
+        key: str,
+        fn: Callable[P, T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def step(
+        self: Context[Client], key: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     def step(self, key: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `fn(*args, **kwargs)` once, and return its stored result in all later runs.
 
@@ -423,6 +460,10 @@ class Context(Generic[ClientT]):
             return self._must_be_awaited("step", self._steps.run(call))
         return self._steps.run_blocking(call)
 
+    @overload
+    def emit(self: Context[AsyncClient], chunk: Any) -> Coroutine[Any, Any, None]: ...
+    @overload
+    def emit(self: Context[Client], chunk: Any) -> None: ...
     def emit(self, chunk: Any) -> Any:
         """Add a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
 
@@ -441,6 +482,10 @@ class Context(Generic[ClientT]):
         step = self._step.id if self._step else ""
         return self._run_on_backend("emit", lambda _: self._writer().write(step, body))
 
+    @overload
+    def checkpoint(self: Context[AsyncClient], state: Any) -> Coroutine[Any, Any, None]: ...
+    @overload
+    def checkpoint(self: Context[Client], state: Any) -> None: ...
     def checkpoint(self, state: Any) -> Any:
         """Save `state` (any JSON, up to 1 MiB), so that a later run can continue from here.
 
@@ -462,16 +507,40 @@ class Context(Generic[ClientT]):
 
         return self._run_on_backend("checkpoint", save)
 
+    @overload
     def spawn(
-        self,
-        task: Any,
+        self: Context[AsyncClient],
+        task: str | TaskFunction[..., Any],
         args: Mapping[str, Any] | None = None,
         /,
         *,
         key: str = "",
-        after: Iterable[Any] = (),
+        after: Iterable[str | HasTaskId] = (),
         detached: bool = False,
-        **options: Any,
+        **options: Unpack[TaskOptionsDict],
+    ) -> Coroutine[Any, Any, str]: ...
+    @overload
+    def spawn(
+        self: Context[Client],
+        task: str | TaskFunction[..., Any],
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        key: str = "",
+        after: Iterable[str | HasTaskId] = (),
+        detached: bool = False,
+        **options: Unpack[TaskOptionsDict],
+    ) -> str: ...
+    def spawn(
+        self,
+        task: str | TaskFunction[..., Any],
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        key: str = "",
+        after: Iterable[str | HasTaskId] = (),
+        detached: bool = False,
+        **options: Unpack[TaskOptionsDict],
     ) -> Any:
         """Make a task, by its name or function, and return its id.
 
@@ -517,9 +586,27 @@ class Context(Generic[ClientT]):
 
         return self._run_on_backend("spawn", spawn)
 
+    @overload
+    def wait_for(
+        self: Context[AsyncClient],
+        tasks: str | HasTaskId | Iterable[str | HasTaskId],
+        *,
+        timeout: float | timedelta | None = None,
+        key: str = "",
+        return_errors: bool = False,
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def wait_for(
+        self: Context[Client],
+        tasks: str | HasTaskId | Iterable[str | HasTaskId],
+        *,
+        timeout: float | timedelta | None = None,
+        key: str = "",
+        return_errors: bool = False,
+    ) -> Any: ...
     def wait_for(
         self,
-        tasks: Any,
+        tasks: str | HasTaskId | Iterable[str | HasTaskId],
         *,
         timeout: float | timedelta | None = None,
         key: str = "",
@@ -543,8 +630,12 @@ class Context(Generic[ClientT]):
             WaitExpired: The timeout has passed. The task is not retried for it.
             TaskNotFound: There is no such task, or it has expired.
         """
-        single = isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable)
-        ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
+        if isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable):
+            single = True
+            ids = [_id_of(tasks)]
+        else:
+            single = False
+            ids = [_id_of(task) for task in tasks]
         if len(ids) > WAITED_MAX:
             raise InvalidInput(f"ctx.wait_for takes up to {WAITED_MAX:,} tasks: wait in parts.")
         wait = self._wait("wait_for", key, timeout=timeout, about=value_digest(sorted(ids)))
@@ -569,6 +660,22 @@ class Context(Generic[ClientT]):
 
         return self._run_on_backend("wait_for", results)
 
+    @overload
+    def wait_approval(
+        self: Context[AsyncClient],
+        key: str = "",
+        *,
+        proposal: Any = None,
+        timeout: float | timedelta | None = None,
+    ) -> Coroutine[Any, Any, Approval]: ...
+    @overload
+    def wait_approval(
+        self: Context[Client],
+        key: str = "",
+        *,
+        proposal: Any = None,
+        timeout: float | timedelta | None = None,
+    ) -> Approval: ...
     def wait_approval(
         self, key: str = "", *, proposal: Any = None, timeout: float | timedelta | None = None
     ) -> Any:
@@ -602,6 +709,18 @@ class Context(Generic[ClientT]):
         wait.proposal = text.decode()
         return self._wait_until(wait)
 
+    @overload
+    def wait_signal(
+        self: Context[AsyncClient],
+        name: str,
+        *,
+        timeout: float | timedelta | None = None,
+        key: str = "",
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def wait_signal(
+        self: Context[Client], name: str, *, timeout: float | timedelta | None = None, key: str = ""
+    ) -> Any: ...
     def wait_signal(
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
     ) -> Any:
@@ -616,6 +735,12 @@ class Context(Generic[ClientT]):
             self._wait("wait_signal", key, timeout=timeout, about=check_name("signal", name))
         )
 
+    @overload
+    def sleep(
+        self: Context[AsyncClient], seconds: float | timedelta, *, key: str = ""
+    ) -> Coroutine[Any, Any, None]: ...
+    @overload
+    def sleep(self: Context[Client], seconds: float | timedelta, *, key: str = "") -> None: ...
     def sleep(self, seconds: float | timedelta, *, key: str = "") -> Any:
         """Wait for `seconds` (or a timedelta), however long, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
@@ -641,6 +766,12 @@ class Context(Generic[ClientT]):
             )
         return self._any_client.sessions.for_handler(speaker)
 
+    @overload
+    def reply(
+        self: Context[AsyncClient], body: Any, *, last: bool = True
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def reply(self: Context[Client], body: Any, *, last: bool = True) -> Any: ...
     def reply(self, body: Any, *, last: bool = True) -> Any:
         """Reply to the message that is handled, with any JSON value.
 
@@ -666,6 +797,14 @@ class Context(Generic[ClientT]):
 
         return self._must_be_awaited("reply", send_reply())
 
+    @overload
+    def publish(
+        self: Context[AsyncClient], topic: str, body: Any, /, *, key: str = "", **options: Any
+    ) -> Coroutine[Any, Any, PublishResult]: ...
+    @overload
+    def publish(
+        self: Context[Client], topic: str, body: Any, /, *, key: str = "", **options: Any
+    ) -> PublishResult: ...
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Publish to a topic as the agent, or to all with "*". Returns a `PublishResult`.
 
@@ -702,10 +841,26 @@ class Context(Generic[ClientT]):
         call = self._any_client.bus.publish(topic, body, **envelope)
         return self._must_be_awaited(sending_method(topic), call)
 
-    def send(self, agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
+    @overload
+    def send(
+        self: Context[AsyncClient], agent: str, body: Any, /, *, key: str = "", **options: Any
+    ) -> Coroutine[Any, Any, PublishResult]: ...
+    @overload
+    def send(
+        self: Context[Client], agent: str, body: Any, /, *, key: str = "", **options: Any
+    ) -> PublishResult: ...
+    def send(self: Context[Any], agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Send to an agent's mailbox, like `publish`. Raises also AgentNotFound."""
         return self.publish(f"@{check_name('agent', agent)}", body, key=key, **options)
 
+    @overload
+    def ask(
+        self: Context[AsyncClient], to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def ask(
+        self: Context[Client], to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any
+    ) -> Any: ...
     def ask(self, to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any) -> Any:
         """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
@@ -888,6 +1043,13 @@ class Context(Generic[ClientT]):
             call.close()
             raise not_awaited(self._await_check.dropped)
         return self._await_check.watch(method, call)
+
+
+if TYPE_CHECKING:
+    SyncContext = Context[Client]
+    """The type of `ctx` in a sync handler. It has the methods of `Context`, without `await`."""
+else:  # the client imports this module, so this module cannot import the client
+    SyncContext = Context
 
 
 def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:

@@ -26,6 +26,7 @@ from coordq.work.tasks.options import TaskOptions, to_seconds
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.task_function import DeclaredTask
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -40,13 +41,17 @@ class TaskDecorator(Protocol):
     @overload
     def __call__(
         self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
-    ) -> TaskFunction[P, R]: ...
+    ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, fn: Callable[P, Coroutine[Any, Any, R]], /) -> TaskFunction[P, R]: ...
+    def __call__(
+        self, fn: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> DeclaredTask[P, R, P, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, fn: Callable[Concatenate[Context[Any], P], R], /) -> TaskFunction[P, R]: ...
+    def __call__(
+        self, fn: Callable[Concatenate[Context[Any], P], R], /
+    ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], R]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def __call__(self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
 
 
 class BatchDecorator(Protocol):

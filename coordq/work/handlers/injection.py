@@ -134,8 +134,12 @@ def find_dependency(hint: Any, default: Any) -> Dependency | None:
 
 def is_context(name: str, hint: Any) -> bool:
     """Whether a parameter receives the run's Context."""
-    base = hint.partition("[")[0] if isinstance(hint, str) else typing.get_origin(hint) or hint
-    return name == "ctx" or base is Context or base in ("Context", "coordq.Context")
+    if name == "ctx":
+        return True
+    if isinstance(hint, str):  # an annotation that has not been evaluated
+        class_name = hint.partition("[")[0].removeprefix("coordq.")
+        return class_name in ("Context", "SyncContext")
+    return hint is Context or typing.get_origin(hint) is Context
 
 
 @dataclass(frozen=True, slots=True)

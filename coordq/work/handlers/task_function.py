@@ -12,8 +12,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overload
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterator,
+    Mapping,
+)
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
 
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
@@ -26,11 +34,15 @@ if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
     from coordq.work.tasks._sync.api import TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle
+    from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.output.model import OutputItem
+    from coordq.work.tasks.typed_options import TaskOptionsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")
+DirectP = ParamSpec("DirectP")
+DirectR = TypeVar("DirectR")
 _INSTEAD_OF_CELERY: Final = {
     "delay": "use {task}.enqueue(client, ...), with a client from coordq.connect(), or in Django "
     "from coordq.integrations.django.get_client()",
@@ -99,11 +111,11 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    def get(self) -> Any:
+    def get(self) -> Task:
         """Read the task. Raises TaskNotFound."""
         return self._raw.get()
 
-    def cancel(self, reason: str = "cancelled by request") -> Any:
+    def cancel(self, reason: str = "cancelled by request") -> Cancellation:
         """Cancel the task, or ask its worker to stop it."""
         return self._raw.cancel(reason)
 
@@ -128,11 +140,11 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    async def get(self) -> Any:
+    async def get(self) -> Task:
         """Read the task. Raises TaskNotFound."""
         return await self._raw.get()
 
-    async def cancel(self, reason: str = "cancelled by request") -> Any:
+    async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
         """Cancel the task, or ask its worker to stop it."""
         return await self._raw.cancel(reason)
 
@@ -153,7 +165,7 @@ class TaskFunction(Generic[P, R]):
         """The task's name."""
         return self.handler.name
 
-    def options(self, **changes: Any) -> TaskFunction[P, R]:
+    def options(self, **changes: Unpack[TaskOptionsDict]) -> TaskFunction[P, R]:
         """The same task with other options, as in coordq.TaskOptions.
 
         Raises:
@@ -205,7 +217,7 @@ class TaskFunction(Generic[P, R]):
     @overload
     def enqueue(
         self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[AsyncTypedHandle[R]]: ...
+    ) -> Coroutine[Any, Any, AsyncTypedHandle[R]]: ...
     def enqueue(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Enqueue a call with these arguments.
 
@@ -230,7 +242,9 @@ class TaskFunction(Generic[P, R]):
     @overload
     def run(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def run(self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
+    def run(
+        self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
     def run(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Enqueue a call and wait for its result, without a timeout.
 
@@ -294,3 +308,17 @@ class TaskFunction(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<task {self.name} of agent {self.handler.agent.name}>"
+
+
+if TYPE_CHECKING:
+
+    class DeclaredTask(TaskFunction[P, R], Generic[P, R, DirectP, DirectR]):
+        """What type checkers see of `@agent.task`: a TaskFunction whose direct calls are checked.
+
+        `P` and `R` are the parameters and the result for a producer. `DirectP` and `DirectR` are
+        those of the function itself, including its context and its coroutine.
+        """
+
+        def __call__(self, /, *args: DirectP.args, **kwargs: DirectP.kwargs) -> DirectR:
+            """Calls the plain function."""
+            raise NotImplementedError

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.listing.search import AsyncTaskSearch
     from coordq.work.tasks.output.model import OutputItem
     from coordq.work.tasks.output.streams import AsyncOutputStreams
+    from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -137,7 +138,11 @@ class AsyncTasksAPI(AsyncAPIBase):
     # -- enqueue -------------------------------------------------------------------------------
 
     async def enqueue(
-        self, name: str, args: Mapping[str, Any] | None = None, /, **options: Any
+        self,
+        name: str,
+        args: Mapping[str, Any] | None = None,
+        /,
+        **options: Unpack[EnqueueOptionsDict],
     ) -> AsyncTaskHandle[Any]:
         """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
 
@@ -193,7 +198,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     async def enqueue_many(
-        self, items: Iterable[Item], /, **options: Any
+        self, items: Iterable[Item], /, **options: Unpack[EnqueueOptionsDict]
     ) -> builtins.list[AsyncTaskHandle[Any]]:
         """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
@@ -231,7 +236,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         /,
         *,
         wait_timeout: float | None = None,
-        **options: Any,
+        **options: Unpack[EnqueueOptionsDict],
     ) -> Any:
         """Enqueues a task and returns its result. Options are those of `enqueue`.
 

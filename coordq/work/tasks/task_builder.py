@@ -34,7 +34,7 @@ class TaskBuilder:
         self._last_traced: tuple[object, object, TaskTemplate | None] = None, None, None
 
     def build(
-        self, name: str, args: Any, options: dict[str, Any], *, mailbox: str = "", near: str = ""
+        self, name: str, args: Any, options: Mapping[str, Any], *, mailbox: str = "", near: str = ""
     ) -> TaskRequest:
         """Builds the request for one task. Raises InvalidInput and its subclasses.
 
@@ -67,7 +67,7 @@ class TaskBuilder:
             self._last_traced = template, context, traced
         return traced
 
-    def build_many(self, items: Iterable[Item], options: dict[str, Any]) -> list[TaskRequest]:
+    def build_many(self, items: Iterable[Item], options: Mapping[str, Any]) -> list[TaskRequest]:
         """Builds the requests for `(name, args)` or `(name, args, options)` items."""
         try:
             listed = iter(items)

@@ -16,7 +16,7 @@ agent = coordq.Agent("accounts", middleware=[AuditTrail()])
 
 
 @agent.task
-def close_account(ctx: coordq.Context, number: int) -> None:
+def close_account(ctx: coordq.SyncContext, number: int) -> None:
     ctx.log(f"closed account {number}")
 
 

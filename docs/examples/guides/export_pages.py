@@ -4,7 +4,7 @@ agent = coordq.Agent("exporter")
 
 
 @agent.task
-def export(ctx: coordq.Context, pages: int) -> None:
+def export(ctx: coordq.SyncContext, pages: int) -> None:
     for page in range(ctx.state or 1, pages + 1):
         if page == 3 and ctx.attempt == 1:
             raise ConnectionError("the database went away")

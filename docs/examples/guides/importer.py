@@ -4,7 +4,7 @@ agent = coordq.Agent("importer")
 
 
 @agent.task
-def import_files(ctx: coordq.Context, files: list[str]) -> None:
+def import_files(ctx: coordq.SyncContext, files: list[str]) -> None:
     for done, file in enumerate(files, start=1):
         ctx.log(f"imported {file}")
         ctx.progress(done, len(files), "importing")

@@ -5,7 +5,7 @@ agent = coordq.Agent("payments")
 
 
 @agent.task(max_attempts=5, backoff=coordq.Backoff(base=0.1), no_retry_on=ValueError)
-def charge(ctx: coordq.Context, cents: int) -> str:
+def charge(ctx: coordq.SyncContext, cents: int) -> str:
     if cents <= 0:
         raise ValueError("the amount must be positive")
     if ctx.attempt < 3:

@@ -4,7 +4,7 @@ agent = coordq.Agent("shop")
 
 
 @agent.task
-def confirm(ctx: coordq.Context, order: int) -> str:
+def confirm(ctx: coordq.SyncContext, order: int) -> str:
     ctx.log(f"confirming order {order}")
     return f"order {order} is confirmed"
 

@@ -106,7 +106,7 @@ def test_invalid_dependencies_are_refused(client: Client) -> None:
     """Nothing is enqueued."""
     for bad in ("x", [], [7], 7, ["0" * 21]):
         with pytest.raises(InvalidOption):
-            client.tasks.enqueue("job", depends_on=bad)
+            client.tasks.enqueue("job", depends_on=bad)  # type: ignore[arg-type]
     for option in ({"unique": "a"}, {"at": 2_000_000_000}):
         with pytest.raises(InvalidOption, match=next(iter(option))):
             client.tasks.enqueue("job", depends_on=["0" * 22], **option)

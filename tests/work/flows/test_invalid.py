@@ -80,7 +80,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (after_callback, "invalid-flow", "'b': nothing can come after the callback 'tell'"),
     (lambda f: f.task("b", after=Flow("g").task("a")), "invalid-flow", "belongs to flow 'g'"),
     (lambda f: f.task("b", {"x": Flow("g").task("a")}), "invalid-flow", "add that flow with incl"),
-    (lambda f: f.task("b", after="a"), "invalid-flow", "after='a': give steps and groups"),
+    (lambda f: f.task("b", after="a"), "invalid-flow", "after='a': give steps and groups"),  # type: ignore[arg-type]
     (lambda f: f.task("b", after=[a := f.task("a"), a]), "invalid-flow", "after 'a' twice"),
     (lambda f: [f.task("a", key="x"), f.task("b", key="x")], "invalid-flow", "with this key alr"),
     (lambda f: f.task("a", key="a b"), "invalid-name", "key name 'a b' is not allowed"),
@@ -94,10 +94,10 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     ),
     (lambda f: f["a"], "invalid-flow", "'a': there is no such step"),
     # edges
-    (lambda f: f.task("b", after=f.task("a"), on="end"), "invalid-flow", "use one of success, fa"),
-    (lambda f: f.task("b", after=f.task("a"), if_failed="no"), "invalid-flow", "use fail, skip,"),
+    (lambda f: f.task("b", after=f.task("a"), on="end"), "invalid-flow", "use one of success, fa"),  # type: ignore[arg-type]
+    (lambda f: f.task("b", after=f.task("a"), if_failed="no"), "invalid-flow", "use fail, skip,"),  # type: ignore[arg-type]
     (
-        lambda f: f.task("b", after=f.task("a"), if_failed="ignore"),
+        lambda f: f.task("b", after=f.task("a"), if_failed="ignore"),  # type: ignore[arg-type]
         "invalid-flow",
         "write need=1",
     ),
@@ -112,7 +112,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("b", after=f.task("a"), need=1, first=1), "invalid-flow", "give one"),
     (lambda f: f.task("b", after=f.task("a"), cancel_losers=True), "invalid-flow", "needs first="),
     (
-        lambda f: f.task("b", after=f.task("a"), first=1, cancel_losers="yes"),
+        lambda f: f.task("b", after=f.task("a"), first=1, cancel_losers="yes"),  # type: ignore[arg-type]
         "invalid-flow",
         "give True or False",
     ),
@@ -129,7 +129,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     # conditions
     (lambda f: f.task("b", when="x > 1"), "invalid-flow", "about a parent's result: give after="),
     (lambda f: f.task("b", after=f.task("a"), of=f["a"]), "invalid-flow", "add when= or unless="),
-    (lambda f: f.task("b", of="a", when="x"), "invalid-flow", "of='a': give one step"),
+    (lambda f: f.task("b", of="a", when="x"), "invalid-flow", "of='a': give one step"),  # type: ignore[arg-type]
     (lambda f: f.task("b", after=f.task("a"), when="x", unless="y"), "invalid-flow", "exclude ea"),
     (
         lambda f: f.task("b", after=f.task("a"), on="failure", when="x"),
@@ -180,11 +180,11 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task(audit, {"path": "p", "x": f.task("a")}), "invalid-arguments", "no such par"),
     (lambda f: f.task(audit, {"depth": f.task("a")}), "invalid-arguments", "'path': it is requi"),
     # options
-    (lambda f: f.task("b", priorty="high"), "invalid-option", "did you mean 'priority'?"),
-    (lambda f: f.task("b", unique="k"), "invalid-flow", "unique= cannot be used in a flow"),
-    (lambda f: f.task("b", at=2e9), "invalid-flow", "put a timer before it"),
-    (lambda f: f.task("b", id="x"), "invalid-flow", "the flow gives its tasks their ids"),
-    (lambda f: f.task("b", on_full="shed"), "invalid-flow", "accepted as a whole"),
+    (lambda f: f.task("b", priorty="high"), "invalid-option", "did you mean 'priority'?"),  # type: ignore[call-arg]
+    (lambda f: f.task("b", unique="k"), "invalid-flow", "unique= cannot be used in a flow"),  # type: ignore[call-arg]
+    (lambda f: f.task("b", at=2e9), "invalid-flow", "put a timer before it"),  # type: ignore[call-arg]
+    (lambda f: f.task("b", id="x"), "invalid-flow", "the flow gives its tasks their ids"),  # type: ignore[call-arg]
+    (lambda f: f.task("b", on_full="shed"), "invalid-flow", "accepted as a whole"),  # type: ignore[call-arg]
     (lambda f: f.task("b", delay=-1), "invalid-time", "a time must not be negative"),
     (lambda _: Flow("f", queue="a b"), "invalid-name", "queue name 'a b'"),
     (lambda _: Flow("f", ttl=-1), "invalid-time", "ttl=-1"),
@@ -216,7 +216,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("a", fallback=f.on_failure("b")), "invalid-flow", "neither a callback nor"),
     (unrelated_input, "invalid-flow", "'other' may not have ended when it runs"),
     (late_edge, "invalid-flow", "it is a fallback of 'main' and comes after nothing else"),
-    (lambda f: f.on_failure("a", after=f.task("b")), "invalid-flow", "it comes after everything"),
+    (lambda f: f.on_failure("a", after=f.task("b")), "invalid-flow", "it comes after everything"),  # type: ignore[call-arg]
     (lambda f: f.on_failure("a", {"x": f.task("b")}), "invalid-flow", "may take only errors"),
     (lambda f: f.on_success("a", {"x": f.task("b").error}), "invalid-flow", "take only results"),
     (lambda f: f.include(_with_callback()), "invalid-flow", "about a whole flow: it stays outside"),

@@ -79,7 +79,7 @@ def test_a_task_can_be_given_another_name() -> None:
 def test_a_task_can_still_be_called() -> None:
     """Tests call the plain function."""
     assert add(1) == 3
-    assert asyncio.run(fetch(None, "u")) == Page("u", datetime(2026, 1, 1, tzinfo=UTC))
+    assert asyncio.run(fetch(None, "u")) == Page("u", datetime(2026, 1, 1, tzinfo=UTC))  # type: ignore[arg-type]
 
 
 def test_enqueue_sends_arguments_by_name_with_the_task_s_options(client: Client) -> None:

@@ -60,12 +60,12 @@ async def as_result(ctx: Context, method: str) -> Any:
 
 @agent.task(isolation="process")
 async def isolated(ctx: Context) -> None:
-    ctx.checkpoint(1)
+    ctx.checkpoint(1)  # type: ignore[unused-coroutine]
 
 
 @agent.on()
 async def answer(ctx: Context) -> None:
-    ctx.reply("yes")
+    ctx.reply("yes")  # type: ignore[unused-coroutine]
 
 
 @agent.task

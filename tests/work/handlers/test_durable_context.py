@@ -132,7 +132,7 @@ def test_only_the_first_wait_of_a_run_counts() -> None:
 def test_an_invalid_duration_is_refused(timeout: Any) -> None:
     """As in Snooze and Retry."""
     with raises_code("invalid-time"):
-        context().sleep(timeout)
+        context().sleep(timeout)  # type: ignore[unused-coroutine]
 
 
 def test_a_timedelta_is_accepted() -> None:
@@ -163,14 +163,14 @@ def test_invalid_calls_are_refused_in_the_handler(ask: Any) -> None:
 def test_one_wait_names_at_most_10_000_tasks() -> None:
     """Redis reads the whole wait for each page of it."""
     with pytest.raises(InvalidInput, match="up to 10,000 tasks"):
-        context().wait_for([new_id()] * 10_001)
+        context().wait_for([new_id()] * 10_001)  # type: ignore[unused-coroutine]
 
 
 @pytest.mark.parametrize("name", ["", "two words", None, "-x"])
 def test_a_signal_needs_a_valid_name(name: Any) -> None:
     """It becomes a part of a key, and of command lines."""
     with raises_code("invalid-name"):
-        context().wait_signal(name)
+        context().wait_signal(name)  # type: ignore[unused-coroutine]
 
 
 @pytest.mark.parametrize("ask", ["checkpoint", "wait_for", "wait_signal", "spawn", "sleep"])

@@ -341,15 +341,15 @@ def test_bad_input_is_refused(client: Client) -> None:
     with pytest.raises(TaskNotFound):
         next(client.tasks.stream(new_id(0)))
     with pytest.raises(PayloadTooLarge):
-        FakeContext().emit("x" * 70_000)
+        FakeContext().emit("x" * 70_000)  # type: ignore[unused-coroutine]
 
 
 def test_a_fake_context_records_chunks() -> None:
     """Also those of steps."""
     ctx = FakeContext()
 
-    ctx.emit({"a": 1})
-    ctx.step("say", ctx.emit, None)
+    ctx.emit({"a": 1})  # type: ignore[unused-coroutine]
+    ctx.step("say", ctx.emit, None)  # type: ignore[unused-coroutine]
 
     assert ctx.emitted == [{"a": 1}, None]
 

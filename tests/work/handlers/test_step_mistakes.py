@@ -49,7 +49,7 @@ def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> 
         later = ctx.wait_approval("read")
         await later
         await ctx.step("prepare", done.append, "prepare")
-        ctx.wait_approval("delete")
+        ctx.wait_approval("delete")  # type: ignore[unused-coroutine]
         await ctx.step("delete", done.append, "delete")
 
     with InProcessWorker(client, agent):

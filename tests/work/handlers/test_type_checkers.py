@@ -1,127 +1,139 @@
-"""What mypy and pyright say about a user's tasks."""
+"""What mypy and pyright say about a user's program, and about the examples in the docs."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
+# pyright: strict
+from datetime import timedelta
 from typing import Annotated, assert_type
-from coordq import INJECTED, Agent, AsyncClient, Client, Context, Depends, Task
+from coordq import INJECTED, Agent, AsyncClient, Client, Context, Depends, Flow, SyncContext, Task
 from coordq.testing import FakeContext
 
 class Pool: ...
 Database = Annotated[Pool, Depends(Pool)]
 agent = Agent("a")
 
+def count(text: str) -> int:
+    return len(text)
+
+async def fetch(url: str) -> bytes:
+    return url.encode()
+
 @agent.task
-def save(ctx: Context[Client], url: str, pool: Annotated[Pool, Depends(Pool)] = INJECTED) -> int:
+def save(ctx: SyncContext, url: str, pool: Annotated[Pool, Depends(Pool)] = INJECTED) -> int:
     assert_type(pool, Pool)
     assert_type(ctx.client, Client)
-    return 1
+    assert_type(ctx.spawn("other"), str)
+    ctx.sleep(1)
+    ctx.step("count", count, url).upper()  # wrong
+    return ctx.step("count", count, url)
 
-@agent.task(timeout=3)
+@agent.task(timeout=timedelta(seconds=3), priority="high", capabilities={"http"})
 async def crawl(ctx: Context, url: str, *, pool: Database = INJECTED) -> str:
     assert_type(ctx.client, AsyncClient)
     assert_type(await (await save.enqueue(ctx.client, url)).result(), int)
+    assert_type(await save.run(ctx.client, url), int)
+    assert_type(await ctx.step("count", count, url), int)
+    assert_type(await ctx.step("fetch", fetch, url), bytes)
+    await ctx.wait_for([await ctx.spawn(save, {"url": url}, queue="disk")])
     print(ctx.client.taks)  # wrong
+    ctx.sleep(1)  # wrong
+    ctx.spawn(save)  # wrong
+    ctx.checkpoint({})  # wrong
+    ctx.wait_approval("publish")  # wrong
+    ctx.step("count", count, url)  # wrong
+    ctx.publish("pages", url)  # wrong
+    save.enqueue(ctx.client, url)  # wrong
+    await ctx.wait_for(ctx.spawn(save))  # wrong
+    await ctx.step("fetch", fetch, 7)  # wrong
+    await ctx.spawn(save, url=url)  # wrong
+    await ctx.spawn(count)  # wrong
+    print((await ctx.wait_approval("publish")).author)  # wrong
+    await ctx.start_over()  # wrong
     return url
 
 @agent.task()
 def plain(ctx: Context, n: int, pool: Pool = Depends(Pool)) -> None: ...
 
-def helper(ctx: Context) -> None: ...
+@agent.task
+def add(a: int, b: int) -> int:
+    return a + b
 
-def use(client: Client) -> None:
-    assert_type(save.enqueue(client, "u").result(), int)
+agent.task(max_retries=3)  # wrong
+agent.task(timeout="30s")  # wrong
+agent.task(priority="urgent")  # wrong
+agent.task(capabilities="http")  # wrong
+agent.task(at=0)  # wrong
+
+def produce(client: Client) -> None:
+    handle = save.enqueue(client, "u")
+    assert_type(handle.result(), int)
+    assert_type(handle.get(), Task)
     assert_type(crawl.options(delay=1).run(client, url="u"), str)
     assert_type(next(plain.enqueue(client, 1).follow()), Task)
-    helper(FakeContext())
+    client.tasks.enqueue("add", depends_on=[handle])
     save.enqueue(client)  # wrong
     save.enqueue(client, 7)  # wrong
     crawl.enqueue(client, uri="u")  # wrong
+    save.delay("u")  # wrong
+    save.options(countdown=5)  # wrong
+    client.tasks.enqueue("add", queu="fast")  # wrong
+    client.tasks.enqueue("add", max_attempts="3")  # wrong
+    print(handle.get().status)  # wrong
+
+async def call_directly() -> None:
+    assert_type(add(1, b=2), int)
+    assert_type(save(FakeContext(), "u"), int)
+    assert_type(await crawl(FakeContext(), "u"), str)
+    add(1, "2")  # wrong
+    save("u")  # wrong
+    crawl(FakeContext(), "u")  # wrong
+
+flow = Flow("f", queue="disk")
+first = flow.task(add, {"a": 1, "b": 2})
+flow.task("report", after=[first], on="always", timeout=5)
+flow.task("report", afer=first)  # wrong
+flow.task("report", after="add")  # wrong
+flow.task("report", unique="key")  # wrong
 """
 
 
-@pytest.fixture(scope="module")
-def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """One folder for all programs, so that mypy analyzes coordq once and then uses its cache."""
-    folder = tmp_path_factory.mktemp("project")
-    (folder / "pyproject.toml").write_text(
-        f"[tool.mypy]\nstrict = true\nfollow_imports = 'silent'\nmypy_path = '{ROOT}'\n"
-        f"[tool.pyright]\ntypeCheckingMode = 'strict'\nextraPaths = ['{ROOT}']\n"
-    )
-    return folder
+def write_programs(folder: Path) -> list[Path]:
+    """Writes PROGRAM and the programs of the README into a folder, and returns their paths."""
+    (folder / "program.py").write_text(PROGRAM)
+    readme = (ROOT / "README.md").read_text()
+    for number, code in enumerate(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)):
+        (folder / f"readme_{number}.py").write_text(code)
+    return sorted(folder.glob("*.py"))
 
 
-def check(checker: str, project: Path, program: str) -> str:
-    """What a type checker says about a program."""
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("checker", "options"),
+    [("mypy", []), ("basedpyright", ["--pythonpath", sys.executable])],
+    ids=["mypy", "pyright"],
+)
+def test_typical_mistakes_are_reported_and_the_examples_are_clean(
+    checker: str, options: list[str], tmp_path: Path
+) -> None:
+    """One run checks all programs, because analyzing coordq takes most of the time."""
     pytest.importorskip(checker)
-    (project / "program.py").write_text(program)
-    command = [sys.executable, "-m", checker, "program.py"]
-    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
-    return done.stdout + done.stderr
+    programs = map(str, write_programs(tmp_path))
+    command = [sys.executable, "-m", checker, *options, "docs/examples", *programs]
 
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
-@pytest.mark.parametrize("checker", ["mypy", "basedpyright"])
-def test_exactly_the_wrong_lines_are_reported(checker: str, project: Path) -> None:
-    """Dependencies are not asked of a producer, and its other arguments are still checked."""
-    said = check(checker, project, PROGRAM)
-
-    reported = set(map(int, re.findall(r"program\.py:(\d+):.* error:", said)))
-    wrong = {n for n, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
-    assert reported == wrong, said
-
-
-def test_the_type_checker_sees_the_real_signature(project: Path) -> None:
-    """The context and `async` are removed, arguments are checked, and results have their type."""
-    said = check(
-        "mypy",
-        project,
-        textwrap.dedent(
-            """
-            from coordq import Client
-            from coordq import AsyncClient
-            from coordq.work.handlers.agent import Agent
-            from coordq.work.handlers.context import Context
-
-            agent = Agent("a")
-
-            @agent.task
-            async def bare(ctx: Context, url: str, depth: int = 1) -> list[str]: ...
-
-            @agent.task(timeout=3)
-            def told(url: str) -> int: ...
-
-            async def use(client: Client, aclient: AsyncClient) -> None:
-                reveal_type(bare.enqueue(client, "u", depth=2).result())
-                reveal_type(await (await bare.enqueue(aclient, "u")).result())
-                reveal_type(told.enqueue(client, url="u").result())
-                reveal_type(told.options(delay=3).run(client, "u"))
-                reveal_type(await told.run(aclient, "u"))
-                bare.enqueue(client)
-                bare.enqueue(client, 7)
-                told.enqueue(client, "u", depth=3)
-            """
-        ),
-    )
-    lines = [line.partition("program.py:")[2] for line in said.splitlines()]
-    types = [line.split('"')[1] for line in lines if "Revealed type" in line]
-    bad = {line.partition(":")[0] for line in lines if line.endswith("[call-overload]")}
-
-    assert [kind.replace("builtins.", "") for kind in types] == [
-        "list[str]",
-        "list[str]",
-        "int",
-        "int",
-        "int",
-    ]
-    assert bad == {"21", "22", "23"}, said
+    reported = set(re.findall(r"(\w+\.py:\d+):.* error:", run.stdout))
+    lines = enumerate(PROGRAM.splitlines(), 1)
+    mistakes = {f"program.py:{number}" for number, line in lines if line.endswith("# wrong")}
+    assert reported == mistakes, run.stdout + run.stderr

@@ -91,4 +91,4 @@ def test_a_wrong_spawn_is_explained(mistake: Callable[[Any], Any], advice: str) 
 def test_a_missing_await_is_named() -> None:
     """Python would only say that a coroutine is not iterable."""
     with closing(charge(1)) as coroutine, pytest.raises(InvalidInput, match="await ctx"):
-        FakeContext().wait_for(coroutine)
+        FakeContext().wait_for(coroutine)  # type: ignore[call-overload]

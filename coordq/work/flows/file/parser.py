@@ -47,7 +47,7 @@ from coordq.work.flows.file.values import (
     read_text,
 )
 from coordq.work.flows.file.values import refuse as refuse_file
-from coordq.work.flows.flow import EDGE_OPTIONS, Flow, as_list
+from coordq.work.flows.flow import EDGE_OPTIONS, TTL_S, Flow, as_list
 from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.step import ERROR, FirstResult, Step, StepGroup, StepResult
 from coordq.work.tasks.ambiguous_values import from_yaml
@@ -141,12 +141,12 @@ class _FlowFileParser(FieldReader):
 
     def _empty_flow(self, data: dict[str, Any]) -> Flow:
         options = self.options("options", self.mapping("options", data.get("options", {})), NAMES)
-        ttl = {"ttl": self.duration("ttl", data["ttl"])} if "ttl" in data else {}
+        ttl = self.duration("ttl", data["ttl"]) if "ttl" in data else TTL_S
         return Flow(
             data["name"],
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
-            **ttl,
+            ttl=ttl,
             **{**self.default_options, **options},
         )
 

@@ -8,7 +8,7 @@ agent = coordq.Agent("mail")
 
 
 @agent.task(max_attempts=3, backoff=coordq.Backoff(base=0.1), timeout=30)
-def send_reply(ctx: coordq.Context, to: str, text: str) -> str:
+def send_reply(ctx: coordq.SyncContext, to: str, text: str) -> str:
     if "@" not in to:
         raise coordq.Reject(f"{to!r} is not an address")
     if ctx.attempt == 1:

@@ -129,7 +129,7 @@ def test_other_enqueues_do_not_wait_for_the_replica(
 def test_an_unknown_durability_is_refused(client: Client) -> None:
     """The option is checked before anything is sent."""
     with pytest.raises(InvalidOption, match="primary, replica"):
-        client.tasks.enqueue("job", durability="all")
+        client.tasks.enqueue("job", durability="all")  # type: ignore[arg-type]
 
 
 def test_the_cli_fails_without_a_replica(redis_url: str, namespace: str) -> None:

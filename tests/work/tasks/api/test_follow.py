@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Agent, Client, Context, Flow
+from coordq import Agent, Client, Context, Flow, SyncContext
 from coordq.engine import keys
 from coordq.errors import (
     FlowNotFound,
@@ -35,7 +35,7 @@ def count(ctx: Context) -> str:
 
 
 @agent.task
-def wait_twice(ctx: Context) -> None:
+def wait_twice(ctx: SyncContext) -> None:
     ctx.wait_signal("first")
     ctx.wait_approval("second")
 
@@ -163,4 +163,6 @@ def test_a_task_may_not_follow_another(sharded: Client) -> None:
     handle = watch.enqueue(sharded)
     run_burst(sharded, local)
 
-    assert handle.get().error["code"] == "blocking-wait"
+    error = handle.get().error
+    assert error is not None
+    assert error["code"] == "blocking-wait"

@@ -16,6 +16,7 @@ from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.scheduler import Scheduler
 from coordq.work.tasks.shards.api import rebalance, shed_for
 from coordq.work.tasks.shards.placement import shard_of_schedule
+from coordq.work.tasks.typed_options import Priority
 from tests.stepping import stepped
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
@@ -97,9 +98,10 @@ def test_a_producer_gets_the_room_of_another_shard(shards: ShardedNamespace) -> 
 def test_an_urgent_task_sheds_one_of_another_shard(shards: ShardedNamespace) -> None:
     """But only when the whole queue is full."""
     shards.client.queues.set("default", max_backlog=2)
+    priorities: list[Priority] = ["low", "high", "high", "high"]
     handles = [
         shards.client.tasks.enqueue("job", id=new_id(shard), priority=priority, on_full="shed")
-        for shard, priority in enumerate(("low", "high", "high", "high"))
+        for shard, priority in enumerate(priorities)
     ]
 
     assert [one.get().state for one in handles] == ["failed", "ready", "ready", "failed"]

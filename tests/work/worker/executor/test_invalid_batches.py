@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from coordq import SyncContext
 from coordq.errors import InvalidOption, Refused, is_error
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
@@ -137,7 +138,7 @@ def test_durable_features_are_refused_in_a_sync_batch() -> None:
     agent = Agent("a")
 
     @agent.task(batch=Batch(size=1))
-    def embed(ctx: Context, text: list[str]) -> None:
+    def embed(ctx: SyncContext, text: list[str]) -> None:
         ctx.checkpoint(text)
 
     outcome = executed(agent, lambda executor: executor.run(claim_of("embed", text="a")))

@@ -264,7 +264,7 @@ def test_hook_of_a_sync_handler_cannot_block_the_event_loop() -> None:
 
     class Asks(Middleware):
         def before_run(self, ctx: Context, args: Any) -> None:
-            ctx.sleep(1)
+            ctx.sleep(1)  # type: ignore[unused-coroutine]
 
     def noop() -> None: ...
 

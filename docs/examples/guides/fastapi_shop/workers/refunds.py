@@ -2,14 +2,14 @@
 
 from typing import Annotated
 
-from coordq import INJECTED, Agent, Context, Depends, Flow, Reject
+from coordq import INJECTED, Agent, Context, Depends, Flow, Reject, SyncContext
 from shop.orders import PRICES, Bank, Order
 
 agent = Agent("refunds")
 
 
 @agent.task
-def add_up(ctx: Context, order: Order) -> int:
+def add_up(ctx: SyncContext, order: Order) -> int:
     cents = 0
     for done, item in enumerate(order.items, 1):
         if item not in PRICES:

@@ -1,0 +1,50 @@
+"""The keyword arguments of a flow's methods, for type checkers. `Flow.task` explains them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+from coordq.work.tasks.typed_options import CommonOptionsDict
+
+if TYPE_CHECKING:
+    from coordq.work.flows.condition_parser import Condition
+    from coordq.work.flows.step import Link, Step, StepGroup
+
+
+class NodeStartOptionsDict(CommonOptionsDict, total=False):
+    """The options of a task, and those that say when its node may start."""
+
+    after: Step | Link | Sequence[Step | Link | StepGroup] | set[Step]
+    on: Literal["success", "failure", "always"] | None
+    if_failed: Literal["fail", "skip", "continue"] | None
+    when: Condition | str | None
+    unless: Condition | str | None
+    need: int | None
+    first: int | None
+    cancel_losers: bool
+
+
+class NodeOptionsDict(NodeStartOptionsDict, total=False):
+    """The options of `Flow.task`. Methods with a parameter `of` of their own cannot use these."""
+
+    of: Step | None
+
+
+class MapNodeOptionsDict(NodeOptionsDict, total=False):
+    """The options of `Flow.map`."""
+
+    fallback: Any
+
+
+class JoinNodeOptionsDict(NodeStartOptionsDict, total=False):
+    """The options of `Flow.join`."""
+
+    key: str | None
+    fallback: Any
+
+
+class CallbackNodeOptionsDict(CommonOptionsDict, total=False):
+    """The options of `Flow.on_success` and `Flow.on_failure`."""
+
+    key: str | None

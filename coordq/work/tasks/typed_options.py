@@ -1,0 +1,75 @@
+"""The options of a task as keyword arguments, for type checkers and editors.
+
+`TaskOptions` in `options.py` explains each option and checks its value at run time. A method that
+takes options declares `**options: Unpack[...]` with the class below that has the ones it accepts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.backoff import Backoff
+
+Priority = Literal["critical", "high", "normal", "low"]
+OnDuplicate = Literal["return", "reject", "throttle", "replace", "debounce", "keep-last"]
+OnFull = Literal["wait", "reject", "shed", "force"]
+Durability = Literal["primary", "replica"]
+Names = tuple[str, ...] | list[str] | set[str] | frozenset[str]
+"""Several names. `Collection[str]` would also accept a single string."""
+
+
+class HasTaskId(Protocol):
+    """A task, or the handle of one."""
+
+    @property
+    def id(self) -> str: ...
+
+
+class CommonOptionsDict(TypedDict, total=False):
+    """The options that every task takes, also inside a flow."""
+
+    queue: str
+    priority: Priority
+    delay: float | timedelta
+    max_attempts: int | None
+    backoff: Backoff | None
+    timeout: float | timedelta
+    expires: float | timedelta
+    total_timeout: float | timedelta
+    estimate: float | timedelta
+    result_ttl: float | timedelta | None
+    role: str
+    capabilities: Names
+    headers: Mapping[str, str] | None
+    limits: Names
+    cost: float
+    tenant: str | None
+    budget: float | None
+
+
+class DeclaredOptionsDict(CommonOptionsDict, total=False):
+    """The options of `@agent.task`, which hold for all tasks of one name."""
+
+    unique: str | None
+    unique_for: float | timedelta
+    on_duplicate: OnDuplicate
+    on_full: OnFull
+    on_full_timeout: float | timedelta
+    durability: Durability
+    force: bool
+
+
+class TaskOptionsDict(DeclaredOptionsDict, total=False):
+    """All fields of `TaskOptions`, as the type of a dictionary that is passed with `**`."""
+
+    at: datetime | float | None
+    id: str | None
+
+
+class EnqueueOptionsDict(TaskOptionsDict, total=False):
+    """The options of `client.tasks.enqueue`."""
+
+    depends_on: str | HasTaskId | Iterable[str | HasTaskId]
