@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from coordq.work.flows._sync.api import FlowHandle as FlowHandle
     from coordq.work.flows.api import AsyncFlowHandle as AsyncFlowHandle
     from coordq.work.flows.flow import Flow as Flow
-    from coordq.work.flows.step import Step as Step
+    from coordq.work.flows.node import Node as Node
     from coordq.work.flows.synthesis import AgentAnswer as AgentAnswer
     from coordq.work.flows.synthesis import synthesize as synthesize
     from coordq.work.handlers.agent import Agent as Agent
@@ -176,6 +176,7 @@ _MODULE_OF = {
     "Message": "coordq.fleet.bus.model",
     "MetricsCollector": "coordq.interfaces.metrics.collector",
     "Middleware": "coordq.work.handlers.middleware",
+    "Node": "coordq.work.flows.node",
     "OutgoingTask": "coordq.work.handlers.middleware",
     "OutputItem": "coordq.work.tasks.output.model",
     "Plan": "coordq.coordination.plans._sync.plan",
@@ -203,7 +204,6 @@ _MODULE_OF = {
     "SharedSet": "coordq.coordination.plans.shared_values",
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
-    "Step": "coordq.work.flows.step",
     "StepRecord": "coordq.work.tasks.calls.steps",
     "SyncContext": "coordq.work.handlers.context",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",

@@ -81,7 +81,7 @@ class PayloadTooLarge(InvalidInput):
 
 
 class InvalidFlow(InvalidInput):
-    """A flow is not valid. The error names the step to correct, or the path of a cycle."""
+    """A flow is not valid. The error names the node to correct, or the path of a cycle."""
 
 
 class NotFound(CoordqError, LookupError):

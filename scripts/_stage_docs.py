@@ -47,7 +47,7 @@ NAME_PAGES: Final = {
         "Handlers",
         ("coordq.work.handlers", "coordq.work.process", "coordq.work.tasks.control_exceptions"),
     ),
-    "flow": ("Flows and steps", ("coordq.work.flows",)),
+    "flow": ("Flows and nodes", ("coordq.work.flows",)),
     "task-values": ("Values of tasks", ("coordq.work", "coordq.base")),
     "fleet-values": ("Values of messages and agents", ("coordq.fleet",)),
     "plan-values": ("Values of plans", ("coordq.coordination.plans",)),

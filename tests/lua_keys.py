@@ -131,10 +131,10 @@ LUA_KEYS = {
     "expired-lease-seen": (
         "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
     ),
-    "staged-edges:<staged_id>:<id>": "Edges to steps that are still being added: LIST.",
+    "staged-edges:<staged_id>:<id>": "Edges to nodes that are still being added: LIST.",
     "cycle-search:<id><origin_id>": "The tasks that a long search for a cycle has reached: HASH.",
     "cycle-search:<id><origin_id>:next": "Those whose children it has not looked at yet: LIST.",
-    "flow:<flow_id>:graph": "A flow's steps and edges: LIST of JSON, or `@<staged_id><page>`.",
+    "flow:<flow_id>:graph": "A flow's nodes and edges: LIST of JSON, or `@<staged_id><page>`.",
     "flows": "All flows and when each was created: ZSET, score in milliseconds.",
     "flows:staged": "Large additions to flows that are not part of their flow yet: SET.",
     "flows:ended": "Flows to be deleted, and when: ZSET, score in milliseconds.",

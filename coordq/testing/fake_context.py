@@ -193,7 +193,7 @@ class _Recorder:
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id
 
-    async def add_tasks(self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /) -> None:
+    async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
         raise Refused(
             "A FakeContext has no flow: use a worker.", code="no-durable-context", what="add_tasks"
         )

@@ -1,4 +1,4 @@
-"""Benchmarks flows: their cost beside plain tasks, and the delay between steps."""
+"""Benchmarks flows: their cost beside plain tasks, and the delay between nodes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from benchmarks.direct_calls import BATCH, run_all, script_us
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import PAYLOAD, Figures, enqueue
 from benchmarks.workers import RunTimesFile, worker
-from coordq import Step, connect
+from coordq import Node, connect
 from coordq.base import clock
 from coordq.work.flows.flow import Flow
 
 TASKS = 10_000
 STAGES = 100
 JOINS = (1_000, 10_000)
-STEPS = 1_000
+NODES = 1_000
 _WARM = 50
 
 
@@ -29,19 +29,19 @@ def _args(number: int) -> dict[str, object]:
 def fan() -> Flow:
     """A hundred stages: 99 parallel tasks, and one that follows them and precedes the next 99."""
     flow = Flow("fan")
-    after: list[Step] = []
+    after: list[Node] = []
     for stage in range(STAGES):
         first = stage * TASKS // STAGES
         rest = range(first, first + TASKS // STAGES - 1)
-        steps = [flow.task("noop", _args(number), after=after) for number in rest]
-        after = [flow.task("noop", _args(first), after=steps)]
+        nodes = [flow.task("noop", _args(number), after=after) for number in rest]
+        after = [flow.task("noop", _args(first), after=nodes)]
     return flow
 
 
 def chain(length: int) -> Flow:
     """Tasks one after the other."""
     flow = Flow("chain")
-    after: list[Step] = []
+    after: list[Node] = []
     for number in range(length):
         after = [flow.task("noop", _args(number), after=after)]
     return flow
@@ -104,13 +104,13 @@ def _per_parent_us(server: BenchmarkServer, parents: int) -> float:
 
 
 def _latency_ms(server: BenchmarkServer) -> list[float]:
-    """Returns the time from the start of each step of a chain to the start of the next one."""
-    run_times = RunTimesFile(STEPS)
+    """Returns the time from the start of each node of a chain to the start of the next one."""
+    run_times = RunTimesFile(NODES)
     try:
         with connect(server.url) as client, worker(server.url, run_times):
             client.tasks.run("noop", {"i": 0}, wait_timeout=30)
-            client.flows.run(chain(STEPS))
-            moments = [moment for moment, _ in run_times.wait_for(STEPS)]
+            client.flows.run(chain(NODES))
+            moments = [moment for moment, _ in run_times.wait_for(NODES)]
     finally:
         run_times.close()
     server.flush()
@@ -118,7 +118,7 @@ def _latency_ms(server: BenchmarkServer) -> list[float]:
 
 
 def flows(server: BenchmarkServer) -> Figures:
-    """Measures a fan and a chain of 10,000 tasks, joins of two sizes, and steps of a chain."""
+    """Measures a fan and a chain of 10,000 tasks, joins of two sizes, and nodes of a chain."""
     figures = _compare(server, "a fan of 100 x 100", fan, BATCH)
     figures |= _compare(server, "a chain of 10,000", partial(chain, TASKS), 1)
     few, many = map(partial(_per_parent_us, server), JOINS)
@@ -127,6 +127,6 @@ def flows(server: BenchmarkServer) -> Figures:
         f"join of {JOINS[0]:,}: scripts per parent, us": few,
         f"join of {JOINS[1]:,}: scripts per parent, us": many,
         "join: per parent, 10,000 : 1,000": many / few,
-        "chain, step to step p50, ms": cuts[49],
-        "chain, step to step p99, ms": cuts[98],
+        "chain, node to node p50, ms": cuts[49],
+        "chain, node to node p99, ms": cuts[98],
     }

@@ -99,7 +99,7 @@ def add_flows(client: Client) -> dict[str, str]:
     newsletter.map("send_receipt", range(120), into="order", key="send", queue="mail")
     ids = {flow.name: client.flows.run(flow).id for flow in (newsletter, checkout, launch)}
     wait_for(lambda: all(client.flows.get(ids[name]).ended for name in ("newsletter", "checkout")))
-    wait_for(lambda: client.flows.get(ids["launch"]).step("review").state == "suspended")
+    wait_for(lambda: client.flows.get(ids["launch"]).node("review").state == "suspended")
     return ids
 
 

@@ -48,7 +48,7 @@ async def export_orders(ctx: Context, month: str) -> None:
 
 @backend.task
 async def prepare(item: str = "") -> str:
-    """A step of a flow that succeeds at once."""
+    """A node of a flow that succeeds at once."""
     return item
 
 

@@ -8,19 +8,19 @@ from benchmarks import direct_calls, fairness, flows, limits
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 from coordq import connect
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 
 pytestmark = pytest.mark.long
 
 
-def edges(plan: FlowPlan) -> dict[str, int]:
-    """The number of parents of each step, by key, in order."""
-    return {step.key: len(step.parents) for step in plan.steps}
+def edges(plan: CompiledFlow) -> dict[str, int]:
+    """The number of parents of each node, by key, in order."""
+    return {node.key: len(node.parents) for node in plan.nodes}
 
 
 def test_a_fan_is_ten_thousand_tasks_in_a_hundred_stages() -> None:
     """99 tasks run in parallel; one follows all of them, and precedes the next 99."""
-    parents = list(edges(flows.fan().plan()).values())
+    parents = list(edges(flows.fan().compile()).values())
 
     assert len(parents) == 10_000
     assert parents.count(99) == 100
@@ -30,8 +30,8 @@ def test_a_fan_is_ten_thousand_tasks_in_a_hundred_stages() -> None:
 
 def test_a_chain_and_a_join_have_their_parents() -> None:
     """Each task follows the previous one; or one task follows all others."""
-    assert list(edges(flows.chain(5).plan()).values()) == [0, 1, 1, 1, 1]
-    assert list(edges(flows.join(4).plan()).values()) == [0, 0, 0, 0, 4]
+    assert list(edges(flows.chain(5).compile()).values()) == [0, 1, 1, 1, 1]
+    assert list(edges(flows.join(4).compile()).values()) == [0, 0, 0, 0, 4]
 
 
 @pytest.mark.parametrize(

@@ -106,7 +106,7 @@ def test_a_restarted_producer_repeats_its_last_flow(
 
 def test_the_checker_knows_every_task_of_the_flow() -> None:
     """The checker knows an end for each task of the flow, and for no other."""
-    assert {step.key for step in sample_flow().plan().steps} == set(EXPECTED_ENDS)
+    assert {node.key for node in sample_flow().compile().nodes} == set(EXPECTED_ENDS)
 
 
 # -- what is left ----------------------------------------------------------------------------------

@@ -95,8 +95,8 @@ def test_a_flow_waits_for_its_approval(web: httpx.Client, client: Client) -> Non
     """The stream stays open meanwhile. The flow holds no worker, however long the person takes."""
     refund = web.post("/refunds", json=ORDER).json()["id"]
     stream = events(web, f"/refunds/{refund}/events")
-    waiting = next(event for event in stream if event["steps"]["review"] == "suspended")
-    assert waiting["steps"]["pay"] == "waiting"
+    waiting = next(event for event in stream if event["nodes"]["review"] == "suspended")
+    assert waiting["nodes"]["pay"] == "waiting"
 
     web.post(f"/refunds/{refund}/approval").raise_for_status()
     assert list(stream)[-1]["state"] == "succeeded"

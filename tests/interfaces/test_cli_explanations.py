@@ -123,7 +123,7 @@ def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -
     "command",
     ["queue dead-letter requeue --all", "queue dead-letter requeue {} --json", "retry {}"],
 )
-def test_a_requeued_step_continues_its_flow(
+def test_a_requeued_node_continues_its_flow(
     shell: Shell, client: Client, command: str, others: int
 ) -> None:
     """If the flow had not ended yet, the command says when."""
@@ -146,13 +146,13 @@ def test_a_requeued_step_continues_its_flow(
 
 
 def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> None:
-    """Ids of flows look like those of tasks. A cancelled step is named as the cause."""
+    """Ids of flows look like those of tasks. A cancelled node is named as the cause."""
     flow = Flow("f")
     flow.chain("first", "second")
     handle = client.flows.run(flow)
-    assert "waits for its step first" in shell("why", handle.id).stdout
+    assert "waits for its node first" in shell("why", handle.id).stdout
 
-    client.tasks.cancel(handle.get().step("first").id, reason="too dear")
+    client.tasks.cancel(handle.get().node("first").id, reason="too dear")
 
     cause = "first: cancelled: too dear"
     assert cause in shell("why", handle.id).stdout
@@ -267,14 +267,14 @@ def test_ids_of_flows_and_tasks_are_told_apart(shell: Shell, client: Client) -> 
 
 
 def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client) -> None:
-    """It does not report the last end. The steps are kept for it."""
+    """It does not report the last end. The nodes are kept for it."""
     flow = Flow("f")
     flow.task("job")
     flow.on_success("cheer")
     handle = client.flows.run(flow)
-    step = handle.get().step("job").id
-    end(client, step, "failed")
-    assert f"kept for its flow {handle.id}" in shell.line("why", step)
+    node = handle.get().node("job").id
+    end(client, node, "failed")
+    assert f"kept for its flow {handle.id}" in shell.line("why", node)
     assert "cheer  [on_success]" in shell("flow", "show", handle.id).stdout
 
     assert "wait-timeout" in shell("flow", "retry", handle.id, "--wait-timeout", "10ms").stderr

@@ -37,9 +37,9 @@ def run(shell: Shell, file: Path) -> str:
     return shell.line("flow", "run", str(file), "--set", "url=x")
 
 
-def step_id(client: Client, flow_id: str, key: str) -> str:
-    """The task id of a step."""
-    return client.flows.get(flow_id).step(key).id
+def node_id(client: Client, flow_id: str, key: str) -> str:
+    """The task id of a node."""
+    return client.flows.get(flow_id).node(key).id
 
 
 def test_check_needs_no_redis(file: Path) -> None:
@@ -47,9 +47,9 @@ def test_check_needs_no_redis(file: Path) -> None:
     shell = Shell("redis://127.0.0.1:1", "nowhere")
 
     assert shell.line("flow", "check", str(file), "--set", "url=x") == (
-        "flow audit: 4 steps, 2 edges"
+        "flow audit: 4 nodes, 2 edges"
     )
-    assert shell.json("flow", "check", str(file), "--set", "url=x")["steps"] == [
+    assert shell.json("flow", "check", str(file), "--set", "url=x")["nodes"] == [
         *("fetch", "parse", "parse.fallback", "ship")
     ]
 
@@ -82,20 +82,20 @@ def test_a_missing_file_and_a_missing_setting_are_named(shell: Shell, file: Path
 
 
 def test_show_a_flow(shell: Shell, client: Client, file: Path) -> None:
-    """An operator needs the counts, the tree of steps, failures and pending approvals."""
+    """An operator needs the counts, the tree of nodes, failures and pending approvals."""
     flow_id = run(shell, file)
-    end(client, step_id(client, flow_id, "fetch"), "succeeded", "page")
-    end(client, step_id(client, flow_id, "parse"), "failed", "no HTML")
-    end(client, step_id(client, flow_id, "parse.fallback"), "succeeded", 1)
+    end(client, node_id(client, flow_id, "fetch"), "succeeded", "page")
+    end(client, node_id(client, flow_id, "parse"), "failed", "no HTML")
+    end(client, node_id(client, flow_id, "parse.fallback"), "succeeded", 1)
 
     shown = shell("flow", "show", flow_id).stdout
 
     assert "3 of 4 have ended: 2 succeeded, 1 failed (1 handled)" in shown
     assert "✓ fetch" in shown
     assert "✗ parse" in shown
-    assert f"coordq approve {step_id(client, flow_id, 'ship')}" in shown
+    assert f"coordq approve {node_id(client, flow_id, 'ship')}" in shown
     assert "team=core" in shown
-    listed = shell("flow", "show", flow_id, "--steps").stdout
+    listed = shell("flow", "show", flow_id, "--nodes").stdout
     assert listed.splitlines()[-1].startswith("ship\tsuspended\t")
 
 
@@ -107,8 +107,8 @@ def test_flow_commands_print_json(shell: Shell, client: Client, file: Path) -> N
     (listed,) = shell.json("flow", "list", "--state", "running", "--name", "audit")
     drawn = shell.json("flow", "graph", flow_id, "--format", "mermaid")
 
-    assert [one["state"] for one in shown["steps"]] == ["ready", *["waiting"] * 3]
-    assert shown["edges"][0]["parent"] == step_id(client, flow_id, "fetch")
+    assert [one["state"] for one in shown["nodes"]] == ["ready", *["waiting"] * 3]
+    assert shown["edges"][0]["parent"] == node_id(client, flow_id, "fetch")
     assert (listed["id"], listed["total"], listed["about"]["labels"]) == (
         flow_id,
         4,
@@ -120,13 +120,13 @@ def test_flow_commands_print_json(shell: Shell, client: Client, file: Path) -> N
 
 
 def test_approve_reject_and_signal(shell: Shell, client: Client) -> None:
-    """Each resumes a waiting step. A second answer to an approval is refused."""
+    """Each resumes a waiting node. A second answer to an approval is refused."""
     flow = Flow("ask")
     for key in ("one", "two"):
         flow.approval(key)
     flow.signal("go")
     flow_id = client.flows.run(flow).id
-    one, two = (step_id(client, flow_id, key) for key in ("one", "two"))
+    one, two = (node_id(client, flow_id, key) for key in ("one", "two"))
 
     assert shell.line("approve", one, "--value", '{"n": 1}', "--note", "ok") == f"{one} is approved"
     assert shell.json("reject", two, "--by", "bob") == {
@@ -137,13 +137,13 @@ def test_approve_reject_and_signal(shell: Shell, client: Client) -> None:
     assert shell.json("signal", "go", "7") == {"name": "go", "resumed": 1}
 
     assert client.tasks.get(one).result == {"n": 1}
-    assert client.tasks.get(step_id(client, flow_id, "go")).result == 7
+    assert client.tasks.get(node_id(client, flow_id, "go")).result == 7
     assert shell("approve", one).exit_code == 5
     assert shell("approve", UNKNOWN_ID).exit_code == 3
     assert shell.line("signal", "go") == "0 tasks resumed"
 
 
-def test_approve_and_reject_by_step_key(shell: Shell, client: Client) -> None:
+def test_approve_and_reject_by_node_key(shell: Shell, client: Client) -> None:
     """The user need not look up a task id, and a wrong key gives a helpful error."""
     flow = Flow("ask")
     for key in ("ship", "bill", "later"):
@@ -155,11 +155,11 @@ def test_approve_and_reject_by_step_key(shell: Shell, client: Client) -> None:
     )
     assert shell.json("reject", flow_id, "bill", "--by", "bob", "--note", "no") == {
         "id": flow_id,
-        "step": "bill",
+        "node": "bill",
         "answer": "rejected",
         "by": "bob",
     }
-    states = {one.key: one.state for one in client.flows.get(flow_id).steps}
+    states = {one.key: one.state for one in client.flows.get(flow_id).nodes}
     assert states == {"ship": "succeeded", "bill": "failed", "later": "suspended"}
 
     again, typo, bare = (shell("approve", flow_id, *words) for words in (["ship"], ["latr"], []))
@@ -171,9 +171,9 @@ def test_approve_and_reject_by_step_key(shell: Shell, client: Client) -> None:
 
 
 def test_retry_a_failed_flow(shell: Shell, client: Client, file: Path) -> None:
-    """The output shows how many steps are left. A running flow cannot be retried."""
+    """The output shows how many nodes are left. A running flow cannot be retried."""
     flow_id = run(shell, file)
-    end(client, step_id(client, flow_id, "fetch"), "failed", "no such host")
+    end(client, node_id(client, flow_id, "fetch"), "failed", "no such host")
     assert client.flows.get(flow_id).state == "failed"
 
     line = shell.line("flow", "retry", flow_id)

@@ -17,7 +17,7 @@ from tests.work.manual_worker import claim_task, fail, succeed
 
 
 def make_flow() -> Flow:
-    """A flow with three parallel steps, a report and an approval."""
+    """A flow with three parallel nodes, a report and an approval."""
     flow = Flow("audit")
     parts = [flow.task("read", {"n": n}, key=f"read.{n}") for n in range(3)]
     done = flow.task("report", {"parts": parts}, key="report")
@@ -34,7 +34,7 @@ def report_progress(client: Client, held: Claim, done: float, total: float) -> N
 
 
 def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
-    """It shows counts, running steps and milestones."""
+    """It shows counts, running nodes and milestones."""
     flow = client.flows.run(make_flow())
     succeed(client, claim_task(client, "read"), 1)
     report_progress(client, claim_task(client, "read"), 3, 4)
@@ -80,8 +80,8 @@ def test_time_left_is_estimated_from_earlier_tasks(client: Client) -> None:
     assert "report" in seen.forecast.estimated
 
 
-def test_milestone_with_a_failed_step(shell: Shell, client: Client) -> None:
-    """The output names the step."""
+def test_milestone_with_a_failed_node(shell: Shell, client: Client) -> None:
+    """The output names the node."""
     flow = client.flows.run(make_flow())
     fail(client, claim_task(client, "read"), "unreadable")
 

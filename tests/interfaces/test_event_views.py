@@ -176,13 +176,13 @@ def test_dashboard_shows_the_leader(client: Client) -> None:
 
 
 def test_events_of_a_flow(shell: Shell, client: Client) -> None:
-    """Including skipped and approved steps."""
+    """Including skipped and approved nodes."""
     flow = Flow("print")
     text = flow.task("write", key="write")
     flow.task("translate", after=text, when="language != 'en'")
     flow.approval("ship", after=text)
     flow_id = client.flows.run(flow).id
-    ids = {step.key: step.id for step in client.flows.get(flow_id).steps}
+    ids = {node.key: node.id for node in client.flows.get(flow_id).nodes}
     end(client, ids["write"], "succeeded", {"language": "en"})
     client.tasks.approve(ids["ship"], by="ada", note="go")
 
@@ -207,7 +207,7 @@ def test_list_waiting_tasks(shell: Shell, client: Client) -> None:
     """Those that wait for other tasks or for an approval."""
     flow = Flow("ask")
     flow.task("crawl", after=flow.approval("ship"), key="later")
-    ids = {step.key: step.id for step in client.flows.run(flow).get().steps}
+    ids = {node.key: node.id for node in client.flows.run(flow).get().nodes}
 
     for state, key in (("suspended", "ship"), ("waiting", "later")):
         assert [one["id"] for one in shell.json("list", "--state", state)] == [ids[key]]

@@ -196,7 +196,7 @@ def test_nothing_waits_for_the_worker_of_an_earlier_test(client: Client) -> None
 
 
 @pytest.mark.integration
-def test_a_burst_goes_on_until_a_failure_has_reached_all_steps(client: Client) -> None:
+def test_a_burst_goes_on_until_a_failure_has_reached_all_nodes(client: Client) -> None:
     """Meanwhile no task is ready."""
     flow = coordq.Flow("long")
     last = flow.task("divide", {"n": 0}, queue="sums", max_attempts=1)
@@ -207,7 +207,7 @@ def test_a_burst_goes_on_until_a_failure_has_reached_all_steps(client: Client) -
 
     run_burst(client, agent, concurrency=1)
 
-    assert handle.get().steps[-1].state == "succeeded"
+    assert handle.get().nodes[-1].state == "succeeded"
 
 
 def test_a_task_without_the_caps_of_its_decorator_is_reported(

@@ -210,7 +210,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         """Syncs, and starts the task or flow of an item: once, whoever asks and however often.
 
         The task gets the item's args, options, role, capabilities, priority and estimate; for the
-        steps of its flow, all but args and estimate are defaults. The item then follows its run,
+        nodes of its flow, all but args and estimate are defaults. The item then follows its run,
         see `refresh`. If it has a run already, that is returned, with `created` False.
 
         Args:
@@ -370,7 +370,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             return await self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**{**options_of(item), **overrides})
         return await self._runs.start_flow(
-            start, flow_of(item, flow, overrides).plan(self._runs.shard), checked
+            start, flow_of(item, flow, overrides).compile(self._runs.shard), checked
         )
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
@@ -519,7 +519,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                 forecasts[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                view = await get_flow_view(self._engine, run.id, steps=True)
+                view = await get_flow_view(self._engine, run.id, nodes=True)
                 flow = await read_flow_progress(self._engine, view)
                 forecasts[key] = with_flow(expected, flow.forecast)
         return forecasts

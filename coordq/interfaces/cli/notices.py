@@ -69,13 +69,13 @@ def why_task_waits(client: Client, task_id: str) -> str:
 
 
 def why_flow_waits(client: Client, flow_id: str) -> str:
-    """Returns why the step that has waited longest is not running; "" while any step runs."""
-    steps = [node for node in client.flows.get(flow_id).steps if not node.ended]
-    steps = [node for node in steps if node.state != "waiting"]
-    if not steps or any(node.state == "running" for node in steps):
+    """Returns why the node that has waited longest is not running; "" while any node runs."""
+    nodes = [node for node in client.flows.get(flow_id).nodes if not node.ended]
+    nodes = [node for node in nodes if node.state != "waiting"]
+    if not nodes or any(node.state == "running" for node in nodes):
         return ""
-    oldest = min(steps, key=lambda node: node.since_ms)
-    return f"step {oldest.key}: {client.tasks.why(oldest.id)}"
+    oldest = min(nodes, key=lambda node: node.since_ms)
+    return f"node {oldest.key}: {client.tasks.why(oldest.id)}"
 
 
 def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> None:
@@ -94,7 +94,7 @@ def pointing_to_flow(client: Client, task_id: str, command: str) -> Iterator[Non
         yield
     except TaskNotFound as error:
         with suppress(FlowNotFound):
-            name = client.flows.get(task_id, steps=False).name
+            name = client.flows.get(task_id, nodes=False).name
             raise TaskNotFound(
                 f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
                 id=task_id,

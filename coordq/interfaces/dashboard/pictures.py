@@ -18,7 +18,7 @@ from coordq.work.flows.render.layout import (
     place_labels,
 )
 
-STEPS_MAX: Final = 300
+NODES_MAX: Final = 300
 AGENTS_MAX: Final = 40
 """A flow or a topology with more boxes is not drawn, since nobody could follow the lines."""
 TITLE_MAX: Final = 32
@@ -28,9 +28,9 @@ AROUND_TEXT: Final = 48
 
 
 def draw_flow(graph: Graph) -> Context | None:
-    """Returns the picture of a flow, with one box for similar steps; None if it is too large."""
+    """Returns the picture of a flow, with one box for similar nodes; None if it is too large."""
     folded = graph.folded()
-    return _layers(folded) if len(folded.nodes) <= STEPS_MAX else None
+    return _layers(folded) if len(folded.nodes) <= NODES_MAX else None
 
 
 def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | None:
@@ -88,7 +88,7 @@ def _title(node: RenderNode) -> str:
 
 
 def _width(node: RenderNode) -> int:
-    """Similar steps get room for the counts of three states, so that boxes rarely move."""
+    """Similar nodes get room for the counts of three states, so that boxes rarely move."""
     characters = len(_title(node))
     if node.states:
         per_count = len(f"{node.count:,}") + 3

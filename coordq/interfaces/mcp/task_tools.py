@@ -88,7 +88,7 @@ async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
         return await ctx.client.tasks.get(id, load_blobs=False)
     except TaskNotFound:
         with suppress(FlowNotFound):
-            return await ctx.client.flows.get(id, steps=False)
+            return await ctx.client.flows.get(id, nodes=False)
         raise
 
 
@@ -128,8 +128,8 @@ async def task_result(
     if not isinstance(subject, Task):
         return {
             "state": subject.state,
-            "steps": subject.total,
-            "steps_left": subject.left,
+            "nodes": subject.total,
+            "nodes_left": subject.left,
             **details,
         }
     if subject.error and not subject.state.ended:

@@ -18,7 +18,7 @@ from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
 
 ROUTES_PAGE: Final = 1000
 """How many ready lists one call reads."""
-FLOW_STEPS: Final = (EXPAND, SYNTHESIZE)
+FLOW_NODES: Final = (EXPAND, SYNTHESIZE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Claimant:
     def serves(self, route: str) -> bool:
         """Whether it takes tasks of a route."""
         name, _, requirement = route.partition("@")
-        names = FLOW_STEPS if name.startswith(RESERVED) else self.names
+        names = FLOW_NODES if name.startswith(RESERVED) else self.names
         if not names and (requirement or self.takes_any):
             names = (name,)
         return can_serve(route, names, self.role, self.capabilities)

@@ -54,8 +54,8 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
 
 
 async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
-    """Names the cause of a flow's end, or explains the step that has been unchanged longest."""
-    view = await get_flow_view(engine, flow_id, steps=True)
+    """Names the cause of a flow's end, or explains the node that has been unchanged longest."""
+    view = await get_flow_view(engine, flow_id, nodes=True)
     if view.state == TaskState.SUCCEEDED:
         return f"Flow {view.name!r} has succeeded."
     if view.ended:
@@ -64,12 +64,12 @@ async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
             f"Flow {view.name!r} ended as {view.state}: {cause}. "
             f"Continue it with `coordq flow retry {view.id}`."
         )
-    active = [one for one in view.steps if not one.ended and one.state not in ("waiting", "gone")]
+    active = [one for one in view.nodes if not one.ended and one.state not in ("waiting", "gone")]
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
     oldest = min(active, key=lambda one: one.since_ms)
     reason = await explain_task(engine, oldest.id)
-    return f"Flow {view.name!r} waits for its step {oldest.key}: {reason}"
+    return f"Flow {view.name!r} waits for its node {oldest.key}: {reason}"
 
 
 async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> LimitWait:
@@ -100,14 +100,14 @@ async def _explain_waiting(engine: AsyncEngine, task: Task) -> str:
     if not task.spec.flow:
         return explain_waiting(task, await _unfinished_parents(engine, task), left=left, of=of)
     try:
-        view = await get_flow_view(engine, task.spec.flow, steps=True)
+        view = await get_flow_view(engine, task.spec.flow, nodes=True)
     except FlowNotFound:
         return explain_waiting(task, (), left=left, of=of)
     if view.state == "building":
         return f"Its flow {view.id} has not been launched yet."
     if task.id in view.by_id and view.by_id[task.id].is_callback and not view.outcome:
         return f"It is a callback, and waits until all other tasks of flow {view.id} have ended."
-    before = [(step.key, step.state) for step in view.parents_of(task.id) if not step.ended]
+    before = [(node.key, node.state) for node in view.parents_of(task.id) if not node.ended]
     return explain_waiting(task, before, left=left, of=of)
 
 

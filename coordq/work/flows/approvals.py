@@ -1,4 +1,4 @@
-"""Approves or rejects what a task, or a step of a flow, waits for."""
+"""Approves or rejects what a task, or a node of a flow, waits for."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -23,20 +23,20 @@ NAMED_MAX: Final = 5
 async def answer(
     engine: AsyncEngine,
     task_id: str,
-    step: str = "",
+    node: str = "",
     *,
     approved: bool,
     **answer: Any,
 ) -> None:
-    """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
+    """Approves or rejects what a task waits for. node: the key of a task, if `task_id` is a flow.
 
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
     """
-    if step:
+    if node:
         try:
-            task_id = await _step_id(engine, task_id, step)
+            task_id = await _node_id(engine, task_id, node)
         except FlowNotFound:
-            await _refuse_task_id(engine, task_id, step)
+            await _refuse_task_id(engine, task_id, node)
             raise
     try:
         call = approvals_and_signals.resolve_approval(task_id, approved=approved, **answer)
@@ -46,7 +46,7 @@ async def answer(
         raise
 
 
-async def _step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
+async def _node_id(engine: AsyncEngine, flow_id: str, node: str) -> str:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
     view = await engine.run(calls.get_flow(check_id(flow_id)))
     keys: list[str] = []
@@ -54,28 +54,28 @@ async def _step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
     pages = 1
     while at < pages:
         page = await engine.run(calls.get_graph_page(flow_id, at))
-        for one in page.steps:
-            if one.key == step:
+        for one in page.nodes:
+            if one.key == node:
                 return one.id
-        keys += [one.key for one in page.steps]
+        keys += [one.key for one in page.nodes]
         at = at + 1
         pages = page.pages
     raise TaskNotFound(
-        f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys) or '.'} "
+        f"Flow {view.name!r} ({flow_id}) has no task {node!r}{did_you_mean(node, keys) or '.'} "
         f"`coordq flow show {flow_id}` lists them.",
         id=flow_id,
-        step=step,
+        node=node,
     )
 
 
-async def _refuse_task_id(engine: AsyncEngine, flow_id: str, step: str) -> None:
+async def _refuse_task_id(engine: AsyncEngine, flow_id: str, node: str) -> None:
     """Raises a more helpful error if the id is that of a task."""
     try:
         await engine.run(get_task(flow_id))
     except TaskNotFound:
         return
     raise FlowNotFound(
-        f"{flow_id} is a task, not a flow, and has no step {step!r}: name its approval with "
+        f"{flow_id} is a task, not a flow, and has no node {node!r}: name its approval with "
         "--key, or key= in Python.",
         id=flow_id,
     )
@@ -84,13 +84,13 @@ async def _refuse_task_id(engine: AsyncEngine, flow_id: str, step: str) -> None:
 async def _refuse_flow_id(engine: AsyncEngine, task_id: str) -> None:
     """Raises a more helpful error if the id is that of a flow."""
     try:
-        view = await get_flow_view(engine, task_id, steps=True)
+        view = await get_flow_view(engine, task_id, nodes=True)
     except FlowNotFound:
         return
     waiting = [
-        step.key
-        for step in view.steps
-        if step.kind == "approval" and step.state == TaskState.SUSPENDED
+        node.key
+        for node in view.nodes
+        if node.kind == "approval" and node.state == TaskState.SUSPENDED
     ]
     named = ", ".join(waiting[:NAMED_MAX]) or "none"
     raise TaskNotFound(

@@ -11,7 +11,7 @@ from coordq.base.ids import shard_of
 from coordq.engine.call import SMALL_PAGE, Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
 from coordq.work.flows.encoding import PAGE_BYTES_MAX, FlowEncoder, StagedAddition, encode_addition
-from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.flows.status.calls import not_found
 from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.model import BY_LETTER
@@ -20,44 +20,52 @@ SHOWN_MAX: Final = 12
 """Tasks of a cycle that an error message names."""
 
 
-def stage_pages(plan: FlowPlan, *, force: bool = False) -> Iterator[Call[None]]:
+def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[None]]:
     """The calls that store a flow, in this task. `start` starts it afterwards.
 
     Each call may be repeated. The replies raise FlowNotFound, DuplicateTask.
     """
-    for number, page in enumerate(FlowEncoder(plan)):
-        args = (plan.id, number, "!" if force else "", "", *page)
-        yield Call("flows/stage_page", plan.shard, args, lambda reply: _check_reply(reply, plan))
+    for number, page in enumerate(FlowEncoder(flow)):
+        args = (flow.id, number, "!" if force else "", "", *page)
+        yield Call("flows/stage_page", flow.shard, args, lambda reply: _check_reply(reply, flow))
 
 
-def start(plan: FlowPlan, *, mailbox: str = "", force: bool = False) -> Call[None]:
+def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call[None]:
     """Start a flow after all its pages were stored. Raises FlowNotFound.
 
     mailbox: where to announce the end of the flow.
     """
-    about = json.dumps(plan.about, separators=(",", ":"), ensure_ascii=False)
-    args = (plan.id, plan.name, len(plan.steps), plan.ttl_s, mailbox, about, "!" if force else "")
-    return Call("flows/start", plan.shard, args, lambda reply: _check_reply(reply, plan))
+    about = json.dumps(flow.about, separators=(",", ":"), ensure_ascii=False)
+    args = (
+        flow.id,
+        flow.name,
+        len(flow.nodes),
+        flow.ttl_s,
+        mailbox,
+        about,
+        "!" if force else "",
+    )
+    return Call("flows/start", flow.shard, args, lambda reply: _check_reply(reply, flow))
 
 
-def _check_reply(reply: Any, plan: FlowPlan) -> None:
+def _check_reply(reply: Any, flow: CompiledFlow) -> None:
     if reply == b"ok":
         return
     if reply == b"taken":
         raise DuplicateTask(
-            f"Flow {plan.name!r} has a task with the id of another task: create a new plan.",
-            id=plan.id,
+            f"Flow {flow.name!r} has a task with the id of another task: create a new flow.",
+            id=flow.id,
         )
     raise FlowNotFound(
-        f"Flow {plan.name!r} ({plan.id}) is not complete: a flow that is not started within an "
+        f"Flow {flow.name!r} ({flow.id}) is not complete: a flow that is not started within an "
         "hour is deleted. Submit it again from its first page.",
-        id=plan.id,
+        id=flow.id,
     )
 
 
 def add_tasks(
     flow_id: str,
-    steps: Sequence[PlannedStep] = (),
+    nodes: Sequence[CompiledNode] = (),
     edges: Sequence[tuple[str, Edge]] = (),
     *,
     added_by: str = "",
@@ -75,14 +83,14 @@ def add_tasks(
     Conflict (for a child that has started) and Refused (dependency-cycle).
     """
     staging_id = ""
-    parts = len(steps) + sum(len(step.parents) for step in steps[1:])
-    if parts > SMALL_PAGE or sum(len(step.args) for step in steps[1:]) > PAGE_BYTES_MAX:
-        staging = StagedAddition(flow_id, steps, edges)
+    parts = len(nodes) + sum(len(node.parents) for node in nodes[1:])
+    if parts > SMALL_PAGE or sum(len(node.args) for node in nodes[1:]) > PAGE_BYTES_MAX:
+        staging = StagedAddition(flow_id, nodes, edges)
         yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
         staging_id = staging.id
         page = staging.arguments()
     else:
-        page = encode_addition(flow_id, steps, edges)
+        page = encode_addition(flow_id, nodes, edges)
     args = (flow_id, added_by, "!" if force else "", "", staging_id, *page)
     yield Call(
         "flows/add_tasks", shard_of(flow_id), args, lambda reply: _check_addition(reply, flow_id)
@@ -123,7 +131,7 @@ def add_dependent_task(
     delay_ms: time between the end of the last parent and the start. The reply raises TaskNotFound
     for a parent that does not exist. The call may be repeated.
     """
-    step = PlannedStep(
+    node = CompiledNode(
         id=task.id,
         key="",
         template=task.template,
@@ -131,7 +139,7 @@ def add_dependent_task(
         delay_ms=delay_ms,
         parents=tuple(parents),
     )
-    page = encode_addition("", [step], ())
+    page = encode_addition("", [node], ())
     args = ("", "", "!" if force else "", task.mailbox, "", *page)
     return Call(
         "flows/add_tasks", shard_of(task.id), args, lambda reply: _check_addition(reply, "")

@@ -1,4 +1,4 @@
-"""Turns the steps of a flow into a plan: checked as a whole, and sorted with parents first."""
+"""Compiles a flow: checks it as a whole, and sorts its nodes with parents first."""
 
 from __future__ import annotations
 
@@ -14,99 +14,99 @@ from coordq.errors import too_large
 from coordq.work.flows.model import (
     CALLBACKS_MAX,
     EDGES_INTO_MAX,
-    STEPS_MAX,
+    NODES_MAX,
+    CompiledFlow,
+    CompiledNode,
     Edge,
-    FlowPlan,
-    PlannedStep,
     refuse,
 )
-from coordq.work.flows.step import (
+from coordq.work.flows.node import (
     EdgeSpec,
     FirstResult,
-    Step,
-    StepGroup,
-    StepResult,
-    StepSpec,
+    Node,
+    NodeGroup,
+    NodeResult,
+    NodeSpec,
     Value,
     inputs_of,
 )
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.result_refs import Ref, attach_inputs
 
-Edges = Mapping[Step, EdgeSpec]
+Edges = Mapping[Node, EdgeSpec]
 
 T = TypeVar("T")
 SHOWN_MAX: Final = 12
-"""Steps of a cycle that an error message names."""
+"""Nodes of a cycle that an error message names."""
 
 
 class FlowCompiler:
-    """Compiles one plan. It does not change the flow, so that another plan can follow."""
+    """Compiles a flow once. It does not change the flow, so that it can be compiled again."""
 
-    def __init__(self, flow: str, specs: Mapping[Step, StepSpec]) -> None:
+    def __init__(self, flow: str, specs: Mapping[Node, NodeSpec]) -> None:
         self.flow = flow
         self.specs = specs
-        self.ids: dict[Step, str] = {}
-        self.edges: dict[Step, Edges] = {}
-        """The edges into each step, also those of callbacks."""
-        self.skippable: set[Step] = set()
-        """Steps that may be skipped although nothing fails."""
-        self.map_children: dict[Step, list[tuple[Step, EdgeSpec]]] = {}
-        """The steps that wait for the tasks of each dynamic map."""
-        self.occurrences: dict[Step, int] = {}
-        """See `PlannedStep.occurrence`."""
+        self.ids: dict[Node, str] = {}
+        self.edges: dict[Node, Edges] = {}
+        """The edges into each node, also those of callbacks."""
+        self.skippable: set[Node] = set()
+        """Nodes that may be skipped although nothing fails."""
+        self.map_children: dict[Node, list[tuple[Node, EdgeSpec]]] = {}
+        """The nodes that wait for the tasks of each dynamic map."""
+        self.occurrences: dict[Node, int] = {}
+        """See `CompiledNode.occurrence`."""
 
-    def compile_flow(self, about: dict[str, Any], ttl_s: int, shard: int) -> FlowPlan:
-        """The plan. Raises InvalidFlow, PayloadTooLarge."""
+    def compile_flow(self, about: dict[str, Any], ttl_s: int, shard: int) -> CompiledFlow:
+        """The compiled flow. Raises InvalidFlow, PayloadTooLarge."""
         if not self.specs:
             refuse(self.flow, "", "it has no tasks")
-        if len(self.specs) > STEPS_MAX:
-            refuse(self.flow, "", f"it has {len(self.specs):,} tasks; {STEPS_MAX:,} are allowed")
+        if len(self.specs) > NODES_MAX:
+            refuse(self.flow, "", f"it has {len(self.specs):,} tasks; {NODES_MAX:,} are allowed")
         self._connect()
         parents = self._parents()
-        order = ordered(self.flow, parents, lambda step: step.key)
+        order = ordered(self.flow, parents, lambda node: node.key)
         self._number_signals(order, parents)
         flow_id = new_id(shard)
-        self.ids = {step: new_id(shard) for step in order}
-        steps = tuple(self._planned_step(self.specs[step]) for step in order)
-        callbacks = [spec.step.key for spec in self.specs.values() if spec.callback_on]
+        self.ids = {node: new_id(shard) for node in order}
+        nodes = tuple(self._compiled_node(self.specs[node]) for node in order)
+        callbacks = [spec.node.key for spec in self.specs.values() if spec.callback_on]
         if len(callbacks) > CALLBACKS_MAX:
             refuse(self.flow, "", f"it has {len(callbacks)} callbacks; {CALLBACKS_MAX} are allowed")
         if callbacks:
             about = {**about, "callbacks": callbacks}
-        return FlowPlan(flow_id, self.flow, steps, about, ttl_s)
+        return CompiledFlow(flow_id, self.flow, nodes, about, ttl_s)
 
     # -- edges ---------------------------------------------------------------------------------
 
     def _connect(self) -> None:
-        """Collect the edges into all steps; callbacks are drawn after all ends of the flow."""
-        parents: set[Step] = set()
-        may_fail: set[Step] = set()
-        for step, spec in self.specs.items():
-            self.edges[step] = {} if spec.fallback_of else spec.edges
+        """Collect the edges into all nodes; callbacks are drawn after all ends of the flow."""
+        parents: set[Node] = set()
+        may_fail: set[Node] = set()
+        for node, spec in self.specs.items():
+            self.edges[node] = {} if spec.fallback_of else spec.edges
             if not spec.callback_on:
-                parents.update(self.edges[step])
-                may_fail.update(p for p, edge in self.edges[step].items() if edge.policy == "skip")
+                parents.update(self.edges[node])
+                may_fail.update(p for p, edge in self.edges[node].items() if edge.policy == "skip")
         leaves = [
-            step
-            for step, spec in self.specs.items()
-            if step not in parents and not spec.callback_on and not spec.fallback_of
+            node
+            for node, spec in self.specs.items()
+            if node not in parents and not spec.callback_on and not spec.fallback_of
         ]
-        for step, spec in self.specs.items():
+        for node, spec in self.specs.items():
             if spec.callback_on == "success":
                 ends = {leaf: EdgeSpec("success", "skip") for leaf in leaves}
-                self.edges[step] = ends | spec.edges
+                self.edges[node] = ends | spec.edges
             elif spec.callback_on == "failure":
                 sources = dict.fromkeys([*leaves, *may_fail])
                 ends = {source: EdgeSpec("failure", "ignore") for source in sources}
-                self.edges[step] = ends | spec.edges
-            self._check_edges(spec, self.edges[step])
-            for parent, edge in self.edges[step].items():
+                self.edges[node] = ends | spec.edges
+            self._check_edges(spec, self.edges[node])
+            for parent, edge in self.edges[node].items():
                 if self.specs[parent].map_args is not None and not spec.callback_on:
-                    self.map_children.setdefault(parent, []).append((step, edge))
+                    self.map_children.setdefault(parent, []).append((node, edge))
 
-    def _check_edges(self, spec: StepSpec, edges: Edges) -> None:
-        key = spec.step.key
+    def _check_edges(self, spec: NodeSpec, edges: Edges) -> None:
+        key = spec.node.key
         for parent in edges:
             if self.specs[parent].callback_on:
                 refuse(self.flow, key, f"nothing can come after the callback {parent.key!r}")
@@ -123,58 +123,58 @@ class FlowCompiler:
         if spec.need > len(edges) and not has_dynamic_map:
             refuse(self.flow, key, f"it needs {spec.need} of {len(edges)} parents")
 
-    def _check_fallback(self, spec: StepSpec, failed: Step) -> None:
+    def _check_fallback(self, spec: NodeSpec, failed: Node) -> None:
         """A fallback has no parents but the task that failed. `_args` checks its inputs."""
-        sources = {one.step for value in spec.inputs.values() for one in inputs_of(value)}
+        sources = {one.node for value in spec.inputs.values() for one in inputs_of(value)}
         if not spec.edges.keys() <= sources:
             refuse(
                 self.flow,
-                spec.step.key,
+                spec.node.key,
                 f"it is a fallback of {failed.key!r} and comes after nothing else",
             )
 
-    def _parents(self) -> dict[Step, list[Step]]:
-        """The steps that come before each step in the plan."""
-        parents = {step: list(edges) for step, edges in self.edges.items()}
-        for step, spec in self.specs.items():
+    def _parents(self) -> dict[Node, list[Node]]:
+        """The nodes that come before each node in the compiled flow."""
+        parents = {node: list(edges) for node, edges in self.edges.items()}
+        for node, spec in self.specs.items():
             if spec.fallback_of is not None:
-                parents[step].append(spec.fallback_of)
+                parents[node].append(spec.fallback_of)
         return parents
 
-    # -- steps ---------------------------------------------------------------------------------
+    # -- nodes ---------------------------------------------------------------------------------
 
-    def _number_signals(self, order: Sequence[Step], parents: Mapping[Step, list[Step]]) -> None:
-        """Number the steps that wait for one signal after each other, so that each gets its own."""
+    def _number_signals(self, order: Sequence[Node], parents: Mapping[Node, list[Node]]) -> None:
+        """Number the nodes that wait for one signal after each other, so that each gets its own."""
         uses = Counter(spec.signal for spec in self.specs.values() if spec.signal)
         if all(count == 1 for count in uses.values()):
             return
-        seen: dict[Step, Counter[str]] = {}
-        for step in order:
-            seen[step], signal = Counter(), self.specs[step].signal
-            for parent in parents[step]:
-                seen[step] |= seen[parent]
+        seen: dict[Node, Counter[str]] = {}
+        for node in order:
+            seen[node], signal = Counter(), self.specs[node].signal
+            for parent in parents[node]:
+                seen[node] |= seen[parent]
             if uses[signal] > 1:
-                seen[step][signal] += 1
-                self.occurrences[step] = seen[step][signal]
+                seen[node][signal] += 1
+                self.occurrences[node] = seen[node][signal]
 
-    def _planned_step(self, spec: StepSpec) -> PlannedStep:
-        step = spec.step
-        edges = self.edges[step]
+    def _compiled_node(self, spec: NodeSpec) -> CompiledNode:
+        node = spec.node
+        edges = self.edges[node]
         if self._is_skippable(spec, edges):
-            self.skippable.add(step)
+            self.skippable.add(node)
         # A dynamic map must succeed in any case: it knows how many tasks there are.
         maps = [parent for parent in edges if self.specs[parent].map_args] if spec.need else []
         parents = tuple(
             Edge(self.ids[one], edge.on, "fail" if one in maps else edge.policy, edge.condition)
             for one, edge in edges.items()
         )
-        return PlannedStep(
-            id=self.ids[step],
-            key=step.key,
+        return CompiledNode(
+            id=self.ids[node],
+            key=node.key,
             template=spec.template,
             args=self._args(spec),
             delay_ms=spec.delay_ms,
-            kind=step.kind,
+            kind=node.kind,
             parents=parents,
             need=spec.need + len(maps),
             early=spec.early,
@@ -183,10 +183,10 @@ class FlowCompiler:
             is_fallback=spec.fallback_of is not None,
             signal=spec.signal,
             callback_on=spec.callback_on,
-            occurrence=self.occurrences.get(step, 1),
+            occurrence=self.occurrences.get(node, 1),
         )
 
-    def _is_skippable(self, spec: StepSpec, edges: Edges) -> bool:
+    def _is_skippable(self, spec: NodeSpec, edges: Edges) -> bool:
         return spec.fallback_of is not None or any(
             edge.condition is not None
             or edge.on == "failure"
@@ -197,49 +197,49 @@ class FlowCompiler:
 
     # -- arguments -----------------------------------------------------------------------------
 
-    def _args(self, spec: StepSpec) -> bytes:
-        """The arguments of a step as JSON, with references to its inputs."""
+    def _args(self, spec: NodeSpec) -> bytes:
+        """The arguments of a node as JSON, with references to its inputs."""
         args = spec.args
         if spec.map_args is not None:
             then = [
-                [self.ids[step], edge.on, edge.policy]
-                for step, edge in self.map_children.get(spec.step, ())
+                [self.ids[node], edge.on, edge.policy]
+                for node, edge in self.map_children.get(spec.node, ())
             ]
             shared_inputs = self._refs(spec, spec.map_inputs)
             args = to_json({**spec.map_args, "inputs": shared_inputs, "then": then})
         if spec.inputs:
             args = attach_inputs(args, self._refs(spec, spec.inputs))
         if len(args) > VALUE_MAX:
-            what = f"The arguments of {spec.step.key!r} in flow {self.flow!r}"
+            what = f"The arguments of {spec.node.key!r} in flow {self.flow!r}"
             raise too_large(what, len(args), VALUE_MAX)
         return args
 
-    def _refs(self, spec: StepSpec, inputs: Mapping[str, Value]) -> dict[str, Any]:
+    def _refs(self, spec: NodeSpec, inputs: Mapping[str, Value]) -> dict[str, Any]:
         return {name: self._ref(spec, name, value) for name, value in inputs.items()}
 
-    def _ref(self, spec: StepSpec, name: str, value: Value) -> Any:
+    def _ref(self, spec: NodeSpec, name: str, value: Value) -> Any:
         """The references for one parameter, as `work/tasks/result_refs.py` reads them."""
         match value:
-            case StepGroup(over=Step() as dynamic_map):
+            case NodeGroup(over=Node() as dynamic_map):
                 return str(Ref(self.ids[dynamic_map], f"*{value.mark}"))
-            case StepGroup():
+            case NodeGroup():
                 return [self._single_ref(spec, name, one) for one in inputs_of(value)]
             case FirstResult():
                 return "|".join(self._single_ref(spec, name, one) for one in value.inputs)
-            case StepResult():
+            case NodeResult():
                 return self._single_ref(spec, name, value)
             case _:
                 return [self._ref(spec, name, one) for one in value]
 
-    def _single_ref(self, spec: StepSpec, name: str, given: StepResult) -> str:
-        return str(Ref(self.ids[given.step], self._mark(spec, name, given), given.path))
+    def _single_ref(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
+        return str(Ref(self.ids[given.node], self._mark(spec, name, given), given.path))
 
-    def _mark(self, spec: StepSpec, name: str, given: StepResult) -> str:
+    def _mark(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
         """The mark of a reference: a result that may be missing without an error becomes null."""
         if spec.fallback_of is not None:
             return self._fallback_mark(spec, name, given)
-        parent = given.step
-        edges = self.edges[spec.step]
+        parent = given.node
+        edges = self.edges[spec.node]
         edge = edges[parent]
         if given.mark == "!" and edge.on == "success" and edge.policy in ("fail", "skip"):
             self._refuse_input(
@@ -255,38 +255,38 @@ class FlowCompiler:
         optional = optional or bool(spec.callback_on)
         return "?" if optional or (len(edges) > 1 and parent in self.skippable) else ""
 
-    def _fallback_mark(self, spec: StepSpec, name: str, given: StepResult) -> str:
+    def _fallback_mark(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
         """The mark for a fallback, which has the inputs of the task that failed, and its error."""
         failed = spec.fallback_of
         while failed is not None:
-            if given.step is failed and given.mark == "!":
+            if given.node is failed and given.mark == "!":
                 return "!"
             before = self.specs[failed]
-            if given.step in before.edges and before.fallback_of is None:
+            if given.node in before.edges and before.fallback_of is None:
                 return self._mark(before, name, given)
             failed = before.fallback_of
         return self._refuse_input(
             spec,
             name,
-            f"{given.step.key!r} may not have ended when it runs: make it a parent of the task "
+            f"{given.node.key!r} may not have ended when it runs: make it a parent of the task "
             "that this is a fallback of",
         )
 
-    def _refuse_input(self, spec: StepSpec, name: str, why: str) -> NoReturn:
-        refuse(self.flow, spec.step.key, f"argument {name}: {why}", parameter=name)
+    def _refuse_input(self, spec: NodeSpec, name: str, why: str) -> NoReturn:
+        refuse(self.flow, spec.node.key, f"argument {name}: {why}", parameter=name)
 
 
 def ordered(
     flow: str, parents: Mapping[T, Iterable[T]], key_of: Callable[[T], str]
 ) -> tuple[T, ...]:
-    """All steps, each after its parents, and otherwise in the given order.
+    """All nodes, each after its parents, and otherwise in the given order.
 
     Raises InvalidFlow if there is a cycle, with the keys on its path.
     """
     try:
         return tuple(TopologicalSorter(parents).static_order())
     except CycleError as error:
-        path = [key_of(step) for step in error.args[1]]
+        path = [key_of(node) for node in error.args[1]]
         shown = path if len(path) <= SHOWN_MAX else [*path[: SHOWN_MAX - 1], "...", path[-1]]
         if path[0] == path[1]:
             refuse(flow, path[0], "it waits for itself", path=path)
@@ -294,8 +294,8 @@ def ordered(
 
 
 def layers(parents: Mapping[T, Iterable[T]], order: Iterable[T]) -> dict[T, int]:
-    """The length of the longest path from a step without parents to each step."""
+    """The length of the longest path from a node without parents to each node."""
     depth: dict[T, int] = {}
-    for step in order:
-        depth[step] = 1 + max((depth[parent] for parent in parents[step]), default=-1)
+    for node in order:
+        depth[node] = 1 + max((depth[parent] for parent in parents[node]), default=-1)
     return depth

@@ -1,6 +1,6 @@
 """The built-in task `coordq.expand`: a map over a result, with one task for each item of a list.
 
-The list exists only when the parent has ended, so a flow contains one such step for the whole map.
+The list exists only when the parent has ended, so a flow contains one such node for the whole map.
 Every worker can run it. Its arguments are filled in like those of other tasks
 (`result_refs.fill`):
 
@@ -11,12 +11,12 @@ Every worker can run it. Its arguments are filled in like those of other tasks
     args       arguments that all tasks share
     inputs     shared arguments that come from other tasks, as references
     into       the parameter that gets the item; null if an item is an object of arguments
-    then       [[<id>, <on>, <policy>], ...]: the steps that wait for all tasks
+    then       [[<id>, <on>, <policy>], ...]: the nodes that wait for all tasks
 
 The worker adds the tasks and edges to the flow in one call of lua/flows/add_tasks, and returns the
 list of their ids, from which inputs such as `<id>*` are resolved. The children also wait for this
-step, so none can start before all edges exist. The ids are derived from the id of the step and the
-index of the item, so running the step again after a crash creates no second set of tasks.
+node, so none can start before all edges exist. The ids are derived from the id of the node and the
+index of the item, so running the node again after a crash creates no second set of tasks.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 from coordq.base.ids import child_id
 from coordq.errors import InvalidArguments
-from coordq.work.flows.model import EDGES_INTO_MAX, Edge, PlannedStep
+from coordq.work.flows.model import EDGES_INTO_MAX, CompiledNode, Edge
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.options import TaskTemplate
 from coordq.work.tasks.payload import dump_args
@@ -40,19 +40,19 @@ from coordq.work.tasks.spec import read_spec
 class Expansion:
     """The tasks and edges that a map adds to its flow."""
 
-    steps: tuple[PlannedStep, ...]
+    nodes: tuple[CompiledNode, ...]
     """They have no parents, so they can run at once."""
     edges: tuple[tuple[str, Edge], ...]
     """Pairs of a child and an edge from its parent."""
 
     @property
     def result(self) -> list[str]:
-        """The result of the step: the ids of its tasks, in the order of the list."""
-        return [step.id for step in self.steps]
+        """The result of the node: the ids of its tasks, in the order of the list."""
+        return [node.id for node in self.nodes]
 
 
 def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
-    """The tasks that the step `task_id` creates. Equal arguments give equal tasks.
+    """The tasks that the node `task_id` creates. Equal arguments give equal tasks.
 
     Raises InvalidArguments, for which a retry is useless, and PayloadTooLarge.
     """
@@ -62,8 +62,8 @@ def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
     if len(items) > EDGES_INTO_MAX:
         _refuse(args, f"it maps over {len(items):,} items; {EDGES_INTO_MAX:,} are allowed")
     template = _template(args["spec"])
-    steps = tuple(
-        PlannedStep(
+    nodes = tuple(
+        CompiledNode(
             id=child_id(task_id, str(index)),
             key=f"{args['key']}.{index}",
             template=template,
@@ -73,9 +73,9 @@ def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
         for index, item in enumerate(items)
     )
     edges = tuple(
-        (child, Edge(step.id, on, policy)) for child, on, policy in args["then"] for step in steps
+        (child, Edge(node.id, on, policy)) for child, on, policy in args["then"] for node in nodes
     )
-    return Expansion(steps, edges)
+    return Expansion(nodes, edges)
 
 
 def _template(spec: str) -> TaskTemplate:

@@ -10,7 +10,7 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
 from coordq.work.flows.condition_parser import Condition, parse
 from coordq.work.flows.model import EDGES_INTO_MAX, OUTCOMES, POLICIES, refuse
-from coordq.work.flows.step import EdgeSpec, FlowProtocol, Link, Step, StepGroup, Value, inputs_of
+from coordq.work.flows.node import EdgeSpec, FlowProtocol, Link, Node, NodeGroup, Value, inputs_of
 
 _IF_FAILED: Final = POLICIES[:3]
 """Values of `if_failed`; the policy `ignore` follows from need= or first=."""
@@ -32,26 +32,26 @@ class EdgeOptions:
 
 
 class EdgeBuilder:
-    """Creates the edges into one new step."""
+    """Creates the edges into one new node."""
 
     def __init__(self, flow: FlowProtocol, key: str, options: EdgeOptions) -> None:
         self.flow = flow
         self.key = key
         self.options = options
-        self.edges: dict[Step, EdgeSpec] = {}
+        self.edges: dict[Node, EdgeSpec] = {}
 
-    def build(self, inputs: Mapping[str, Value]) -> dict[Step, EdgeSpec]:
-        """The edges from all parents: those in `after`, and the steps that inputs come from.
+    def build(self, inputs: Mapping[str, Value]) -> dict[Node, EdgeSpec]:
+        """The edges from all parents: those in `after`, and the nodes that inputs come from.
 
         Raises InvalidFlow.
         """
         self._check_choices(self.options.on, self.options.if_failed)
         for link in links(self.flow, self.key, self.options.after):
             self._add_link(link)
-        for step, marks in _marks(inputs).items():
-            check_owner(self.flow, self.key, step)
-            if step not in self.edges:
-                self.edges[step] = self._edge(self.options.on or _implied_on(marks), None)
+        for node, marks in _marks(inputs).items():
+            check_owner(self.flow, self.key, node)
+            if node not in self.edges:
+                self.edges[node] = self._edge(self.options.on or _implied_on(marks), None)
         self._add_condition()
         return self.edges
 
@@ -72,14 +72,14 @@ class EdgeBuilder:
         return need or first or 0
 
     def _add_link(self, link: Link) -> None:
-        if link.step in self.edges:
-            self._refuse(f"it comes after {link.step.key!r} twice: give it once, perhaps with on=")
+        if link.node in self.edges:
+            self._refuse(f"it comes after {link.node.key!r} twice: give it once, perhaps with on=")
         self._check_choices(link.on, link.if_failed)
         when = parse(link.when) if isinstance(link.when, str) else link.when
         on = link.on or self.options.on or "success"
-        self.edges[link.step] = self._edge(on, link.if_failed)
+        self.edges[link.node] = self._edge(on, link.if_failed)
         if when is not None:
-            self._set_condition(link.step, when)
+            self._set_condition(link.node, when)
 
     def _edge(self, on: str, if_failed: str | None) -> EdgeSpec:
         policy = if_failed or self.options.if_failed
@@ -111,24 +111,24 @@ class EdgeBuilder:
                 self._refuse("of= names the result that a condition is about: add when= or unless=")
             return
         condition = parse(given) if not isinstance(given, Condition) else given
-        step = self._condition_parent()
-        self._set_condition(step, condition.negated() if when is None else condition)
+        node = self._condition_parent()
+        self._set_condition(node, condition.negated() if when is None else condition)
 
-    def _condition_parent(self) -> Step:
+    def _condition_parent(self) -> Node:
         """The parent whose result the condition is about."""
         if self.options.of is None:
             if not self.edges:
                 self._refuse("a condition is about a parent's result: give after= or of=")
             return next(iter(self.edges))
-        step = self.options.of
-        if not isinstance(step, Step):
-            self._refuse(f"of={step!r:.60}: give one step")
-        check_owner(self.flow, self.key, step)
-        if step not in self.edges:
-            self.edges[step] = self._edge(self.options.on or "success", None)
-        return step
+        node = self.options.of
+        if not isinstance(node, Node):
+            self._refuse(f"of={node!r:.60}: give one node")
+        check_owner(self.flow, self.key, node)
+        if node not in self.edges:
+            self.edges[node] = self._edge(self.options.on or "success", None)
+        return node
 
-    def _set_condition(self, parent: Step, condition: Condition) -> None:
+    def _set_condition(self, parent: Node, condition: Condition) -> None:
         set_condition(self.flow, self.key, parent, self.edges[parent], condition)
 
     def _refuse(self, why: str) -> NoReturn:
@@ -136,9 +136,9 @@ class EdgeBuilder:
 
 
 def set_condition(
-    flow: FlowProtocol, key: str, parent: Step, edge: EdgeSpec, condition: Condition
+    flow: FlowProtocol, key: str, parent: Node, edge: EdgeSpec, condition: Condition
 ) -> None:
-    """Give the edge from `parent` to the step `key` a condition. Raises InvalidFlow."""
+    """Give the edge from `parent` to the node `key` a condition. Raises InvalidFlow."""
     why = ""
     if edge.on != "success":
         why = f"a condition on {parent.key!r} needs its result: use on='success'"
@@ -154,34 +154,34 @@ def set_condition(
 
 
 def links(flow: FlowProtocol, key: str, after: Any) -> Iterator[Link]:
-    """All parents in `after`, the value of an option of the step `key`. Raises InvalidFlow."""
+    """All parents in `after`, the value of an option of the node `key`. Raises InvalidFlow."""
     parents: Iterable[Any] = after if isinstance(after, list | tuple | set) else (after,)
     for parent in parents:
-        if isinstance(parent, StepGroup):
-            for step in parent.awaited_steps:
-                check_owner(flow, key, step)
-                yield Link(step)
+        if isinstance(parent, NodeGroup):
+            for node in parent.awaited_nodes:
+                check_owner(flow, key, node)
+                yield Link(node)
             continue
-        link = Link(parent) if isinstance(parent, Step) else parent
+        link = Link(parent) if isinstance(parent, Node) else parent
         if not isinstance(link, Link):
-            refuse(flow.name, key, f"after={parent!r:.60}: give steps and groups of this flow")
-        check_owner(flow, key, link.step)
+            refuse(flow.name, key, f"after={parent!r:.60}: give nodes and groups of this flow")
+        check_owner(flow, key, link.node)
         yield link
 
 
-def check_owner(flow: FlowProtocol, key: str, step: Step) -> None:
-    """Raise InvalidFlow for a step of another flow."""
-    if step.flow is not flow:
+def check_owner(flow: FlowProtocol, key: str, node: Node) -> None:
+    """Raise InvalidFlow for a node of another flow."""
+    if node.flow is not flow:
         refuse(
             flow.name,
             key,
-            f"{step.key!r} belongs to flow {step.flow.name!r}: add that flow with include()",
-            parent=step.key,
+            f"{node.key!r} belongs to flow {node.flow.name!r}: add that flow with include()",
+            parent=node.key,
         )
 
 
 def check_key(flow: str, key: object) -> str:
-    """Return `key` if it is a valid key of a step.
+    """Return `key` if it is a valid key of a node.
 
     Raises InvalidInput (invalid-name), InvalidFlow.
     """
@@ -190,12 +190,12 @@ def check_key(flow: str, key: object) -> str:
     return check_name("key", key)
 
 
-def _marks(inputs: Mapping[str, Value]) -> dict[Step, set[str]]:
-    """The marks with which each step is used in inputs, see `work/tasks/result_refs.py`."""
-    found: dict[Step, set[str]] = {}
+def _marks(inputs: Mapping[str, Value]) -> dict[Node, set[str]]:
+    """The marks with which each node is used in inputs, see `work/tasks/result_refs.py`."""
+    found: dict[Node, set[str]] = {}
     for value in inputs.values():
         for one in inputs_of(value):
-            found.setdefault(one.step, set()).add(one.mark)
+            found.setdefault(one.node, set()).add(one.mark)
     return found
 
 

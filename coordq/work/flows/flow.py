@@ -9,8 +9,8 @@
     flow.on_failure("page_somebody", {"flow": "audit"})
     handle = client.flows.run(flow)
 
-A step as an argument stands for its result, and adds an edge. Nothing is sent before the flow is
-run. Mistakes raise InvalidFlow at once, which names the step.
+A node as an argument stands for its result, and adds an edge. Nothing is sent before the flow is
+run. Mistakes raise InvalidFlow at once, which names the node.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
 from coordq.work.flows.compiler import FlowCompiler
 from coordq.work.flows.condition_parser import Condition, all_of, parse
-from coordq.work.flows.copying import copy_steps
+from coordq.work.flows.copying import copy_nodes
 from coordq.work.flows.edges import (
     EdgeBuilder,
     EdgeOptions,
@@ -34,19 +34,19 @@ from coordq.work.flows.edges import (
     links,
     set_condition,
 )
-from coordq.work.flows.model import FlowPlan, refuse
-from coordq.work.flows.step import (
+from coordq.work.flows.model import CompiledFlow, refuse
+from coordq.work.flows.node import (
     ERROR,
     EdgeSpec,
     FirstResult,
     Link,
-    Step,
-    StepGroup,
-    StepResult,
-    StepSpec,
+    Node,
+    NodeGroup,
+    NodeResult,
+    NodeSpec,
     Value,
 )
-from coordq.work.flows.synthesis_step import synthesis_args
+from coordq.work.flows.synthesis_node import synthesis_args
 from coordq.work.flows.task_validation import CheckedTask, CheckedTaskBuilder
 from coordq.work.flows.typed_options import (
     CallbackNodeOptionsDict,
@@ -99,48 +99,48 @@ class Flow:
     ) -> None:
         self.name = check_name("flow", name)
         self._tasks = CheckedTaskBuilder(name, options)
-        self._specs: dict[Step, StepSpec] = {}
-        self._keys: dict[str, Step] = {}
+        self._specs: dict[Node, NodeSpec] = {}
+        self._keys: dict[str, Node] = {}
         self._last_numbers: dict[str, int] = {}
         """The last number that was appended to a key to make it unique."""
         self._map_keys: set[str] = set()
         self._numbered: set[str] = set()
-        """Keys without their number, for all steps with keys such as "audit.3"."""
+        """Keys without their number, for all nodes with keys such as "audit.3"."""
         self.ttl_s = math.ceil(to_seconds("ttl", ttl))
         self.about = new_metadata(name, description, labels)
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """The keys of all steps."""
+        """The keys of all nodes."""
         return tuple(self._keys)
 
     @property
-    def specs(self) -> Mapping[Step, StepSpec]:
-        """Everything about the steps."""
+    def specs(self) -> Mapping[Node, NodeSpec]:
+        """Everything about the nodes."""
         return self._specs
 
-    def is_dynamic_map(self, step: Step) -> bool:
-        """Whether a step is a map over a result, which creates its tasks when it runs."""
-        spec = self._specs.get(step)
+    def is_dynamic_map(self, node: Node) -> bool:
+        """Whether a node is a map over a result, which creates its tasks when it runs."""
+        spec = self._specs.get(node)
         return spec is not None and spec.map_args is not None
 
-    def __getitem__(self, key: str) -> Step:
-        """The step with this key. Raises InvalidFlow."""
+    def __getitem__(self, key: str) -> Node:
+        """The node with this key. Raises InvalidFlow."""
         if key not in self._keys:
-            refuse(self.name, str(key), "there is no such step")
+            refuse(self.name, str(key), "there is no such node")
         return self._keys[key]
 
     def __contains__(self, key: object) -> bool:
         return key in self._keys
 
-    def __iter__(self) -> Iterator[Step]:
+    def __iter__(self) -> Iterator[Node]:
         return iter(self._specs)
 
     def __len__(self) -> int:
         return len(self._specs)
 
     def __repr__(self) -> str:
-        return f"<Flow {self.name}: {len(self)} step{'' if len(self) == 1 else 's'}>"
+        return f"<Flow {self.name}: {len(self)} node{'' if len(self) == 1 else 's'}>"
 
     # -- tasks ---------------------------------------------------------------------------------
 
@@ -153,26 +153,26 @@ class Flow:
         key: str | None = None,
         fallback: Any = (),
         **options: Unpack[NodeOptionsDict],
-    ) -> Step:
-        """Add a task. Steps among its arguments become inputs and parents.
+    ) -> Node:
+        """Add a task. Nodes among its arguments become inputs and parents.
 
         Args:
             key: Its name in the flow; by default the name of the task, with a number if that is
                 used.
             fallback: Runs in its place when it fails with no retries left: a task, a (task, args)
-                pair, a step, or a list of these, tried in order. A fallback without arguments gets
+                pair, a node, or a list of these, tried in order. A fallback without arguments gets
                 those of the task.
             **options: As in coordq.TaskOptions.
 
         Keyword Args:
-            after (Step | list): Its parents, which are steps, groups and `step.link(...)`s.
+            after (Node | list): Its parents, which are nodes, groups and `node.link(...)`s.
             on (str): The outcome of its parents after which it runs: success (default), failure or
                 always.
             if_failed (str): What happens when a parent fails: fail (the task is cancelled), skip,
                 or continue (it runs and gets null for the result).
             when (str): A condition on the result of `of`. If it does not hold, the task is skipped.
             unless (str): A condition that skips the task if it holds.
-            of (Step): The parent whose result the condition reads. By default the first.
+            of (Node): The parent whose result the condition reads. By default the first.
             need (int): How many parents must succeed. Failures of the others are ignored.
             first (int): Like `need`, but the task starts without waiting for the other parents.
             cancel_losers (bool): With `first`, cancel the other parents when the task starts.
@@ -186,21 +186,21 @@ class Flow:
         """
         edge_options, task_options = _split_options(options)
         checked = self._tasks.check(self._label(key, task), task, args, task_options)
-        step = self._add_step(checked, key, edge_options)
-        self._add_fallbacks(step, fallback, args)
-        return step
+        node = self._add_node(checked, key, edge_options)
+        self._add_fallbacks(node, fallback, args)
+        return node
 
     def map(
         self,
         task: Task,
         /,
-        over: Iterable[Any] | Step | StepResult,
+        over: Iterable[Any] | Node | NodeResult,
         args: Mapping[str, Any] | None = None,
         *,
         into: str | None = None,
         key: str | None = None,
         **options: Unpack[MapNodeOptionsDict],
-    ) -> StepGroup:
+    ) -> NodeGroup:
         """Add a task for each item of a list, or of a list that a parent will return.
 
         Args:
@@ -210,16 +210,16 @@ class Flow:
                 such as `after` say when the tasks are created.
         """
         label = self._label(key, task)
-        if isinstance(over, Step | StepResult):
+        if isinstance(over, Node | NodeResult):
             return self._dynamic_map(task, over, args, into=into, key=key, options=options)
         if isinstance(over, FirstResult | str | bytes | Mapping) or not isinstance(over, Iterable):
-            refuse(self.name, label, f"over={over!r:.60} is neither a list nor a step")
+            refuse(self.name, label, f"over={over!r:.60} is neither a list nor a node")
         prefix = self._map_key(key, task)
-        steps = []
+        nodes = []
         for index, item in enumerate(over):
             item_args = self._map_item_args(prefix, item, args, into)
-            steps.append(self.task(task, item_args, key=f"{prefix}.{index}", **options))
-        return StepGroup(self, steps)
+            nodes.append(self.task(task, item_args, key=f"{prefix}.{index}", **options))
+        return NodeGroup(self, nodes)
 
     def _map_item_args(self, key: str, item: Any, shared: Any, into: str | None) -> dict[str, Any]:
         """The arguments of one task of a map."""
@@ -231,8 +231,8 @@ class Flow:
 
     def _dynamic_map(
         self, task: Any, over: Any, args: Any, *, into: str | None, key: str | None, options: Any
-    ) -> StepGroup:
-        """Add a step that creates the tasks when the parent has ended, see `dynamic_map.py`."""
+    ) -> NodeGroup:
+        """Add a node that creates the tasks when the parent has ended, see `dynamic_map.py`."""
         label = self._label(key, task)
         if options.pop("fallback", ()):
             refuse(self.name, label, "a map over a result has no fallback: give its tasks retries")
@@ -240,23 +240,23 @@ class Flow:
         each = self._tasks.check(label, task, args, task_options, deferred=into or "*")
         shared = {"queue": each.template.spec.queue, "priority": each.template.spec.priority}
         template, _ = self._tasks.template(label, EXPAND, shared)
-        inputs = {"over": over.result if isinstance(over, Step) else over}
-        step = self._add_step(
+        inputs = {"over": over.result if isinstance(over, Node) else over}
+        node = self._add_node(
             CheckedTask(EXPAND, template, 0, b"{}", inputs),
             self._map_key(key, task, dynamic=True),
             edge_options,
             map_inputs=each.inputs,
         )
-        spec = self._specs[step]
+        spec = self._specs[node]
         spec.map_inputs = each.inputs
         spec.map_args = {
-            "key": step.key,
+            "key": node.key,
             "spec": each.template.spec_line,
             "delay_ms": each.delay_ms,
             "args": read_json(each.args),
             "into": into,
         }
-        return StepGroup(self, (), over=step)
+        return NodeGroup(self, (), over=node)
 
     def join(
         self,
@@ -267,11 +267,11 @@ class Flow:
         *,
         into: str | None = None,
         **options: Unpack[JoinNodeOptionsDict],
-    ) -> Step:
-        """Add a task after several steps; with `into` it gets the list of their results, in order.
+    ) -> Node:
+        """Add a task after several nodes; with `into` it gets the list of their results, in order.
 
         Args:
-            of: A group or a list of steps.
+            of: A group or a list of nodes.
             **options: As for `task`, such as `need` and `first`.
         """
         if into is None:
@@ -288,74 +288,74 @@ class Flow:
         same: str = "json",
         at_least: int | None = None,
         **options: Unpack[NodeStartOptionsDict],
-    ) -> Step:
-        """Add a step that compares the answers of others; it returns `coordq.synthesize` as JSON.
+    ) -> Node:
+        """Add a node that compares the answers of others; it returns `coordq.synthesize` as JSON.
 
         Args:
-            key: The name of the step in the flow.
-            of: A group or a list of steps; each is an agent, named by its key. One that returns
+            key: The name of the node in the flow.
+            of: A group or a list of nodes; each is an agent, named by its key. One that returns
                 {"value": ..., "role": ..., "owner": ..., "model": ...} has these in `voters`, and
                 `warnings` says which are the same for all.
             same: When answers are equal: json, or casefold for texts. Defaults to "json".
-            at_least: The step fails if fewer agents answer; 1 by default.
+            at_least: The node fails if fewer agents answer; 1 by default.
             **options: As for `task`.
         """
         args, inputs = synthesis_args(self.name, check_key(self.name, key), of, same, at_least)
         edge_options, task_options = _split_options(options)
         checked = self._tasks.builtin(key, SYNTHESIZE, args, inputs, task_options)
-        return self._add_step(checked, key, edge_options)
+        return self._add_node(checked, key, edge_options)
 
-    def chain(self, *parts: Any, into: str | None = None, **options: Any) -> StepGroup:
-        """Run steps one after the other. Tasks among the parts are added as steps.
+    def chain(self, *parts: Any, into: str | None = None, **options: Any) -> NodeGroup:
+        """Run nodes one after the other. Tasks among the parts are added as nodes.
 
         Args:
             into: The parameter with which each added task gets the result of the part before it.
-            *parts: Steps, tasks, (task, args) or (task, args, options).
+            *parts: Nodes, tasks, (task, args) or (task, args, options).
             **options: For all tasks that are added; `after` is for the first part.
         """
         after = options.pop("after", ())
-        steps: list[Step] = []
+        nodes: list[Node] = []
         for part in parts:
-            previous = steps[-1] if steps else None
-            if isinstance(part, Step):
+            previous = nodes[-1] if nodes else None
+            if isinstance(part, Node):
                 for link in links(self, part.key, previous or after):
-                    self.edge(link.step, part)
-                steps.append(part)
+                    self.edge(link.node, part)
+                nodes.append(part)
                 continue
             task, args, own_options = self._split_task(part)
             inputs = {into: previous} if into is not None and previous is not None else {}
             own_options = {"after": previous or after, **options, **own_options}
-            steps.append(self.task(task, {**inputs, **(args or {})}, **own_options))
-        return StepGroup(self, steps)
+            nodes.append(self.task(task, {**inputs, **(args or {})}, **own_options))
+        return NodeGroup(self, nodes)
 
-    def group(self, *parts: Any, **options: Any) -> StepGroup:
-        """Group steps that run side by side. Tasks are added as steps, as in `chain`."""
-        steps: list[Step] = []
+    def group(self, *parts: Any, **options: Any) -> NodeGroup:
+        """Group nodes that run side by side. Tasks are added as nodes, as in `chain`."""
+        nodes: list[Node] = []
         for part in parts:
-            if isinstance(part, StepGroup):
-                steps += part
-            elif isinstance(part, Step):
-                steps.append(part)
+            if isinstance(part, NodeGroup):
+                nodes += part
+            elif isinstance(part, Node):
+                nodes.append(part)
             else:
                 task, args, own_options = self._split_task(part)
-                steps.append(self.task(task, args, **{**options, **own_options}))
-        for step in steps:
-            check_owner(self, self.name, step)
-        return StepGroup(self, steps)
+                nodes.append(self.task(task, args, **{**options, **own_options}))
+        for node in nodes:
+            check_owner(self, self.name, node)
+        return NodeGroup(self, nodes)
 
     # -- edges ---------------------------------------------------------------------------------
 
     def edge(
         self,
-        parent: Step,
-        child: Step,
+        parent: Node,
+        child: Node,
         /,
         *,
         on: str = "success",
         if_failed: str = "fail",
         when: Condition | str | None = None,
     ) -> None:
-        """Add a parent to a step. Raises InvalidFlow."""
+        """Add a parent to a node. Raises InvalidFlow."""
         check_owner(self, self.name, child)
         link = Link(parent, on, if_failed if on == "success" else None, when)
         new = EdgeBuilder(self, child.key, EdgeOptions(after=link)).build({})
@@ -365,42 +365,42 @@ class Flow:
         edges.update(new)
 
     def branch(
-        self, step: Step, /, *cases: tuple[Condition | str, Any], otherwise: Any = None
-    ) -> StepGroup:
-        """Run the first case whose condition holds for the result of `step`, and skip the others.
+        self, node: Node, /, *cases: tuple[Condition | str, Any], otherwise: Any = None
+    ) -> NodeGroup:
+        """Run the first case whose condition holds for the result of `node`, and skip the others.
 
         Args:
             otherwise: Runs if no condition holds.
-            *cases: Pairs of a condition and what to run: a step, a group, or a task as in `chain`.
+            *cases: Pairs of a condition and what to run: a node, a group, or a task as in `chain`.
         """
         negated: list[Condition] = []
-        steps: list[Step] = []
+        nodes: list[Node] = []
         for given, target in cases:
             condition = parse(given) if not isinstance(given, Condition) else given
-            steps += self._add_case(step, target, all_of([*negated, condition]))
+            nodes += self._add_case(node, target, all_of([*negated, condition]))
             negated.append(condition.negated())
         if not negated:
-            refuse(self.name, step.key, "a branch needs a case: (condition, what to run)")
+            refuse(self.name, node.key, "a branch needs a case: (condition, what to run)")
         if otherwise is not None:
-            steps += self._add_case(step, otherwise, all_of(negated))
-        return StepGroup(self, steps)
+            nodes += self._add_case(node, otherwise, all_of(negated))
+        return NodeGroup(self, nodes)
 
-    def _add_case(self, parent: Step, target: Any, condition: Condition) -> list[Step]:
+    def _add_case(self, parent: Node, target: Any, condition: Condition) -> list[Node]:
         check_owner(self, self.name, parent)
-        if isinstance(target, StepGroup) and target.over is not None:
+        if isinstance(target, NodeGroup) and target.over is not None:
             refuse(
                 self.name, target.over.key, "a map over a result cannot be a case: give it when="
             )
-        steps = list(self.group(target))
-        for step in steps:
-            edge = self._specs[step].edges.setdefault(parent, EdgeSpec())
-            set_condition(self, step.key, parent, edge, condition)
-        return steps
+        nodes = list(self.group(target))
+        for node in nodes:
+            edge = self._specs[node].edges.setdefault(parent, EdgeSpec())
+            set_condition(self, node.key, parent, edge, condition)
+        return nodes
 
     # -- waits ---------------------------------------------------------------------------------
 
-    def approval(self, key: str, /, message: str = "", **options: Unpack[NodeOptionsDict]) -> Step:
-        """Add a step that waits until somebody approves it with `coordq approve`.
+    def approval(self, key: str, /, message: str = "", **options: Unpack[NodeOptionsDict]) -> Node:
+        """Add a node that waits until somebody approves it with `coordq approve`.
 
         Its result is the value that comes with the approval. It fails if it is rejected, or not
         answered within `timeout`. The other options say when it starts, as for `task`.
@@ -411,16 +411,16 @@ class Flow:
 
     def signal(
         self, name: str, /, *, key: str | None = None, **options: Unpack[NodeOptionsDict]
-    ) -> Step:
-        """Add a step that waits for a signal; its result is the value of the signal.
+    ) -> Node:
+        """Add a node that waits for a signal; its result is the value of the signal.
 
         It fails if no signal comes within `timeout`. The other options are as for `approval`.
         """
         check_name("signal", name)
         return self._add_wait(key or name, SIGNAL, "signal", {"signal": name}, options, signal=name)
 
-    def timer(self, delay: Seconds, /, *, key: str = "timer", **options: Any) -> Step:
-        """Add a step that succeeds `delay` seconds after its parents, with null as its result."""
+    def timer(self, delay: Seconds, /, *, key: str = "timer", **options: Any) -> Node:
+        """Add a node that succeeds `delay` seconds after its parents, with null as its result."""
         to_seconds("delay", delay, zero=False)
         return self._add_wait(
             self._unused_key(key), TIMER, "timer", {}, {**options, "delay": delay}
@@ -428,22 +428,22 @@ class Flow:
 
     # -- other flows, and the end --------------------------------------------------------------
 
-    def include(self, other: Flow, /, *, key: str | None = None, after: Any = ()) -> StepGroup:
-        """Add copies of all steps of another flow, with "<its name>." before their keys.
+    def include(self, other: Flow, /, *, key: str | None = None, after: Any = ()) -> NodeGroup:
+        """Add copies of all nodes of another flow, with "<its name>." before their keys.
 
         Returns the copies, which the group also finds by their old keys.
 
         Args:
             key: Replaces the name, so that one flow can be included several times.
-            after: Parents of the steps that have none.
+            after: Parents of the nodes that have none.
         """
         prefix = key or self._unused_key(
             other.name, lambda name: any(f"{name}.{one}" in self._keys for one in other.keys)
         )
-        copies = copy_steps(self, prefix, other.specs, tuple(links(self, prefix, after)))
+        copies = copy_nodes(self, prefix, other.specs, tuple(links(self, prefix, after)))
         for spec in copies:
             self._register(spec)
-        return StepGroup(self, [spec.step for spec in copies])
+        return NodeGroup(self, [spec.node for spec in copies])
 
     def on_success(
         self,
@@ -451,10 +451,10 @@ class Flow:
         /,
         args: Mapping[str, Any] | None = None,
         **options: Unpack[CallbackNodeOptionsDict],
-    ) -> Step:
+    ) -> Node:
         """Add a callback, a task that runs when the flow succeeds, after all its other tasks.
 
-        Steps among its arguments that were skipped, or whose failure was handled, give null. The
+        Nodes among its arguments that were skipped, or whose failure was handled, give null. The
         flow succeeds even if the callback fails.
         """
         return self._callback("success", task, args, options)
@@ -465,7 +465,7 @@ class Flow:
         /,
         args: Mapping[str, Any] | None = None,
         **options: Unpack[CallbackNodeOptionsDict],
-    ) -> Step:
+    ) -> Node:
         """Add a callback, a task that runs each time the flow fails, after all its other tasks.
 
         The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
@@ -473,45 +473,45 @@ class Flow:
         """
         return self._callback("failure", task, args, options)
 
-    def returns(self, step: Step, /) -> None:
-        """Return the result of one step from the flow, instead of a dictionary of results.
+    def returns(self, node: Node, /) -> None:
+        """Return the result of one node from the flow, instead of a dictionary of results.
 
-        If the step fails, this is the result of its fallback. It is None if the flow succeeds
-        without the step, because that was skipped or its failure was handled. Raises InvalidFlow.
+        If the node fails, this is the result of its fallback. It is None if the flow succeeds
+        without the node, because that was skipped or its failure was handled. Raises InvalidFlow.
         """
-        if not isinstance(step, Step):
-            refuse(self.name, "", f"it cannot return {step!r:.60}: give one step, such as a join")
-        check_owner(self, step.key, step)
+        if not isinstance(node, Node):
+            refuse(self.name, "", f"it cannot return {node!r:.60}: give one node, such as a join")
+        check_owner(self, node.key, node)
         if self.about["returns"]:
-            refuse(self.name, step.key, f"the flow returns {self.about['returns']!r} already")
-        spec = self._specs[step]
+            refuse(self.name, node.key, f"the flow returns {self.about['returns']!r} already")
+        spec = self._specs[node]
         if spec.callback_on or spec.map_args is not None:
             refuse(
                 self.name,
-                step.key,
+                node.key,
                 "neither a callback nor a map can be returned: return a join of it",
             )
-        self.about["returns"] = step.key
+        self.about["returns"] = node.key
 
     def milestone(self, name: str, /, *, needs: Any, by: datetime | float | None = None) -> None:
-        """Add a milestone, which is reached when some steps have succeeded.
+        """Add a milestone, which is reached when some nodes have succeeded.
 
         Args:
-            needs: Steps or groups.
+            needs: Nodes or groups.
             by: The deadline, an aware datetime or seconds since 1970.
         """
         if not isinstance(name, str) or not name.strip():
             refuse(self.name, "", f"milestone {name!r:.60}: give it a name")
         if any(one["name"] == name for one in self.about["milestones"]):
             refuse(self.name, "", f"there is a milestone {name!r} already")
-        keys = [link.step.key for link in links(self, name, needs)]
+        keys = [link.node.key for link in links(self, name, needs)]
         if not keys:
-            refuse(self.name, "", f"milestone {name!r} needs steps")
+            refuse(self.name, "", f"milestone {name!r} needs nodes")
         due = {"by": to_unix_ms(by)} if by is not None else {}
         self.about["milestones"].append({"name": name, "needs": keys, **due})
 
-    def plan(self, shard: int = 0) -> FlowPlan:
-        """Compile the flow for submission. Each plan has new ids, and so is a new flow.
+    def compile(self, shard: int = 0) -> CompiledFlow:
+        """Compile the flow for submission. Each result has new ids, and so is a new flow.
 
         Raises:
             InvalidFlow: The flow is not valid. For a cycle, the error has its path.
@@ -520,27 +520,27 @@ class Flow:
         about = {name: value for name, value in self.about.items() if value}
         return FlowCompiler(self.name, self._specs).compile_flow(about, self.ttl_s, shard)
 
-    def _callback(self, outcome: str, task: Task, args: Any, options: Mapping[str, Any]) -> Step:
+    def _callback(self, outcome: str, task: Task, args: Any, options: Mapping[str, Any]) -> Node:
         label = self._label(options.get("key"), task)
         for name in (*EDGE_OPTIONS, "fallback"):
             if name in options:
                 refuse(self.name, label, f"on_{outcome} has no {name}=: it comes after everything")
-        step = self.task(task, args, **options)
-        spec = self._specs[step]
+        node = self.task(task, args, **options)
+        spec = self._specs[node]
         spec.callback_on = outcome
         for parent, edge in spec.edges.items():
             if edge.on != outcome:
-                what = "results" if outcome == "success" else "errors, such as step.error"
+                what = "results" if outcome == "success" else "errors, such as node.error"
                 refuse(
-                    self.name, step.key, f"from {parent.key!r} on_{outcome} may take only {what}"
+                    self.name, node.key, f"from {parent.key!r} on_{outcome} may take only {what}"
                 )
             edge.policy = "skip" if outcome == "success" else "ignore"
-        return step
+        return node
 
     # -- keys ----------------------------------------------------------------------------------
 
     def _label(self, key: str | None, task: Any) -> str:
-        """The name of a step in errors before it has a key."""
+        """The name of a node in errors before it has a key."""
         return self._tasks.name_of(task) if key is None else check_key(self.name, key)
 
     def _unused_key(self, name: str, is_used: Callable[[str], bool] | None = None) -> str:
@@ -577,12 +577,12 @@ class Flow:
     def _dynamic_map_of(self, key: str) -> str | None:
         """The dynamic map that may create a task with this key later, if there is one."""
         prefix = _without_number(key)
-        step = self._keys.get(prefix) if prefix is not None else None
-        return prefix if step is not None and step.name == EXPAND else None
+        node = self._keys.get(prefix) if prefix is not None else None
+        return prefix if node is not None and node.name == EXPAND else None
 
-    # -- steps ---------------------------------------------------------------------------------
+    # -- nodes ---------------------------------------------------------------------------------
 
-    def _add_step(
+    def _add_node(
         self,
         task: CheckedTask,
         key: str | None,
@@ -590,39 +590,39 @@ class Flow:
         *,
         kind: str = "task",
         map_inputs: Mapping[str, Value] | None = None,
-    ) -> Step:
-        """Create a step. map_inputs: inputs of the tasks that a dynamic map creates."""
+    ) -> Node:
+        """Create a node. map_inputs: inputs of the tasks that a dynamic map creates."""
         key = self._unused_key(task.name) if key is None else check_key(self.name, key)
-        step = Step(self, key, task.name, kind)
+        node = Node(self, key, task.name, kind)
         builder = EdgeBuilder(self, key, options)
         shared = {f"{name} of each": value for name, value in (map_inputs or {}).items()}
         edges = builder.build({**task.inputs, **shared})
-        spec = StepSpec(step, task.template, task.args, task.inputs, task.delay_ms, edges)
+        spec = NodeSpec(node, task.template, task.args, task.inputs, task.delay_ms, edges)
         spec.need = builder.need
         spec.early = options.first is not None
         spec.cancel_losers = options.cancel_losers
         self._register(spec)
-        return step
+        return node
 
-    def _register(self, spec: StepSpec) -> None:
-        """Add a step whose key must be unique, also among tasks that maps create later."""
-        key = spec.step.key
+    def _register(self, spec: NodeSpec) -> None:
+        """Add a node whose key must be unique, also among tasks that maps create later."""
+        key = spec.node.key
         if key in self._keys:
-            refuse(self.name, key, "there is a step with this key already")
+            refuse(self.name, key, "there is a node with this key already")
         dynamic_map = self._dynamic_map_of(key)
         if dynamic_map is not None:
             refuse(self.name, key, f"a task of the map {dynamic_map!r} will have this key")
-        if spec.step.name == EXPAND and key in self._numbered:
+        if spec.node.name == EXPAND and key in self._numbered:
             refuse(
-                self.name, key, f"this map will have tasks {key}.0, {key}.1, ...: a step has one"
+                self.name, key, f"this map will have tasks {key}.0, {key}.1, ...: a node has one"
             )
         prefix = _without_number(key)
         if prefix is not None:
             self._numbered.add(prefix)
         if spec.map_args is not None:
             self._map_keys.add(key)
-        self._keys[key] = spec.step
-        self._specs[spec.step] = spec
+        self._keys[key] = spec.node
+        self._specs[spec.node] = spec
 
     def _add_wait(
         self,
@@ -633,51 +633,51 @@ class Flow:
         options: Mapping[str, Any],
         *,
         signal: str = "",
-    ) -> Step:
-        """Create a step that waits, without a handler."""
+    ) -> Node:
+        """Create a node that waits, without a handler."""
         edge_options, task_options = _split_options(options)
         check_key(self.name, key)
         template, delay_ms = self._tasks.template(key, name, task_options)
         task = CheckedTask(name, template, delay_ms, self._tasks.dump(name, args), {})
-        step = self._add_step(task, key, edge_options, kind=kind)
-        self._specs[step].signal = signal
-        return step
+        node = self._add_node(task, key, edge_options, kind=kind)
+        self._specs[node].signal = signal
+        return node
 
     # -- fallbacks -----------------------------------------------------------------------------
 
-    def _add_fallbacks(self, step: Step, fallbacks: Any, args: Any) -> None:
-        """Give a step a fallback, that one the next fallback, and so on."""
-        failed = step
+    def _add_fallbacks(self, node: Node, fallbacks: Any, args: Any) -> None:
+        """Give a node a fallback, that one the next fallback, and so on."""
+        failed = node
         for part in as_list(fallbacks, tuples=False):
-            fallback = part if isinstance(part, Step) else self._fallback(step, failed, part, args)
+            fallback = part if isinstance(part, Node) else self._fallback(node, failed, part, args)
             self._connect_fallback(failed, fallback)
             failed = fallback
 
-    def _fallback(self, step: Step, failed: Step, part: Any, args: Any) -> Step:
-        """Create a fallback. failed: the step that runs before it."""
+    def _fallback(self, node: Node, failed: Node, part: Any, args: Any) -> Node:
+        """Create a fallback. failed: the node that runs before it."""
         task, own_args, options = self._split_task(part)
         options = dict(options)
-        key = options.pop("key", None) or self._unused_key(f"{step.key}.fallback")
+        key = options.pop("key", None) or self._unused_key(f"{node.key}.fallback")
         for name in EDGE_OPTIONS:
             if name in options:
                 refuse(self.name, key, f"a fallback has no {name}=: it runs when another failed")
         given = args if own_args is None else own_args
         checked = self._tasks.check(key, task, given, options, error_of=failed)
-        fallback = Step(self, check_key(self.name, key), checked.name)
+        fallback = Node(self, check_key(self.name, key), checked.name)
         self._register(
-            StepSpec(fallback, checked.template, checked.args, checked.inputs, checked.delay_ms)
+            NodeSpec(fallback, checked.template, checked.args, checked.inputs, checked.delay_ms)
         )
         return fallback
 
-    def _connect_fallback(self, step: Step, fallback: Step) -> None:
-        check_owner(self, step.key, fallback)
+    def _connect_fallback(self, node: Node, fallback: Node) -> None:
+        check_owner(self, node.key, fallback)
         spec = self._specs[fallback]
         if spec.fallback_of is not None:
             refuse(self.name, fallback.key, f"it is a fallback of {spec.fallback_of.key!r} already")
         if spec.callback_on or spec.map_args is not None:
             refuse(self.name, fallback.key, "neither a callback nor a map can be a fallback")
-        self._specs[step].fallback = fallback
-        spec.fallback_of = step
+        self._specs[node].fallback = fallback
+        spec.fallback_of = node
 
     def _split_task(self, part: Any) -> tuple[Any, Any, Mapping[str, Any]]:
         """Split `task`, `(task, args)` or `(task, args, options)`."""

@@ -22,11 +22,11 @@ async def store_result(engine: AsyncEngine, claim: Claim, outcome: TaskOutcome) 
     if DECODED_MAX < len(body) <= PAYLOAD_MAX and claim.spec.conditions:
         return replace(outcome, verdicts=verdicts_for(claim.spec.conditions, body))
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
-        flow = await get_flow_view(engine, claim.spec.flow, steps=True)
+        flow = await get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}
-        for step in flow.steps:  # a fallback, which comes later, takes over the edges
-            if step.fallback and step.id in read:
-                read[step.fallback] = read[step.id]
+        for node in flow.nodes:  # a fallback, which comes later, takes over the edges
+            if node.fallback and node.id in read:
+                read[node.fallback] = read[node.id]
         if condition := read.get(claim.id):
             raise PayloadTooLarge(
                 f"Task {claim.name!r} returned {len(body):,} bytes of JSON, but the condition "

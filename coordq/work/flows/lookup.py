@@ -17,45 +17,45 @@ from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
-from coordq.work.flows.status.view import EdgeView, FlowView, StepView
+from coordq.work.flows.status.view import EdgeView, FlowView, NodeView
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
 
 
-async def get_flow_view(engine: AsyncEngine, flow_id: str, *, steps: bool) -> FlowView:
-    """Reads a flow, with its steps or without. Raises FlowNotFound, UnrecognizedData."""
+async def get_flow_view(engine: AsyncEngine, flow_id: str, *, nodes: bool) -> FlowView:
+    """Reads a flow, with its nodes or without. Raises FlowNotFound, UnrecognizedData."""
     view = await engine.run(calls.get_flow(check_id(flow_id)))
-    return await _with_steps(engine, view) if steps else view
+    return await _with_nodes(engine, view) if nodes else view
 
 
-async def _with_steps(engine: AsyncEngine, view: FlowView) -> FlowView:
-    """Adds the steps and edges of a flow, page by page."""
-    found: list[StepView] = []
+async def _with_nodes(engine: AsyncEngine, view: FlowView) -> FlowView:
+    """Adds the nodes and edges of a flow, page by page."""
+    found: list[NodeView] = []
     edges: list[EdgeView] = []
     at = 0
     pages = 1
     while at < pages:
         page = await engine.run(calls.get_graph_page(view.id, at))
-        found += await _with_tracebacks(engine, page.steps)
+        found += await _with_tracebacks(engine, page.nodes)
         edges += page.edges
         at = at + 1
         pages = page.pages
-    whole = replace(view, steps=tuple(found), edges=tuple(edges))
+    whole = replace(view, nodes=tuple(found), edges=tuple(edges))
     whole = replace(whole, cause=describe_cause(whole))
-    step = whole.returned_step()
-    if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
+    node = whole.returned_node()
+    if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
         return whole
-    record = (await blobs.read_records(engine, [step.id]))[step.id]  # it may have expired since
-    return replace(whole, result=read_task(step.id, record).result) if record else whole
+    record = (await blobs.read_records(engine, [node.id]))[node.id]  # it may have expired since
+    return replace(whole, result=read_task(node.id, record).result) if record else whole
 
 
-async def _with_tracebacks(engine: AsyncEngine, steps: tuple[StepView, ...]) -> list[StepView]:
+async def _with_tracebacks(engine: AsyncEngine, nodes: tuple[NodeView, ...]) -> list[NodeView]:
     """Completes the errors that a page has without their tracebacks, see tasks/lib/outcome."""
-    ids = [one.id for one in steps if one.error and one.error.get("traceback", "") is None]
+    ids = [one.id for one in nodes if one.error and one.error.get("traceback", "") is None]
     records = await blobs.read_records(engine, ids)
     errors = {one: read_task(one, record).error for one, record in records.items() if record}
-    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in steps]
+    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in nodes]
 
 
 async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgress:
@@ -65,7 +65,7 @@ async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgres
     flat: list[bytes] = await engine.execute(shard, "HGETALL", keys.task_durations(root))
     pairs = zip(flat[::2], flat[1::2], strict=True)
     reported: dict[str, Progress | None] = {}
-    for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
+    for ids in chunks([node.id for node in view.nodes if node.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
         texts: list[bytes | None] = await engine.execute(shard, "MGET", *names)
         reported |= {
@@ -81,7 +81,7 @@ async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgres
 
 async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:
     """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
-    await get_flow_view(engine, flow_id, steps=False)
+    await get_flow_view(engine, flow_id, nodes=False)
     more = True
     while more:
         done = await engine.run(delete(flow_id))

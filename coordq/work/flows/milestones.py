@@ -54,7 +54,7 @@ def milestones(
 ) -> tuple[Milestone, ...]:
     """The milestones of a flow, the earliest date first.
 
-    about: the flow's metadata, see FlowPlan. states: by task key; "skipped" for a task that a
+    about: the flow's metadata, see CompiledFlow. states: by task key; "skipped" for a task that a
     condition left out. expected_ms: when each unfinished task is expected to end.
     """
     given = about.get("milestones")

@@ -1,7 +1,7 @@
-"""The plan of a flow, as it is submitted: steps in order, with their edges.
+"""A compiled flow, as it is submitted: nodes in order, with their edges.
 
-`Flow.plan` creates plans, also for flow files; `calls.py` submits them. A plan is complete and
-valid: it is not checked again.
+`Flow.compile` creates it, also for a flow file, and `calls.py` submits it. A compiled flow is
+complete and valid, so it is not checked again.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.tasks.options import TaskTemplate
 
-STEPS_MAX: Final = 100_000
-"""Steps of one flow."""
+NODES_MAX: Final = 100_000
+"""Nodes of one flow."""
 EDGES_INTO_MAX: Final = 10_000
-"""Parents of one step."""
+"""Parents of one node."""
 AFTER_MAX: Final = 50
-"""Existing steps that an addition to a running flow comes after; one script changes them all."""
+"""Existing nodes that an addition to a running flow comes after; one script changes them all."""
 CALLBACKS_MAX: Final = 100
 """Callbacks of one flow; one script starts them all."""
 OUTCOMES: Final = ("success", "failure", "always")
@@ -46,8 +46,8 @@ class Edge:
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedStep:
-    """A step of a plan."""
+class CompiledNode:
+    """A node of a compiled flow."""
 
     id: str
     key: str
@@ -67,28 +67,28 @@ class PlannedStep:
     cancel_losers: bool = False
     """Whether an early start cancels the other parents."""
     fallback: str | None = None
-    """The id of the step that runs in its place when it fails with no retries left."""
+    """The id of the node that runs in its place when it fails with no retries left."""
     is_fallback: bool = False
-    """Whether it is the fallback of another step. Then it has no parents."""
+    """Whether it is the fallback of another node. Then it has no parents."""
     signal: str = ""
     """The signal that it waits for."""
     occurrence: int = 1
-    """Its number among steps that wait for this signal one after the other."""
+    """Its number among nodes that wait for this signal one after the other."""
     callback_on: str = ""
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
 
 @dataclass(frozen=True, slots=True)
-class FlowPlan:
+class CompiledFlow:
     """A flow that is ready to be submitted. Submitting it twice has the same effect as once."""
 
     id: str
     name: str
-    steps: tuple[PlannedStep, ...]
-    """Each after its parents, and each fallback after the step that it belongs to."""
+    nodes: tuple[CompiledNode, ...]
+    """Each after its parents, and each fallback after the node that it belongs to."""
     about: dict[str, Any] = field(default_factory=dict)
     """description (text), labels (texts by name), milestones (a list of {name, needs: keys, by:
-    ms}), returns (the key of a step), callbacks (keys of steps)."""
+    ms}), returns (the key of a node), callbacks (keys of nodes)."""
     ttl_s: int = 3600
     """How long the flow and its tasks are kept after its end."""
 
@@ -99,6 +99,6 @@ class FlowPlan:
 
 
 def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:
-    """Raise InvalidFlow about a step, or about the whole flow if `key` is empty."""
+    """Raise InvalidFlow about a node, or about the whole flow if `key` is empty."""
     where = f"flow {flow!r}, {key!r}" if key else f"flow {flow!r}"
-    raise InvalidFlow(f"{where}: {why}.", flow=flow, step=key, **facts)
+    raise InvalidFlow(f"{where}: {why}.", flow=flow, node=key, **facts)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
 from coordq.work.flows.model import refuse
-from coordq.work.flows.step import FirstResult, Step, StepFailure, StepGroup, StepResult, Value
+from coordq.work.flows.node import FirstResult, Node, NodeFailure, NodeGroup, NodeResult, Value
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
@@ -32,7 +32,7 @@ _NOT_IN_FLOWS: Final = {
 _IGNORED: Final = ("on_duplicate", "on_full", "wait", "durability", "force")
 """Options that are ignored when they come from the definition of a task."""
 SEARCH_DEPTH: Final = 10
-"""Levels of an argument that are searched for a step, to name its place in an error."""
+"""Levels of an argument that are searched for a node, to name its place in an error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class CheckedTaskBuilder:
         args: Any,
         options: Mapping[str, Any],
         *,
-        error_of: Step | None = None,
+        error_of: Node | None = None,
         deferred: str | None = None,
     ) -> CheckedTask:
-        """Check a task. Its arguments may contain steps, which become inputs.
+        """Check a task. Its arguments may contain nodes, which become inputs.
 
-        error_of: the step whose error `Flow.ERROR` stands for. deferred: a parameter that a map
+        error_of: the node whose error `Flow.ERROR` stands for. deferred: a parameter that a map
         fills in later; "*" for all that are missing.
 
         Raises InvalidFlow, InvalidArguments, InvalidOption, PayloadTooLarge.
@@ -120,7 +120,7 @@ class CheckedTaskBuilder:
         try:
             return dump_args(name, values, VALUE_MAX)
         except InvalidArguments as error:
-            self._refuse_nested_step(key, values)
+            self._refuse_nested_node(key, values)
             raise error from None
 
     def template(self, key: str, name: str, options: Mapping[str, Any]) -> tuple[TaskTemplate, int]:
@@ -138,9 +138,9 @@ class CheckedTaskBuilder:
         return self._templates.get(name, options), math.ceil(to_seconds("delay", delay) * 1000)
 
     def _split_args(
-        self, key: str, args: Any, error_of: Step | None
+        self, key: str, args: Any, error_of: Node | None
     ) -> tuple[dict[str, Any], dict[str, Value]]:
-        """Split arguments into plain values and inputs from steps."""
+        """Split arguments into plain values and inputs from nodes."""
         if args is None:
             return {}, {}
         if not isinstance(args, Mapping):
@@ -150,45 +150,45 @@ class CheckedTaskBuilder:
         for name, value in args.items():
             found = self._input(key, name, value, error_of)
             if found is None:
-                values[name] = [] if isinstance(value, StepGroup) else value
+                values[name] = [] if isinstance(value, NodeGroup) else value
             else:
                 inputs[name] = found
         return values, inputs
 
-    def _input(self, key: str, name: str, value: Any, error_of: Step | None) -> Value | None:
+    def _input(self, key: str, name: str, value: Any, error_of: Node | None) -> Value | None:
         """The input that an argument describes; None for a plain value."""
         if isinstance(value, list | tuple):
             return self._input_list(key, name, value)
-        if isinstance(value, StepGroup):
-            return value if value.over is not None or value.awaited_steps else None
-        if isinstance(value, StepFailure):
+        if isinstance(value, NodeGroup):
+            return value if value.over is not None or value.awaited_nodes else None
+        if isinstance(value, NodeFailure):
             if error_of is None:
-                advice = "use step.error, or in a callback the `cause` of flows.get(ctx.flow_id)"
+                advice = "use node.error, or in a callback the `cause` of flows.get(ctx.flow_id)"
                 refuse(self.flow, key, f"{name}: Flow.ERROR is for fallbacks: {advice}")
-            return StepResult(error_of, "!", value.path)
+            return NodeResult(error_of, "!", value.path)
         return _single_input(value)
 
     def _input_list(
         self, key: str, name: str, value: list[Any] | tuple[Any, ...]
-    ) -> list[StepResult | FirstResult] | None:
+    ) -> list[NodeResult | FirstResult] | None:
         found = [_single_input(one) for one in value]
-        steps = [one for one in found if one is not None]
-        if steps and len(steps) < len(found):
-            refuse(self.flow, key, f"{name} mixes steps with plain values: use two parameters")
-        if any(isinstance(one, StepGroup) for one in value):
+        nodes = [one for one in found if one is not None]
+        if nodes and len(nodes) < len(found):
+            refuse(self.flow, key, f"{name} mixes nodes with plain values: use two parameters")
+        if any(isinstance(one, NodeGroup) for one in value):
             refuse(self.flow, key, f"{name} holds a group inside a list: give the group itself")
-        return steps or None
+        return nodes or None
 
-    def _refuse_nested_step(self, key: str, values: Mapping[str, Any]) -> None:
-        """Raise InvalidFlow if an argument is not JSON because it contains a step."""
+    def _refuse_nested_node(self, key: str, values: Mapping[str, Any]) -> None:
+        """Raise InvalidFlow if an argument is not JSON because it contains a node."""
         for name, value in values.items():
-            path = _find_step(value, name, 0)
+            path = _find_node(value, name, 0)
             if path:
                 refuse(
                     self.flow,
                     key,
-                    f"{path} is a step inside an argument: give it as a parameter of its own, or "
-                    "in a list of steps",
+                    f"{path} is a node inside an argument: give it as a parameter of its own, or "
+                    "in a list of nodes",
                 )
 
 
@@ -202,15 +202,15 @@ def _deferred(
     return (*inputs, deferred) if deferred is not None else tuple(inputs)
 
 
-def _single_input(value: Any) -> StepResult | FirstResult | None:
-    if isinstance(value, Step):
+def _single_input(value: Any) -> NodeResult | FirstResult | None:
+    if isinstance(value, Node):
         return value.result
-    return value if isinstance(value, StepResult | FirstResult) else None
+    return value if isinstance(value, NodeResult | FirstResult) else None
 
 
-def _find_step(value: Any, path: str, depth: int) -> str:
-    """The path of the first step inside a value; "" if there is none."""
-    if isinstance(value, Step | StepResult | FirstResult | StepGroup | StepFailure):
+def _find_node(value: Any, path: str, depth: int) -> str:
+    """The path of the first node inside a value; "" if there is none."""
+    if isinstance(value, Node | NodeResult | FirstResult | NodeGroup | NodeFailure):
         return path
     inside: list[tuple[str, Any]] = []
     if isinstance(value, Mapping):
@@ -219,5 +219,5 @@ def _find_step(value: Any, path: str, depth: int) -> str:
         inside = [(f"{path}[{at}]", one) for at, one in enumerate(value)]
     if depth == SEARCH_DEPTH:
         return ""
-    found = (_find_step(one, where, depth + 1) for where, one in inside)
+    found = (_find_node(one, where, depth + 1) for where, one in inside)
     return next(filter(None, found), "")

@@ -9,13 +9,13 @@ from coordq.work.tasks.typed_options import CommonOptionsDict
 
 if TYPE_CHECKING:
     from coordq.work.flows.condition_parser import Condition
-    from coordq.work.flows.step import Link, Step, StepGroup
+    from coordq.work.flows.node import Link, Node, NodeGroup
 
 
 class NodeStartOptionsDict(CommonOptionsDict, total=False):
     """The options of a task, and those that say when its node may start."""
 
-    after: Step | Link | Sequence[Step | Link | StepGroup] | set[Step]
+    after: Node | Link | Sequence[Node | Link | NodeGroup] | set[Node]
     on: Literal["success", "failure", "always"] | None
     if_failed: Literal["fail", "skip", "continue"] | None
     when: Condition | str | None
@@ -28,7 +28,7 @@ class NodeStartOptionsDict(CommonOptionsDict, total=False):
 class NodeOptionsDict(NodeStartOptionsDict, total=False):
     """The options of `Flow.task`. Methods with a parameter `of` of their own cannot use these."""
 
-    of: Step | None
+    of: Node | None
 
 
 class MapNodeOptionsDict(NodeOptionsDict, total=False):

@@ -73,9 +73,9 @@ class ContextBackendProtocol(Protocol):
         """Make a task, and return its id."""
 
     def add_tasks(
-        self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /
+        self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /
     ) -> Coroutine[Any, Any, None]:
-        """Add planned tasks and edges to the claim's flow."""
+        """Add compiled nodes and edges to the claim's flow."""
 
     def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
         """Keep the records of tasks for as long as the claim's task can run again.

@@ -522,7 +522,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now.
 
-        A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+        A failed flow goes on with its node. A logged warning says if a flow does not go on at once.
 
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
@@ -548,7 +548,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             with suppress(FlowNotFound):
                 with features.loading:
                     from coordq.work.flows.lookup import get_flow_view
-                flow = await get_flow_view(self._engine, task_id, steps=False)
+                flow = await get_flow_view(self._engine, task_id, nodes=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -660,7 +660,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def approve(
         self,
         task_id: str,
-        step: str = "",
+        node: str = "",
         *,
         by: str = "",
         note: str = "",
@@ -671,7 +671,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Approves what a task waits for, so that it goes on.
 
         Args:
-            task_id: The task; or a flow, whose step is named by `step`.
+            task_id: The task; or a flow, whose node is named by `node`.
             value: What the task receives.
             key: Which approval of a handler; "deploy#2" is only the second one with the key
                 "deploy". By default the one that it waits for now.
@@ -685,26 +685,26 @@ class AsyncTasksAPI(AsyncAPIBase):
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows.approvals import answer as answer_approval
-        await answer_approval(self._engine, task_id, step, approved=True, **answer)
+        await answer_approval(self._engine, task_id, node, approved=True, **answer)
 
     async def reject(
         self,
         task_id: str,
-        step: str = "",
+        node: str = "",
         *,
         by: str = "",
         note: str = "",
         key: str = "",
         request: str = "",
     ) -> None:
-        """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
+        """Rejects what a task waits for: a node fails, a handler gets ApprovalRejected.
 
         Arguments and errors are those of `approve`.
         """
         with features.loading:
             from coordq.work.flows.approvals import answer as answer_approval
         await answer_approval(
-            self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
+            self._engine, task_id, node, approved=False, by=by, note=note, key=key, request=request
         )
 
     async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:

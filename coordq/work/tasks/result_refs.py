@@ -1,11 +1,11 @@
 """Inputs: parameters of a task that are filled in with the results of other tasks.
 
-A flow stores the inputs of a step in front of its arguments. They map parameters to references:
+A flow stores the inputs of a node in front of its arguments. They map parameters to references:
 
     { "$from":{"page":"<id>","parts":["<id>","<id>/summary"],"why":"<id>!"},"depth":2}
 
 Inputs are recognized by the space after the first brace, which the compact JSON of a user's values
-never has. An argument named `$from` is therefore ordinary data, even in a step that has inputs.
+never has. An argument named `$from` is therefore ordinary data, even in a node that has inputs.
 
 Each value is a reference, or a list of references:
 
@@ -77,7 +77,7 @@ class ParentOutcome:
 
 
 def attach_inputs(args: bytes, inputs: Mapping[str, Any]) -> bytes:
-    """Returns what is stored for a step with these inputs. args: a compact JSON object."""
+    """Returns what is stored for a node with these inputs. args: a compact JSON object."""
     if not inputs:
         return args
     separator = b"" if args == b"{}" else b","

@@ -4,7 +4,7 @@
 
     p priority 0-3        r role+capability+...     m attempts       t result TTL, s
     x queue timeout, ms   d total timeout, ms       b backoff
-    y timeout of a run, or of the wait of a step without a handler, ms
+    y timeout of a run, or of the wait of a node without a handler, ms
     u digest of the unique key                      U how long the unique key is held, ms
     h headers, percent-encoded JSON                 g estimate of a run, ms
     c schedule@occurrence in ms; the occurrence is 0 for a run by hand
@@ -17,7 +17,7 @@
     D delay after its parents, ms
     w what it waits for, having no handler: a (approval), s:<signal>, t (time)
     E it is a callback, see lua/flows/lib/propagate_completion.lua
-    O its number among steps that wait for one signal after each other; only scripts read it
+    O its number among nodes that wait for one signal after each other; only scripts read it
     P the plan that started it for an item; only scripts read it
     I digest of name and arguments, if the caller chose its id; only scripts read it
     S the task that spawned it
@@ -102,7 +102,7 @@ class TaskSpec:
     delay_ms: int = 0
     """Delay between the end of its parents and its start."""
     waits_for: str = ""
-    """What a step without a handler waits for: a, s:<signal> or t."""
+    """What a node without a handler waits for: a, s:<signal> or t."""
     depends_on: tuple[str, ...] = ()
     """Ids of the tasks that it depends on, outside a flow."""
     estimate_ms: int = 0

@@ -2,7 +2,7 @@
 
 Scenarios use the client, workers and the leader's services with their largest batches: first on an
 empty server, then beside 1,000,000 tasks, 10,000 queues, names, tenants and keys of a limit, 1,000
-consumer groups and 1,000 workers, with flows of 10,000 steps, and then with values of 1 MB.
+consumer groups and 1,000 workers, with flows of 10,000 nodes, and then with values of 1 MB.
 
 Times are the CPU time of Redis's main thread, which a busy machine changes far less than the clock;
 each is the median of similar calls. The exit code is 1 if a call takes over 5 ms (with values of 1

@@ -33,16 +33,16 @@ class Sizes(NamedTuple):
     groups: int = 1_000
     workers: int = 1_000
     """Also agents, schedules, open flows, sessions, breakers and entries of the memory."""
-    steps: int = 10_000
+    nodes: int = 10_000
     batch: int = 1_000
     """Items that a scenario passes at once: more than fit into one call."""
     readers: int = 1_000
     """How many of the groups, at most, read the same topics."""
 
     def scaled(self, scale: float) -> Sizes:
-        """A share of the data. Batches stay as they are, and flows have at least as many steps."""
-        tasks, queues, groups, workers, steps = (round(size * scale) for size in self[:5])
-        return Sizes(tasks, queues, groups, workers, max(steps, self.batch), *self[5:])
+        """A share of the data. Batches stay as they are, and flows have at least as many nodes."""
+        tasks, queues, groups, workers, nodes = (round(size * scale) for size in self[:5])
+        return Sizes(tasks, queues, groups, workers, max(nodes, self.batch), *self[5:])
 
 
 agent = coordq.Agent("bench")

@@ -52,7 +52,7 @@ async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -
 @durable.task
 async def wait_for_last(ctx: coordq.Context[Any]) -> None:
     """Closes a cycle."""
-    await ctx.wait_for([(await ctx.client.flows.get(ctx.flow_id or "")).steps[-1].id])
+    await ctx.wait_for([(await ctx.client.flows.get(ctx.flow_id or "")).nodes[-1].id])
 
 
 @with_values
@@ -248,7 +248,7 @@ async def repairs(run: ScenarioRun) -> None:
 async def flows(run: ScenarioRun) -> None:
     """A wide flow with conditions and a join, which is cancelled, retried and run."""
     flow = coordq.Flow(run.name, queue=run.name)
-    width = len(run.batch) if run.large else run.sizes.steps
+    width = len(run.batch) if run.large else run.sizes.nodes
     first = flow.task("echo", {"value": {"a": run.value(490_000), "b": [1] * 1000}})
     wide = [
         flow.task("echo", {"value": run.value()}, key=f"s{index}", after=first, when="a != b")
@@ -272,9 +272,9 @@ async def flows(run: ScenarioRun) -> None:
 
 @scenario
 async def growing_flow(run: ScenarioRun) -> None:
-    """Many steps are added at once: after running, failed and requeued steps, and by a map."""
+    """Many nodes are added at once: after running, failed and requeued nodes, and by a map."""
     flow = coordq.Flow(run.name, queue=run.name)
-    width = run.sizes.steps
+    width = run.sizes.nodes
     flow.approval("open")
     flow.task("fail")
     items = flow.task("echo", {"value": list(range(width))}, key="items")
@@ -307,7 +307,7 @@ async def cycle_search(run: ScenarioRun) -> None:
     """A step waits for one that comes after it, with many waiting steps between them."""
     flow = coordq.Flow(run.name, queue=run.name)
     first = flow.task("wait_for_last")
-    wide = [flow.task("other", key=f"s{index}", after=first) for index in range(run.sizes.steps)]
+    wide = [flow.task("other", key=f"s{index}", after=first) for index in range(run.sizes.nodes)]
     flow.task("other", key="last", after=wide)
     handle = await run.client.flows.run(flow)
     async with InProcessWorker(run.client, durable, queues=[run.name]):

@@ -18,7 +18,7 @@ from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.retry import retry_until_accepted
 from chaos.workload.tasks import PERSISTENT
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 
 if TYPE_CHECKING:
     from coordq import Client
@@ -42,7 +42,7 @@ def sample_flow() -> Flow:
 
 
 def flow_with_callbacks() -> Flow:
-    """Returns a flow that often fails through a spawned task, and whose last step is skipped."""
+    """Returns a flow that often fails through a spawned task, and whose last node is skipped."""
     flow = Flow("callbacks")
     review = flow.task("review", key="review", **PERSISTENT)
     flow.task("quick", key="skipped", after=[review], when="value > 0")
@@ -67,13 +67,13 @@ class FlowProducer:
         """Starts flows until they have their share; `done` tasks came without a flow."""
         while self._pending or self._flows * TASKS_PER_FLOW < share / (1 - share) * done:
             make_flow = flow_with_callbacks if self._flows % 3 == 1 else sample_flow
-            plan = self._pending or make_flow().plan(self._flows % client.engine.shards)
+            plan = self._pending or make_flow().compile(self._flows % client.engine.shards)
             self._start(client, plan, durability)
             self._pending = None
 
-    def _start(self, client: Client, plan: FlowPlan, durability: str) -> None:
+    def _start(self, client: Client, plan: CompiledFlow, durability: str) -> None:
         _write(self._plan_file, plan)
-        ids = json.dumps({node.key: node.id for node in plan.steps})
+        ids = json.dumps({node.key: node.id for node in plan.nodes})
         requested_ms = monotonic_ms()
         self._journal.write("flow-submitting", plan.id, ids, requested_ms)
         retry_until_accepted(partial(client.flows.run, plan, durability=durability))
@@ -81,15 +81,15 @@ class FlowProducer:
         self._flows += 1
 
 
-def _read(path: Path) -> FlowPlan | None:
+def _read(path: Path) -> CompiledFlow | None:
     """Reads the plan that an earlier process of this producer has written."""
     if not path.exists():
         return None
-    plan: FlowPlan = pickle.loads(path.read_bytes())  # noqa: S301 - our own file
+    plan: CompiledFlow = pickle.loads(path.read_bytes())  # noqa: S301 - our own file
     return plan
 
 
-def _write(path: Path, plan: FlowPlan) -> None:
+def _write(path: Path, plan: CompiledFlow) -> None:
     """Writes all of the plan or nothing, whenever the process is killed."""
     draft = path.with_suffix(".draft")
     draft.write_bytes(pickle.dumps(plan))

@@ -7,7 +7,7 @@ answer names its question, and no two are equal.
 
 A `cancelled_order` has a child and a grandchild, and is cancelled by that child.
 
-A `review` is a step of a flow with callbacks. It spawns a task that often fails the flow, and an
+A `review` is a node of a flow with callbacks. It spawns a task that often fails the flow, and an
 `operator`, who retries the flow until it has succeeded.
 """
 
@@ -139,7 +139,7 @@ def add_reviews(agent: Agent, recorder: Recorder) -> None:
         """Retries a flow whenever it has failed."""
         recorder.run_began(ctx)
         with suppress(FlowNotFound):
-            state = (await ctx.client.flows.get(flow_id, steps=False)).state
+            state = (await ctx.client.flows.get(flow_id, nodes=False)).state
             if state == "failed":
                 await ctx.client.flows.retry(flow_id)
             if state != "succeeded":

@@ -47,14 +47,14 @@ def test_a_forecast_uses_estimates_until_there_is_history(client: Client) -> Non
     first = client.flows.run(flow)
     assert client.flows.progress(first.id).left_s == 36_600
 
-    end(client, first.get().step("build").id, "succeeded")
+    end(client, first.get().node("build").id, "succeeded")
     timings = client.flows.progress(client.flows.run(flow).id).forecast.timings
 
     assert timings["build"].duration_ms < timings["test"].duration_ms == 600_000
 
 
 def test_an_estimate_does_not_hide_the_measured_speed(client: Client) -> None:
-    """Ten steps could run at once, but one slot takes them one after the other."""
+    """Ten nodes could run at once, but one slot takes them one after the other."""
     flow = Flow("wide")
     flow.map("build", over=list(range(10)), into="n", estimate=10)
     progress = client.flows.progress(client.flows.run(flow).id)

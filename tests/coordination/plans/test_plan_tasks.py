@@ -93,7 +93,7 @@ def test_an_item_follows_its_task_also_through_a_retry(client: Client, plan: Pla
 
 
 def test_an_item_follows_its_flow(client: Client, plan: Plan) -> None:
-    """The item's role holds for the steps."""
+    """The item's role holds for the nodes."""
     plan.add("a", flow=FLOW, role="coder")
     plan.start("a")
     assert followed(plan) == ("queued", 0, None)
@@ -180,7 +180,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     runs, flow = ItemRuns(client.engine, plan.name, 0), Flow("f")
     plan.close()
     flow.task("build")
-    request, staged = runs.task_request("build", None, TaskOptions()), flow.plan()
+    request, staged = runs.task_request("build", None, TaskOptions()), flow.compile()
     client.engine.run(next(stage_pages(staged)))
     calls: list[Any] = [
         runs.start_task_call(ItemStart("a", "w#1"), request),
@@ -351,7 +351,7 @@ def test_a_forecast_prefers_history_to_estimates(client: Client, plan: Plan) -> 
     assert plan.milestones()[0].status == "on-time"
 
 
-def test_a_flow_is_expected_by_the_estimates_of_its_steps(plan: Plan) -> None:
+def test_a_flow_is_expected_by_the_estimates_of_its_nodes(plan: Plan) -> None:
     """Before it is started, and after."""
     plan.add("a", flow={**FLOW, "options": {"estimate": "10h"}})
     before = plan.progress().expected_ms

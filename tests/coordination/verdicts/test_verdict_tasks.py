@@ -135,7 +135,7 @@ def test_asking_again_changes_no_answer_and_no_judgement(group: JudgeGroup) -> N
 
 
 def test_no_dissent_is_too_deep_for_the_result(group: JudgeGroup) -> None:
-    """One liar could fail every verdict, or the next step of a flow, with a nested list."""
+    """One liar could fail every verdict, or the next node of a flow, with a nested list."""
     deepest = max(depth for depth in range(1, 200) if is_answer(b"[" * depth + b"]" * depth))
 
     verdict = run(group, "nested", {"depth": deepest})

@@ -36,7 +36,7 @@ def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> N
     handle = client.flows.run(flow)
     tab.open("/flows")
     tab.follow(tab.link("import"))
-    expect(tab.page.locator("#why")).to_contain_text("The flow waits for the step first.")
+    expect(tab.page.locator("#why")).to_contain_text("The flow waits for the node first.")
     tab.tab_to(tab.link("second: waiting"))
 
     with InProcessWorker(client, agent, drain_timeout=0):
@@ -52,12 +52,12 @@ def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> N
     assert handle.get().state == "cancelled"
 
     tab.follow(tab.link("first: succeeded"))
-    assert tab.page.url.endswith(f"/tasks/show?id={handle.get().step('first').id}")
+    assert tab.page.url.endswith(f"/tasks/show?id={handle.get().node('first').id}")
 
 
 @pytest.mark.parametrize("files", [60, pytest.param(1660, marks=pytest.mark.long)])
-def test_similar_steps_share_a_box(client: Client, tab: Tab, files: int) -> None:
-    """The box leads to the table of its steps. With 1,660 files, the demo has 5,000 steps."""
+def test_similar_nodes_share_a_box(client: Client, tab: Tab, files: int) -> None:
+    """The box leads to the table of its nodes. With 1,660 files, the demo has 5,000 nodes."""
     handle = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(files)]))
     tab.open(f"/flows/show?id={handle.id}")
     expect(tab.page.locator(".box")).to_have_count(5)
@@ -65,12 +65,12 @@ def test_similar_steps_share_a_box(client: Client, tab: Tab, files: int) -> None
     tab.follow(tab.content.get_by_role("link", name="audit_file: "))
     tab.follow(tab.link("Next"))
 
-    expect(tab.content).to_contain_text(f"51 to {min(files, 100)} of {files:,} steps")
-    expect(tab.rows("Steps").filter(has_not_text="audit_file")).to_have_count(0)
-    tab.follow(tab.link("Show all steps"))
-    tab.page.get_by_label("Step or task contains").fill("REPORT")
+    expect(tab.content).to_contain_text(f"51 to {min(files, 100)} of {files:,} nodes")
+    expect(tab.rows("Nodes").filter(has_not_text="audit_file")).to_have_count(0)
+    tab.follow(tab.link("Show all nodes"))
+    tab.page.get_by_label("Node or task contains").fill("REPORT")
     tab.follow(tab.button("Filter"))
-    expect(tab.rows("Steps")).to_have_count(1)
+    expect(tab.rows("Nodes")).to_have_count(1)
 
 
 def test_a_stuck_flow_is_stuck_on_every_page(client: Client, dashboard: DashboardProcess) -> None:
@@ -86,14 +86,14 @@ def test_a_stuck_flow_is_stuck_on_every_page(client: Client, dashboard: Dashboar
 
 @pytest.mark.long
 def test_a_long_chain_has_only_the_table(client: Client, tab: Tab) -> None:
-    """No two of its steps are similar, so the picture would have a box for each."""
+    """No two of its nodes are similar, so the picture would have a box for each."""
     flow = Flow("chain")
     flow.chain(*["load"] * 301)
 
     tab.open(f"/flows/show?id={client.flows.run(flow).id}&state=waiting")
 
-    expect(tab.content).to_contain_text("too many different steps for a picture")
-    expect(tab.content).to_contain_text("1 to 50 of 300 steps")
+    expect(tab.content).to_contain_text("too many different nodes for a picture")
+    expect(tab.content).to_contain_text("1 to 50 of 300 nodes")
 
 
 def test_flows_are_filtered_and_paged(client: Client, tab: Tab) -> None:

@@ -259,6 +259,6 @@ async def test_the_tools_that_read_need_no_right_to_write_in_redis(
         assert (await call("plan_show", plan="p"))["counts"] == {"done": 1, "queued": 1}
         assert (await call("plan_show", plan="p", item="a"))["outcome"]["result"] == "merged"
         assert (await call("task_result", id=waiting.id))["state"] == "ready"
-        assert (await call("task_result", id=flow.id))["steps_left"] == 1
+        assert (await call("task_result", id=flow.id))["nodes_left"] == 1
         assert (await call("memory_search", query="Fridays"))["entries"]
         assert await call("agent_list") == {"agents": [], "has_more": False}

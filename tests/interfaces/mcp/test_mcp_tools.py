@@ -240,13 +240,13 @@ async def test_a_cancelled_task_stops_its_agent(server: MCPServerProcess) -> Non
 
 
 async def test_a_flow_passes_results_on_and_waits_for_a_person(server: MCPServerProcess) -> None:
-    """An approval step must not be something that an agent can claim and finish."""
-    steps = {"scan": {}, "report": {"inputs": {"found": "scan"}}}
-    flow = {"name": "audit", "options": {"queue": "q4"}, "tasks": steps}
+    """An approval node must not be something that an agent can claim and finish."""
+    nodes = {"scan": {}, "report": {"inputs": {"found": "scan"}}}
+    flow = {"name": "audit", "options": {"queue": "q4"}, "tasks": nodes}
     async with server.connect("ada") as call:
         await call("agent_register")
         first = (await call("flow_run", flow=flow))["id"]
-        assert (await call("task_result", id=first))["steps_left"] == 2
+        assert (await call("task_result", id=first))["nodes_left"] == 2
         for expected, result in (({}, [1, 2]), ({"found": [1, 2]}, "fine")):
             claim = await call("task_claim", queues=["q4"])
             assert claim["args"] == expected

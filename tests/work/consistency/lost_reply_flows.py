@@ -11,15 +11,15 @@ from coordq.work.flows.status.calls import get_flow, get_graph_page, list_flows
 from coordq.work.tasks.audit.calls import count_unfinished_page
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
 
 @case
 def flow_stage_page(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The page is stored once, with its dependency counts and edges."""
-    parents = [step(f"p{n}") for n in range(3)]
-    submitted = plan(*parents, step("join", *parents))
+    parents = [node(f"p{n}") for n in range(3)]
+    submitted = plan(*parents, node("join", *parents))
     (call,) = flow_calls.stage_pages(submitted)
 
     def check(_: Any) -> None:
@@ -37,7 +37,7 @@ def flow_stage_page(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def flow_start(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The flow starts once."""
-    submitted = plan(step("a"), step("b"))
+    submitted = plan(node("a"), node("b"))
     flows = FlowClient(shard)
     flows.stage(submitted)
 
@@ -52,8 +52,8 @@ def flow_start(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def flow_finish(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The child counts its parent once, and is claimed in the same call."""
-    one, two = step("one"), step("two")
-    join = step("join", one, two)
+    one, two = node("one"), node("two")
+    join = node("join", one, two)
     flows = FlowClient(shard)
     flows.start(one, two, join)
     held = flows.take()
@@ -69,13 +69,13 @@ def flow_finish(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def flow_add_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """One task is added, and one edge to the waiting step."""
+    """One task is added, and one edge to the waiting node."""
     flows = FlowClient(shard)
-    root = step("root")
-    child = step("child", root)
+    root = node("root")
+    child = node("child", root)
     submitted = flows.start(root, child)
     held = flows.take()["root"]
-    new = step("new", root)
+    new = node("new", root)
     (call,) = flow_calls.add_tasks(submitted.id, [new], [(child.id, after(new))], added_by=held.key)
 
     def check(_: Any) -> None:
@@ -104,10 +104,10 @@ def add_dependent_task(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def flow_cancel(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """The repetition finds the flow cancelled, and still reports its running step."""
+    """The repetition finds the flow cancelled, and still reports its running node."""
     flows = FlowClient(shard)
-    first = step("first")
-    submitted = flows.start(first, step("second", first))
+    first = node("first")
+    submitted = flows.start(first, node("second", first))
     held = flows.take()["first"]
 
     def check(page: Any) -> None:
@@ -123,8 +123,8 @@ def flow_cancel(shard: ShardClient) -> tuple[Call[Any], Check]:
 def flow_retry(shard: ShardClient) -> tuple[Call[Any], Check]:
     """A page that was done is not done again."""
     flows = FlowClient(shard)
-    good, bad = step("good"), step("bad")
-    join = step("join", good, bad)
+    good, bad = node("good"), node("bad")
+    join = node("join", good, bad)
     submitted = flows.start(good, bad, join)
     held = flows.take()
     flows.finish(held["good"])
@@ -145,7 +145,7 @@ def flow_retry(shard: ShardClient) -> tuple[Call[Any], Check]:
 def flow_delete(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The repetition succeeds although the flow is already deleted."""
     flows = FlowClient(shard)
-    submitted = flows.start(step("a"))
+    submitted = flows.start(node("a"))
     flows.end("a")
 
     def check(page: Any) -> None:
@@ -159,7 +159,7 @@ def flow_delete(shard: ShardClient) -> tuple[Call[Any], Check]:
 def flow_get(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect, and the mailbox is registered once."""
     flows = FlowClient(shard)
-    submitted = flows.start(step("a"))
+    submitted = flows.start(node("a"))
 
     def check(view: Any) -> None:
         assert (view.total, view.left, view.state) == (1, 1, "running")
@@ -173,10 +173,10 @@ def flow_get(shard: ShardClient) -> tuple[Call[Any], Check]:
 def flow_get_graph_page(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
     flows = FlowClient(shard)
-    submitted = flows.start(step("a"))
+    submitted = flows.start(node("a"))
 
     def check(page: Any) -> None:
-        assert [(each.key, each.state) for each in page.steps] == [("a", "ready")]
+        assert [(each.key, each.state) for each in page.nodes] == [("a", "ready")]
 
     return get_graph_page(submitted.id, 0), check
 
@@ -184,7 +184,7 @@ def flow_get_graph_page(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def flow_list(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    submitted = FlowClient(shard).start(step("a"))
+    submitted = FlowClient(shard).start(node("a"))
 
     def check(listed: Any) -> None:
         assert [each.id for each in listed.flows] == [submitted.id]
@@ -207,11 +207,11 @@ def flow_add_staged_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
 def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
     """The call at index `before` of a paged add_tasks. The check runs the remaining calls."""
     flows = FlowClient(shard)
-    root = step("root")
-    join = step("join", root)
+    root = node("root")
+    join = node("join", root)
     submitted = flows.start(root, join)
-    steps = [step(f"n{n}") for n in range(120)]
-    calls = [*flow_calls.add_tasks(submitted.id, steps, [(join.id, after(each)) for each in steps])]
+    nodes = [node(f"n{n}") for n in range(120)]
+    calls = [*flow_calls.add_tasks(submitted.id, nodes, [(join.id, after(each)) for each in nodes])]
     for call in calls[:before]:
         shard.run(call)
 
@@ -230,9 +230,9 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
 
 @case
 def flow_callback(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """The last step ends, and the callback is released once."""
+    """The last node ends, and the callback is released once."""
     flows = FlowClient(shard)
-    submitted = flows.start(step("only"), step("cheer", callback_on="success"))
+    submitted = flows.start(node("only"), node("cheer", callback_on="success"))
     held = flows.take()["only"]
 
     def check(_: Any) -> None:
@@ -244,10 +244,10 @@ def flow_callback(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def flow_race(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """One step wins, and the other is cancelled once."""
-    quick, other = step("quick"), step("other", name="unknown")
+    """One node wins, and the other is cancelled once."""
+    quick, other = node("quick"), node("other", name="unknown")
     edges = [after(each, policy="ignore") for each in (quick, other)]
-    winner = step("winner", *edges, need=1, early=True, cancel_losers=True)
+    winner = node("winner", *edges, need=1, early=True, cancel_losers=True)
     flows = FlowClient(shard)
     submitted = flows.start(quick, other, winner)
     held = flows.take()["quick"]
@@ -266,7 +266,7 @@ def flow_race(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def flow_count_unfinished_page(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Counting changes nothing."""
-    submitted = FlowClient(shard).start(step("a"), step("b"))
+    submitted = FlowClient(shard).start(node("a"), node("b"))
 
     def check(page: Any) -> None:
         assert (page.unfinished, page.after) == (2, "")

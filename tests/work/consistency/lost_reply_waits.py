@@ -16,7 +16,7 @@ from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
 from coordq.work.tasks.output import calls as output
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import (
     suspend,
     suspend_outcome,
@@ -143,7 +143,7 @@ def send_signal(shard: ShardClient) -> tuple[Call[Any], Check]:
 def flow_cleanup(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The flow is gone; the next one is not deleted instead."""
     flows = FlowClient(shard)
-    first, second = flows.start(step("a")), flows.start(step("b"))
+    first, second = flows.start(node("a")), flows.start(node("b"))
     flows.end("a", "b")
     shard.execute("ZADD", shard.key("flows:ended"), 1, first.id)
 
@@ -158,7 +158,7 @@ def flow_cleanup(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def flow_stuck(shard: ShardClient) -> tuple[Call[Any], Check]:
     """One event is written."""
-    made = FlowClient(shard).start(step("a"))
+    made = FlowClient(shard).start(node("a"))
     moved = int(shard.execute("ZSCORE", shard.key("flows:open"), made.id))
 
     def check(told: Any) -> None:

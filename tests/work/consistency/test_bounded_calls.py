@@ -17,7 +17,7 @@ from coordq.work.tasks.calls.enqueue import enqueue_many
 from coordq.work.tasks.calls.heartbeat import release, release_worker_claims
 from coordq.work.tasks.queues.calls import purge_queue
 from coordq.work.tasks.task_builder import split_into_batches
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
 
@@ -86,7 +86,7 @@ def test_an_audit_reads_shared_indexes_once_for_all_queues(shard: ShardClient) -
 def test_a_large_flow_with_a_lost_record_fails(shard: ShardClient, flows: FlowClient) -> None:
     """It is counted in pages, and the lost task counts as it does in a small flow."""
     shard.audit_at_end = False
-    first = step("first")
+    first = node("first")
     flow = flows.start(first, *(replace(first, id=new_id()) for _ in range(260)))
     shard.execute("DEL", shard.key(f"t:{first.id}"))
 
@@ -156,9 +156,9 @@ def test_a_claim_checks_only_some_tenants_and_limits(
 
 def test_conditions_share_the_budget_of_a_call(flows: FlowClient) -> None:
     """Costly ones take a call each, and equal ones are evaluated once."""
-    first = step("first")
-    distinct = [step(f"d{n}", after(first, when=f"a == b or c == {n}")) for n in range(3)]
-    equal = [step(f"e{n}", after(first, when="a == b or c == 2")) for n in range(3)]
+    first = node("first")
+    distinct = [node(f"d{n}", after(first, when=f"a == b or c == {n}")) for n in range(3)]
+    equal = [node(f"e{n}", after(first, when="a == b or c == 2")) for n in range(3)]
     flows.start(first, *distinct, *equal)
 
     flows.end("first", result={"a": [1] * 6000, "b": [1] * 6000})
@@ -170,8 +170,8 @@ def test_conditions_share_the_budget_of_a_call(flows: FlowClient) -> None:
 def test_a_flow_does_not_end_before_its_failure_is_decided(
     shard: ShardClient, flows: FlowClient
 ) -> None:
-    """The last step fails, and its edges, none of which handles that, take several calls."""
-    last = step("last")
+    """The last node fails, and its edges, none of which handles that, take several calls."""
+    last = node("last")
     flow = flows.start(last)
     others = [after(last, policy="skip")]
     for _ in range(60):
@@ -183,12 +183,12 @@ def test_a_flow_does_not_end_before_its_failure_is_decided(
     assert flows.outcome(flow) == "failed"
 
 
-def test_a_retry_removes_the_edges_of_a_step_in_pages(
+def test_a_retry_removes_the_edges_of_a_node_in_pages(
     shard: ShardClient, flows: FlowClient
 ) -> None:
     """Those to tasks outside the flow go, and the others stay."""
-    first = step("first")
-    flow = flows.start(first, *(step(f"n{n}", first) for n in range(250)))
+    first = node("first")
+    flow = flows.start(first, *(node(f"n{n}", first) for n in range(250)))
     shard.run(flow_calls.add_dependent_task(task_request(), [after(first)]))
     flows.end("first", how="failed")
     flows.settle()
@@ -204,14 +204,14 @@ def test_a_retry_removes_the_edges_of_a_step_in_pages(
     assert len(flows.take()) == 250
 
 
-def test_many_steps_after_one_that_has_succeeded_are_released_in_pages(
+def test_many_nodes_after_one_that_has_succeeded_are_released_in_pages(
     shard: ShardClient, flows: FlowClient
 ) -> None:
     """Its earlier edges are not fired again."""
-    first, other = step("first"), step("other")
-    flow = flows.start(first, other, step("join", first, other))
+    first, other = node("first"), node("other")
+    flow = flows.start(first, other, node("join", first, other))
     flows.finish(flows.take()["first"])
-    added = [step(f"n{n}", first) for n in range(120)]
+    added = [node(f"n{n}", first) for n in range(120)]
 
     flows.add_tasks(flow, *added)
 

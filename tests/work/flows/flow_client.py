@@ -1,4 +1,4 @@
-"""Helpers that build flow plans, and run their steps by direct calls without a worker."""
+"""Helpers that build flow plans, and run their nodes by direct calls without a worker."""
 
 from __future__ import annotations
 
@@ -11,27 +11,29 @@ from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.work.flows import calls
 from coordq.work.flows.condition_parser import parse
-from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import read_task
 from coordq.work.tasks.options import DEFAULTS, make_template
 from tests.work.shard_client import ShardClient, error_body
 
-STEP_TASK_NAMES = ("job", "coordq.approval", "coordq.signal", "coordq.timer")
+NODE_TASK_NAMES = ("job", "coordq.approval", "coordq.signal", "coordq.timer")
 
 
 def after(
-    parent: PlannedStep, on: str = "success", policy: str = "fail", when: str | None = None
+    parent: CompiledNode, on: str = "success", policy: str = "fail", when: str | None = None
 ) -> Edge:
     """An edge from `parent`."""
     return Edge(parent.id, on, policy, parse(when) if when else None)
 
 
-def step(key: str, *parents: PlannedStep | Edge, name: str = "job", **options: Any) -> PlannedStep:
-    """A step with this key. A parent is an edge, or a step that must succeed."""
-    fields = {name: options.pop(name) for name in tuple(options) if name in PlannedStep.__slots__}
-    planned = PlannedStep(
+def node(
+    key: str, *parents: CompiledNode | Edge, name: str = "job", **options: Any
+) -> CompiledNode:
+    """A node with this key. A parent is an edge, or a node that must succeed."""
+    fields = {name: options.pop(name) for name in tuple(options) if name in CompiledNode.__slots__}
+    planned = CompiledNode(
         id=new_id(),
         key=key,
         template=make_template(name, DEFAULTS.merge(**options)),
@@ -41,9 +43,9 @@ def step(key: str, *parents: PlannedStep | Edge, name: str = "job", **options: A
     return replace(planned, **fields)
 
 
-def plan(*steps: PlannedStep, name: str = "test", ttl_s: int = 60, **about: Any) -> FlowPlan:
-    """The plan of a flow with these steps, parents first."""
-    return FlowPlan(new_id(), name, steps, about, ttl_s)
+def plan(*nodes: CompiledNode, name: str = "test", ttl_s: int = 60, **about: Any) -> CompiledFlow:
+    """The plan of a flow with these nodes, parents first."""
+    return CompiledFlow(new_id(), name, nodes, about, ttl_s)
 
 
 class FlowClient:
@@ -52,14 +54,14 @@ class FlowClient:
     def __init__(self, shard: ShardClient) -> None:
         self.shard = shard
 
-    def stage(self, flow: FlowPlan) -> None:
+    def stage(self, flow: CompiledFlow) -> None:
         """Stage a flow without starting it."""
         for call in calls.stage_pages(flow):
             self.shard.run(call)
 
-    def start(self, *steps: PlannedStep, mailbox: str = "", **options: Any) -> FlowPlan:
+    def start(self, *nodes: CompiledNode, mailbox: str = "", **options: Any) -> CompiledFlow:
         """Stage a flow and start it."""
-        flow = plan(*steps, **options)
+        flow = plan(*nodes, **options)
         self.stage(flow)
         self.shard.run(calls.start(flow, mailbox=mailbox))
         return flow
@@ -68,12 +70,12 @@ class FlowClient:
         """Run any call."""
         return self.shard.run(call)
 
-    def states(self, *steps: PlannedStep) -> list[str]:
-        """The state of each step; see `state`."""
-        return [self.state(each) for each in steps]
+    def states(self, *nodes: CompiledNode) -> list[str]:
+        """The state of each node; see `state`."""
+        return [self.state(each) for each in nodes]
 
-    def state(self, planned: PlannedStep) -> str:
-        """The state of a step, or `skipped` or `unmet` if its parents kept it from running."""
+    def state(self, planned: CompiledNode) -> str:
+        """The state of a node, or `skipped` or `unmet` if its parents kept it from running."""
         record = self.shard.execute("GET", self.shard.key(f"t:{planned.id}"))
         task = read_task(planned.id, record)
         return {"skipped": "skipped", "parent-failed": "unmet"}.get(
@@ -86,13 +88,13 @@ class FlowClient:
             pass
 
     def take(self) -> dict[str, Claim]:
-        """Claim all ready steps, and return the claims by key."""
+        """Claim all ready nodes, and return the claims by key."""
         self.settle()
-        claimed = self.shard.claim(1000, served=STEP_TASK_NAMES).claims
+        claimed = self.shard.claim(1000, served=NODE_TASK_NAMES).claims
         return {json.loads(each.args)["key"]: each for each in claimed}
 
     def end(self, *keys: str, how: str = "succeeded", result: Any = None) -> None:
-        """Claim and finish the ready steps, which must be exactly `keys`."""
+        """Claim and finish the ready nodes, which must be exactly `keys`."""
         claims = self.take()
         assert sorted(claims) == sorted(keys)
         for key in keys:
@@ -103,44 +105,44 @@ class FlowClient:
         body = json.dumps(result).encode() if how == "succeeded" else error_body()
         assert self.shard.finish_one(claim, how, body) == "ok"
 
-    def fields(self, flow: FlowPlan) -> dict[str, str]:
+    def fields(self, flow: CompiledFlow) -> dict[str, str]:
         """The fields of the flow's hash."""
         flat = self.shard.execute("HGETALL", self.shard.key(f"flow:{flow.id}"))
         return {flat[at].decode(): flat[at + 1].decode() for at in range(0, len(flat), 2)}
 
-    def outcome(self, flow: FlowPlan) -> str:
+    def outcome(self, flow: CompiledFlow) -> str:
         """The state of the flow."""
         return self.fields(flow)["state"]
 
     def add_tasks(
         self,
-        flow: FlowPlan,
-        *steps: PlannedStep,
-        links: Sequence[tuple[PlannedStep, Edge]] = (),
+        flow: CompiledFlow,
+        *nodes: CompiledNode,
+        links: Sequence[tuple[CompiledNode, Edge]] = (),
         **options: Any,
     ) -> None:
-        """Add steps and edges to a running flow."""
+        """Add nodes and edges to a running flow."""
         for call in calls.add_tasks(
-            flow.id, steps, [(child.id, edge) for child, edge in links], **options
+            flow.id, nodes, [(child.id, edge) for child, edge in links], **options
         ):
             self.shard.run(call)
 
-    def cancel(self, flow: FlowPlan, limit: int = 500) -> calls.PageResult:
+    def cancel(self, flow: CompiledFlow, limit: int = 500) -> calls.PageResult:
         """Cancel a whole flow."""
         page: calls.PageResult = self.shard.run(calls.cancel(flow.id, limit=limit))
         while page.more:
             page = self.shard.run(calls.cancel(flow.id, offset=page.offset, limit=limit))
         return page
 
-    def retry(self, flow: FlowPlan, limit: int = 500) -> calls.PageResult:
-        """Retry the steps that did not succeed."""
+    def retry(self, flow: CompiledFlow, limit: int = 500) -> calls.PageResult:
+        """Retry the nodes that did not succeed."""
         call = calls.retry(flow.id, retry_id=new_id(), limit=limit)
         page: calls.PageResult = self.shard.run(call)
         while page.more:
             page = self.shard.run(call)
         return page
 
-    def delete(self, flow: FlowPlan, limit: int = 500) -> None:
+    def delete(self, flow: CompiledFlow, limit: int = 500) -> None:
         """Delete a flow."""
         while self.shard.run(calls.delete(flow.id, limit=limit)).more:
             pass

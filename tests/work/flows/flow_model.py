@@ -1,7 +1,7 @@
 """A model of flows in Python, which the Lua scripts are compared with.
 
-Given the outcome that each step would have if it ran, the model computes the final state of every
-step. The order of execution does not matter: only its parents decide whether a step runs.
+Given the outcome that each node would have if it ran, the model computes the final state of every
+node. The order of execution does not matter: only its parents decide whether a node runs.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from coordq.work.flows.condition_eval import evaluate
-from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 
 UNMET: Final = "unmet"
 SKIPPED: Final = "skipped"
@@ -35,9 +35,9 @@ def effect(edge: Edge, ended: str, result: Any) -> str:
     return "met" if met else "neutral"
 
 
-def verdict(step: PlannedStep, effects: list[str]) -> str:
-    """Whether a step runs, is unmet or is skipped, given the effects of its edges."""
-    needed = max(step.need, 1)
+def verdict(node: CompiledNode, effects: list[str]) -> str:
+    """Whether a node runs, is unmet or is skipped, given the effects of its edges."""
+    needed = max(node.need, 1)
     met = effects.count("met")
     if "lost" in effects or (met < needed and "ignored" in effects):
         return UNMET
@@ -47,33 +47,33 @@ def verdict(step: PlannedStep, effects: list[str]) -> str:
 
 
 class FlowModel:
-    """A flow, and the outcomes that its steps would have if they ran."""
+    """A flow, and the outcomes that its nodes would have if they ran."""
 
-    def __init__(self, plan: FlowPlan, ends: Mapping[str, tuple[str, Any]]) -> None:
-        self.steps = plan.steps
-        self.by_id = {step.id: step for step in plan.steps}
+    def __init__(self, plan: CompiledFlow, ends: Mapping[str, tuple[str, Any]]) -> None:
+        self.nodes = plan.nodes
+        self.by_id = {node.id: node for node in plan.nodes}
         self.ends = ends
-        self.primary_of = {step.fallback: step for step in plan.steps if step.fallback}
+        self.primary_of = {node.fallback: node for node in plan.nodes if node.fallback}
         self.states: dict[str, str] = {}
-        for step in plan.steps:
-            self._end(step)
+        for node in plan.nodes:
+            self._end(node)
 
-    def _end(self, step: PlannedStep) -> None:
-        if step.is_fallback:
-            first = self.states[self.primary_of[step.id].id]
+    def _end(self, node: CompiledNode) -> None:
+        if node.is_fallback:
+            first = self.states[self.primary_of[node.id].id]
             runs = "runs" if first == "failed" else "cancelled" if first == "cancelled" else SKIPPED
-        elif not step.parents:
+        elif not node.parents:
             runs = "runs"
         else:
-            runs = verdict(step, [self.effect(edge) for edge in step.parents])
-        self.states[step.id] = self.ends[step.id][0] if runs == "runs" else runs
+            runs = verdict(node, [self.effect(edge) for edge in node.parents])
+        self.states[node.id] = self.ends[node.id][0] if runs == "runs" else runs
 
-    def final(self, step_id: str) -> str:
-        """The id of the step whose outcome counts: this step, or the fallback that replaced it."""
-        step = self.by_id[step_id]
-        while self.states[step.id] == "failed" and step.fallback is not None:
-            step = self.by_id[step.fallback]
-        return step.id
+    def final(self, node_id: str) -> str:
+        """The id of the node whose outcome counts: this node, or the fallback that replaced it."""
+        node = self.by_id[node_id]
+        while self.states[node.id] == "failed" and node.fallback is not None:
+            node = self.by_id[node.fallback]
+        return node.id
 
     def effect(self, edge: Edge) -> str:
         """The effect of an edge on its child."""
@@ -82,18 +82,18 @@ class FlowModel:
 
     def outcome(self) -> str:
         """The final state of the flow."""
-        return "failed" if any(self._unhandled(step) for step in self.steps) else "succeeded"
+        return "failed" if any(self._unhandled(node) for node in self.nodes) else "succeeded"
 
-    def _unhandled(self, step: PlannedStep) -> bool:
-        state = self.states[step.id]
-        if state == SKIPPED and "ignored" in [self.effect(edge) for edge in step.parents]:
+    def _unhandled(self, node: CompiledNode) -> bool:
+        state = self.states[node.id]
+        if state == SKIPPED and "ignored" in [self.effect(edge) for edge in node.parents]:
             return True
-        if state not in {*FAILURES, "cancelled"} or self.final(step.id) != step.id:
+        if state not in {*FAILURES, "cancelled"} or self.final(node.id) != node.id:
             return False
-        edges = (edge for child in self.steps for edge in child.parents)
-        own = [edge for edge in edges if self.final(edge.parent) == step.id]
+        edges = (edge for child in self.nodes for edge in child.parents)
+        own = [edge for edge in edges if self.final(edge.parent) == node.id]
         if state == "cancelled":
-            ran = not step.is_fallback or self.states[self.primary_of[step.id].id] == "failed"
+            ran = not node.is_fallback or self.states[self.primary_of[node.id].id] == "failed"
             return ran and all(
                 edge.on == "failure" or (edge.on, edge.policy) == ("always", "ignore")
                 for edge in own

@@ -12,7 +12,7 @@ from coordq.work.flows import calls
 from coordq.work.flows.model import Edge
 from coordq.work.flows.status.calls import get_graph_page
 from tests.raising import raises_code
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -24,11 +24,11 @@ def flows(shard: ShardClient) -> FlowClient:
 
 def test_existing_tasks_wait_for_added_ones(flows: FlowClient) -> None:
     """As the children of a dynamic map do."""
-    root = step("root")
-    join = step("join", root)
+    root = node("root")
+    join = node("join", root)
     submitted = flows.start(root, join)
     claimed = flows.take()["root"]
-    new = [step(f"n{n}") for n in range(3)]
+    new = [node(f"n{n}") for n in range(3)]
 
     for _ in range(2):
         flows.add_tasks(
@@ -45,12 +45,12 @@ def test_existing_tasks_wait_for_added_ones(flows: FlowClient) -> None:
 
 def test_added_tasks_have_old_and_new_parents(flows: FlowClient) -> None:
     """A parent that has ended counts at once."""
-    over, open_ = step("over"), step("open")
+    over, open_ = node("over"), node("open")
     submitted = flows.start(over, open_)
     claimed = flows.take()
     flows.finish(claimed["over"])
-    first = step("first", over)
-    second = step("second", first, open_)
+    first = node("first", over)
+    second = node("second", first, open_)
 
     flows.add_tasks(submitted, first, second)
 
@@ -64,8 +64,8 @@ def test_added_tasks_have_old_and_new_parents(flows: FlowClient) -> None:
 
 def test_an_added_edge_can_have_a_condition(flows: FlowClient) -> None:
     """Also for a task that already waits."""
-    root, other = step("root"), step("other")
-    child = step("child", root)
+    root, other = node("root"), node("other")
+    child = node("child", root)
     submitted = flows.start(root, other, child)
 
     flows.add_tasks(submitted, links=[(child, after(other, when="score > 1"))])
@@ -83,8 +83,8 @@ def test_an_added_edge_can_have_a_condition(flows: FlowClient) -> None:
 
 def test_a_repeated_edge_counts_once(flows: FlowClient) -> None:
     """After a lost reply, or a second run."""
-    one, two = step("one"), step("two")
-    child = step("child", one)
+    one, two = node("one"), node("two")
+    child = node("child", one)
     submitted = flows.start(one, two, child)
     for _ in range(3):
         flows.add_tasks(submitted, links=[(child, after(two))])
@@ -97,10 +97,10 @@ def test_a_repeated_edge_counts_once(flows: FlowClient) -> None:
 
 def test_a_cycle_is_refused_with_its_path(flows: FlowClient) -> None:
     """Each task on the path waits for the next one."""
-    root = step("root")
-    first = step("first", root)
-    second = step("second", first)
-    third = step("third", second)
+    root = node("root")
+    first = node("first", root)
+    second = node("second", first)
+    third = node("third", second)
     submitted = flows.start(root, first, second, third)
     before = flows.shard.dump()
 
@@ -113,11 +113,11 @@ def test_a_cycle_is_refused_with_its_path(flows: FlowClient) -> None:
 
 def test_a_cycle_through_new_tasks_is_refused(flows: FlowClient) -> None:
     """The new tasks are not created."""
-    root = step("root")
-    first = step("first", root)
-    second = step("second", first)
+    root = node("root")
+    first = node("first", root)
+    second = node("second", first)
     submitted = flows.start(root, first, second)
-    new = step("new", second)
+    new = node("new", second)
     before = flows.shard.dump()
 
     with raises_code("dependency-cycle"):
@@ -130,26 +130,26 @@ def test_a_cycle_through_new_tasks_is_refused(flows: FlowClient) -> None:
 
 def test_invalid_additions_are_refused(flows: FlowClient) -> None:
     """They change nothing."""
-    root = step("root")
+    root = node("root")
     submitted = flows.start(root)
     claimed = flows.take()["root"]
     before = flows.shard.dump()
 
     with pytest.raises(TaskNotFound):
-        flows.add_tasks(submitted, step("new", Edge(new_id())))
+        flows.add_tasks(submitted, node("new", Edge(new_id())))
     with pytest.raises(TaskNotFound):
-        flows.add_tasks(submitted, links=[(step("nobody"), after(root))])
+        flows.add_tasks(submitted, links=[(node("nobody"), after(root))])
     with pytest.raises(Conflict):
-        flows.add_tasks(submitted, step("new"), links=[(root, after(root))])
+        flows.add_tasks(submitted, node("new"), links=[(root, after(root))])
     with pytest.raises(StaleClaim):
-        flows.add_tasks(submitted, step("new"), added_by=f"{root.id}|1")
+        flows.add_tasks(submitted, node("new"), added_by=f"{root.id}|1")
     with pytest.raises(FlowNotFound):
-        flows.add_tasks(plan(root), step("new"))
+        flows.add_tasks(plan(root), node("new"))
     assert flows.shard.dump() == before
 
     flows.finish(claimed)
     with raises_code("flow-ended"):
-        flows.add_tasks(submitted, step("new"))
+        flows.add_tasks(submitted, node("new"))
 
 
 def test_a_task_without_a_flow_waits_for_others(shard: ShardClient) -> None:
@@ -201,22 +201,22 @@ def test_a_missing_parent_is_refused(shard: ShardClient) -> None:
 
 def test_added_tasks_are_in_the_graph(flows: FlowClient) -> None:
     """With their edges."""
-    root = step("root")
+    root = node("root")
     submitted = flows.start(root)
-    flows.add_tasks(submitted, step("new", after(root, when="ok")))
+    flows.add_tasks(submitted, node("new", after(root, when="ok")))
 
     pages = [flows.run(get_graph_page(submitted.id, page)) for page in range(2)]
 
-    assert [each.key for page in pages for each in page.steps] == ["root", "new"]
+    assert [each.key for page in pages for each in page.nodes] == ["root", "new"]
     assert pages[1].edges[0].condition == "ok"
 
 
 def test_an_added_fallback_waits_for_the_failure(flows: FlowClient) -> None:
     """It does not start as a task without parents."""
-    holds = step("holds")
+    holds = node("holds")
     submitted = flows.start(holds)
-    spare = step("spare", is_fallback=True)
-    first = replace(step("first"), fallback=spare.id)
+    spare = node("spare", is_fallback=True)
+    first = replace(node("first"), fallback=spare.id)
 
     flows.add_tasks(submitted, first, spare)
 
@@ -227,13 +227,13 @@ def test_an_added_fallback_waits_for_the_failure(flows: FlowClient) -> None:
 
 
 def test_an_edge_that_is_added_while_a_fallback_releases_counts_once(flows: FlowClient) -> None:
-    """Otherwise a step would start before its other parent has ended."""
-    spare, slow = step("spare", is_fallback=True), step("slow")
-    first = replace(step("first"), fallback=spare.id)
-    submitted = flows.start(first, spare, slow, *(step(f"c{n}", first) for n in range(60)))
+    """Otherwise a node would start before its other parent has ended."""
+    spare, slow = node("spare", is_fallback=True), node("slow")
+    first = replace(node("first"), fallback=spare.id)
+    submitted = flows.start(first, spare, slow, *(node(f"c{n}", first) for n in range(60)))
     flows.finish(flows.take()["first"], "failed")
     flows.end("spare")
-    join = step("join", first, slow)
+    join = node("join", first, slow)
 
     flows.add_tasks(submitted, join)
     flows.settle()
@@ -243,17 +243,17 @@ def test_an_edge_that_is_added_while_a_fallback_releases_counts_once(flows: Flow
 
 @pytest.mark.parametrize("amount", [1, 60])
 @pytest.mark.parametrize("how", ["succeeded", "failed"])
-def test_steps_added_after_a_requeued_step_wait_for_its_next_end(
+def test_nodes_added_after_a_requeued_node_wait_for_its_next_end(
     flows: FlowClient, how: str, amount: int
 ) -> None:
     """Those that were told of its first end are not told again."""
-    parent, slow = step("parent"), step("slow")
-    old = step("old", after(parent, policy="continue"), slow)
+    parent, slow = node("parent"), node("slow")
+    old = node("old", after(parent, policy="continue"), slow)
     submitted = flows.start(parent, slow, old)
     held = flows.take()
     flows.finish(held["parent"], "failed")
     flows.shard.requeue(parent.id)
-    added = [step(f"n{n}", parent) for n in range(amount + 1)]
+    added = [node(f"n{n}", parent) for n in range(amount + 1)]
 
     flows.add_tasks(submitted, *added[1:])
     flows.add_tasks(submitted, added[0])

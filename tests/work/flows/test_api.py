@@ -18,36 +18,36 @@ from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task,
 
 
 def chain(*names: str) -> Flow:
-    """Returns a flow of sequential steps with these keys."""
+    """Returns a flow of sequential nodes with these keys."""
     flow = Flow("chain")
     flow.chain(*(("job", None, {"key": name}) for name in names))
     return flow
 
 
 def states(client: Client, flow_id: str) -> dict[str, str]:
-    """Returns the state of each step, by key."""
-    return {step.key: step.state for step in client.flows.get(flow_id).steps}
+    """Returns the state of each node, by key."""
+    return {node.key: node.state for node in client.flows.get(flow_id).nodes}
 
 
 def test_a_handle_shows_a_flow_from_start_to_end(client: Client) -> None:
-    """One handle gives the summary, the steps and the results."""
+    """One handle gives the summary, the nodes and the results."""
     handle = client.flows.run(chain("a", "b"))
     assert states(client, handle.id) == {"a": "ready", "b": "waiting"}
 
     succeed(client, claim_task(client), "first")
     half = handle.summary()
-    assert (half.left, half.succeeded, half.fraction, half.steps) == (1, 1, 0.5, ())
+    assert (half.left, half.succeeded, half.fraction, half.nodes) == (1, 1, 0.5, ())
     succeed(client, claim_task(client), "second")
 
     assert handle.result(timeout=60) == {"b": "second"}
     done = handle.get()
     assert (done.state, done.left, done.total) == ("succeeded", 0, 2)
-    assert done.to_json()["steps"][1]["key"] == "b"
+    assert done.to_json()["nodes"][1]["key"] == "b"
 
 
 def test_a_plan_that_is_run_twice_is_one_flow(client: Client) -> None:
     """A producer that got no reply can submit again safely."""
-    plan = chain("a").plan()
+    plan = chain("a").compile()
 
     first, second = client.flows.run(plan), client.flows.run(plan)
 
@@ -56,14 +56,14 @@ def test_a_plan_that_is_run_twice_is_one_flow(client: Client) -> None:
 
 
 def test_a_flow_larger_than_a_page_is_submitted_and_read(client: Client) -> None:
-    """One call writes or reads at most 100 steps."""
+    """One call writes or reads at most 100 nodes."""
     flow = Flow("large")
     flow.map("job", ({"n": n} for n in range(203)), key="part").reduce("job", into="parts")
 
     view = client.flows.run(flow).get()
 
-    assert [step.key for step in view.steps[:2]] == ["part.0", "part.1"]
-    assert (len(view.steps), len(view.edges), view.total) == (204, 203, 204)
+    assert [node.key for node in view.nodes[:2]] == ["part.0", "part.1"]
+    assert (len(view.nodes), len(view.edges), view.total) == (204, 203, 204)
     assert client.engine.run(get_graph_page(view.id, 0)).pages == 3
 
 
@@ -91,8 +91,8 @@ def test_a_wait_times_out(client: Client) -> None:
         handle.result(timeout=0.01)
 
 
-def test_a_failed_flow_reports_its_failed_steps(client: Client) -> None:
-    """The error lists the failed steps by key, but not the steps that never ran."""
+def test_a_failed_flow_reports_its_failed_nodes(client: Client) -> None:
+    """The error lists the failed nodes by key, but not the nodes that never ran."""
     handle = client.flows.run(chain("a", "b"))
     fail(client, claim_task(client), "no such host")
 
@@ -104,8 +104,8 @@ def test_a_failed_flow_reports_its_failed_steps(client: Client) -> None:
     assert states(client, handle.id) == {"a": "failed", "b": "cancelled"}
 
 
-def test_a_failed_step_has_the_result_of_its_fallback(client: Client) -> None:
-    """The result is under the key of the original step."""
+def test_a_failed_node_has_the_result_of_its_fallback(client: Client) -> None:
+    """The result is under the key of the original node."""
     flow = Flow("robust")
     flow.task("job", key="a", fallback="other")
     handle = client.flows.run(flow)
@@ -116,8 +116,8 @@ def test_a_failed_step_has_the_result_of_its_fallback(client: Client) -> None:
     assert handle.get().failures() == ()
 
 
-def test_a_flow_returns_the_result_of_a_step(client: Client) -> None:
-    """With `returns`, the result is that step's alone, even when other steps follow it."""
+def test_a_flow_returns_the_result_of_a_node(client: Client) -> None:
+    """With `returns`, the result is that node's alone, even when other nodes follow it."""
     flow = Flow("sum")
     part = flow.task("job", key="part")
     flow.returns(flow.task("job", {"part": part}, key="total", fallback="other"))
@@ -135,7 +135,7 @@ def test_a_flow_returns_the_result_of_a_step(client: Client) -> None:
     assert handle.summary().result is None
 
 
-def test_a_flow_returns_none_when_its_step_was_skipped(client: Client) -> None:
+def test_a_flow_returns_none_when_its_node_was_skipped(client: Client) -> None:
     """The flow still succeeds."""
     flow = Flow("maybe")
     first = flow.task("job", key="first")
@@ -148,7 +148,7 @@ def test_a_flow_returns_none_when_its_step_was_skipped(client: Client) -> None:
 
 
 def test_a_failed_flow_has_no_result(client: Client) -> None:
-    """It has none even when the step that it returns has succeeded."""
+    """It has none even when the node that it returns has succeeded."""
     flow = Flow("half")
     flow.returns(flow.task("job", key="a"))
     flow.task("other", key="b")
@@ -190,8 +190,8 @@ def test_a_cancelled_flow_starts_nothing_new(client: Client) -> None:
         handle.cancel()
 
 
-def test_retry_runs_the_failed_steps_again(client: Client) -> None:
-    """Succeeded steps keep their results, and a succeeded flow cannot be retried."""
+def test_retry_runs_the_failed_nodes_again(client: Client) -> None:
+    """Succeeded nodes keep their results, and a succeeded flow cannot be retried."""
     handle = client.flows.run(chain("a", "b", "c"))
     succeed(client, claim_task(client), 1)
     fail(client, claim_task(client))
@@ -220,8 +220,8 @@ def test_a_notification_from_before_a_retry_is_ignored(client: Client) -> None:
     assert handle.result(timeout=60) == {"a": 1}
 
 
-def test_a_client_adds_steps_to_a_running_flow(client: Client) -> None:
-    """New steps depend on existing steps by key, and keys are unique."""
+def test_a_client_adds_nodes_to_a_running_flow(client: Client) -> None:
+    """New nodes depend on existing nodes by key, and keys are unique."""
     handle = client.flows.run(chain("a"))
     more = chain("b", "c")
 
@@ -257,7 +257,7 @@ def test_a_finished_flow_can_be_deleted(client: Client) -> None:
         client.tasks.get(held.id)
 
 
-def test_the_error_of_a_flow_has_the_errors_of_its_steps(client: Client) -> None:
+def test_the_error_of_a_flow_has_the_errors_of_its_nodes(client: Client) -> None:
     """They are given by key."""
     flow = Flow("failing")
     flow.task("print")

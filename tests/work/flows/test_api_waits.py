@@ -1,4 +1,4 @@
-"""Flow steps that wait for an approval, a signal or a timer; and invalid calls on flows."""
+"""Flow nodes that wait for an approval, a signal or a timer; and invalid calls on flows."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from coordq.errors import (
     ReadOnly,
     TaskNotFound,
 )
-from coordq.work.flows.api import to_plan
+from coordq.work.flows.api import to_compiled
 from tests.work.manual_worker import claim_task, succeed
 
 
 def chain(*names: str) -> Flow:
-    """Returns a flow of sequential steps with these keys."""
+    """Returns a flow of sequential nodes with these keys."""
     flow = Flow("chain")
     flow.chain(*(("job", None, {"key": name}) for name in names))
     return flow
@@ -34,7 +34,7 @@ def test_an_approval_is_answered_once(client: Client) -> None:
     flow = Flow("ask")
     flow.approval("ship")
     handle = client.flows.run(flow)
-    asked = handle.get().step("ship")
+    asked = handle.get().node("ship")
 
     client.tasks.approve(asked.id, by="ada", note="fine", value=[1])
 
@@ -44,7 +44,7 @@ def test_an_approval_is_answered_once(client: Client) -> None:
         client.tasks.reject(asked.id)
 
 
-def test_a_step_is_answered_by_its_key(url: str) -> None:
+def test_a_node_is_answered_by_its_key(url: str) -> None:
     """Both clients accept a key, and the lookup reads beyond the first page."""
     flow = Flow("ask")
     flow.approval("ship")
@@ -61,11 +61,11 @@ def test_a_step_is_answered_by_its_key(url: str) -> None:
         asyncio.run(refuse(handle.id))
 
         view = handle.get()
-        assert client.tasks.get(view.step("ship").id).result == 7
-        assert view.step("bill").state == "failed"
+        assert client.tasks.get(view.node("ship").id).result == 7
+        assert view.node("bill").state == "failed"
         with pytest.raises(TaskNotFound, match=r"has no task 'shop'; did you mean 'ship'\? `"):
             client.tasks.approve(handle.id, "shop")
-        with pytest.raises(Conflict, match=view.step("part.100").id):
+        with pytest.raises(Conflict, match=view.node("part.100").id):
             client.tasks.approve(handle.id, "part.100")
         with pytest.raises(FlowNotFound):
             client.tasks.approve(coordq.new_id(), "ship")
@@ -73,19 +73,19 @@ def test_a_step_is_answered_by_its_key(url: str) -> None:
             client.tasks.approve(handle.id)
 
 
-def test_a_rejection_fails_the_step(client: Client) -> None:
+def test_a_rejection_fails_the_node(client: Client) -> None:
     """The flow treats it like any other failure."""
     flow = Flow("ask")
     flow.approval("ship")
     handle = client.flows.run(flow)
 
-    client.tasks.reject(handle.get().step("ship").id, by="bob", note="too early")
+    client.tasks.reject(handle.get().node("ship").id, by="bob", note="too early")
 
     with pytest.raises(FlowFailed, match="too early"):
         handle.result(timeout=60)
 
 
-def test_a_signal_wakes_waiting_steps_on_every_shard(sharded_url: str) -> None:
+def test_a_signal_wakes_waiting_nodes_on_every_shard(sharded_url: str) -> None:
     """The sender need not know the shard of a flow."""
     with coordq.connect(sharded_url) as client:
         handles = []
@@ -117,7 +117,7 @@ def test_why_names_the_dependencies_or_the_approval(client: Client) -> None:
     parts = flow.map("job", [{"n": 1}, {"n": 2}], key="part")
     flow.approval("ship", after=flow.join("job", parts, key="sum"))
     handle = client.flows.run(flow)
-    ids = {step.key: step.id for step in handle.get().steps}
+    ids = {node.key: node.id for node in handle.get().nodes}
     held = claim_task(client)
 
     explanation = client.tasks.why(ids["sum"])
@@ -162,7 +162,7 @@ def test_a_read_only_fleet_refuses_flows(client: Client) -> None:
 
 def test_flows_are_spread_over_the_shards() -> None:
     """Round-robin placement keeps one shard from getting all flows."""
-    shards = {to_plan(chain("a"), 3).shard for _ in range(6)}
+    shards = {to_compiled(chain("a"), 3).shard for _ in range(6)}
 
     assert shards == {0, 1, 2}
 

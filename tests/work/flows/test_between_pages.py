@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from coordq.work.flows import calls
-from coordq.work.flows.model import Edge, PlannedStep
+from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.status.calls import cleanup
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.audit.calls import repair_inconsistency
 from coordq.work.tasks.calls.maintenance import promote_due
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.flows.test_staging import add_calls, run_all, run_ready
 from tests.work.handlers.waits.wait_helpers import suspend, suspended_task, wait
 from tests.work.shard_client import ShardClient, task_request
@@ -22,18 +22,18 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def add_outside(flows: FlowClient, *parents: PlannedStep) -> str:
-    """Enqueues a task without a flow that runs after these steps, however they end."""
+def add_outside(flows: FlowClient, *parents: CompiledNode) -> str:
+    """Enqueues a task without a flow that runs after these nodes, however they end."""
     request = task_request("outside")
     flows.run(calls.add_dependent_task(request, [Edge(one.id, "always") for one in parents]))
     return request.id
 
 
-def test_staged_steps_are_no_orphans(flows: FlowClient) -> None:
+def test_staged_nodes_are_no_orphans(flows: FlowClient) -> None:
     """Also not for an audit that has read the edges before the last call, and acts after it."""
-    parent = step("parent")
+    parent = node("parent")
     submitted = flows.start(parent)
-    added = [step(f"n{n}", parent) for n in range(60)]
+    added = [node(f"n{n}", parent) for n in range(60)]
     *staging, last = add_calls(submitted, added)
     run_all(flows, staging)
 
@@ -46,12 +46,12 @@ def test_staged_steps_are_no_orphans(flows: FlowClient) -> None:
 
 
 @pytest.mark.parametrize("is_added", [True, False])
-def test_staged_edges_last_as_long_as_their_steps(flows: FlowClient, *, is_added: bool) -> None:
-    """If they expired first, no repetition could add the steps until a supervisor deleted them."""
-    parent = step("parent")
-    join = step("join", parent)
+def test_staged_edges_last_as_long_as_their_nodes(flows: FlowClient, *, is_added: bool) -> None:
+    """If they expired first, no repetition could add the nodes until a supervisor deleted them."""
+    parent = node("parent")
+    join = node("join", parent)
     submitted = flows.start(parent, join)
-    added = [step(f"n{n}", parent) for n in range(60)]
+    added = [node(f"n{n}", parent) for n in range(60)]
     *staging, last = add_calls(submitted, added, (join, after(added[0])))
     run_all(flows, staging)
     (key,) = (key for key in flows.shard.keys_of_shard() if "staged-edges" in key)
@@ -69,7 +69,7 @@ def test_staged_edges_last_as_long_as_their_steps(flows: FlowClient, *, is_added
 
 def test_a_wait_that_ends_during_a_long_search_closes_no_cycle(flows: FlowClient) -> None:
     """The two waits never exist at the same time."""
-    shard, first = flows.shard, step("first")
+    shard, first = flows.shard, node("first")
     flows.start(first)
     held = flows.take()["first"]
     middle = suspended_task(shard, wait("tasks", ids=(first.id,)), timeout_ms=60_000).id
@@ -93,13 +93,13 @@ def test_a_wait_that_ends_during_a_long_search_closes_no_cycle(flows: FlowClient
 
 
 @pytest.mark.parametrize("state", ["ready", "waiting"])
-def test_a_requeued_step_may_wait_for_a_step_that_came_after_it(
+def test_a_requeued_node_may_wait_for_a_node_that_came_after_it(
     flows: FlowClient, state: str
 ) -> None:
-    """That step was told of its first end, and does not wait for it any more."""
-    parent, slow = step("parent"), step("slow")
-    child = step("child", after(parent, "always"), *([slow] if state == "waiting" else []))
-    other = step("other", slow)
+    """That node was told of its first end, and does not wait for it any more."""
+    parent, slow = node("parent"), node("slow")
+    child = node("child", after(parent, "always"), *([slow] if state == "waiting" else []))
+    other = node("other", slow)
     flows.start(parent, slow, child, other)
     flows.finish(flows.take()["parent"], "failed")
     flows.shard.requeue(parent.id)
@@ -113,8 +113,8 @@ def test_a_requeued_step_may_wait_for_a_step_that_came_after_it(
 def test_a_retry_tells_only_those_tasks_outside_that_came_after_a_requeue(
     flows: FlowClient,
 ) -> None:
-    """An earlier one would count the step twice, and start before its other parent has ended."""
-    parent, holds, slow = step("parent"), step("holds"), step("slow")
+    """An earlier one would count the node twice, and start before its other parent has ended."""
+    parent, holds, slow = node("parent"), node("holds"), node("slow")
     flows.start(parent, holds)
     flows.start(slow)
     held = flows.take()
@@ -132,8 +132,8 @@ def test_a_retry_tells_only_those_tasks_outside_that_came_after_a_requeue(
 
 def test_a_task_that_waits_for_the_second_pass_of_a_retry_is_no_orphan(flows: FlowClient) -> None:
     """It is outside the flow, so the state of its own flow does not say that."""
-    done = step("done")
-    submitted = flows.start(done, step("fails"))
+    done = node("done")
+    submitted = flows.start(done, node("fails"))
     held = flows.take()
     flows.finish(held["done"])
     flows.finish(held["fails"], "failed")

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from coordq.base.ids import is_id, shard_of
 from coordq.errors import InvalidFlow
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.step import Step
+from coordq.work.flows.node import Node
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.middleware import Middleware, OutgoingTask
-from tests.work.flows.read_plan import edges, inputs, steps_by_key
+from tests.work.flows.read_plan import edges, inputs, nodes_by_key
 
 agent = Agent("auditor")
 
@@ -30,25 +30,25 @@ def audit(path: str, depth: int, tags: list[str] | None = None) -> int:
 # -- tasks and inputs ------------------------------------------------------------------------------
 
 
-def test_a_step_as_an_argument_is_its_result_and_an_edge() -> None:
+def test_a_node_as_an_argument_is_its_result_and_an_edge() -> None:
     """Without further options."""
     flow = Flow("f")
     page = flow.task("fetch", {"url": "u"})
     flow.task("parse", {"page": page, "title": page["head"]["title"], "depth": 2})
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert edges(plan) == {("fetch", "parse", "success", "fail", None)}
     assert inputs(plan, "parse") == {"page": "fetch", "title": "fetch/head/title"}
-    assert json.loads(plan.steps[1].args)["depth"] == 2
+    assert json.loads(plan.nodes[1].args)["depth"] == 2
 
 
 def test_ids_are_new_for_each_plan_and_on_the_wanted_shard() -> None:
     """Each plan is a flow of its own."""
     flow = Flow("f")
     flow.chain("a", "b")
-    first, second = flow.plan(7), flow.plan(7)
+    first, second = flow.compile(7), flow.compile(7)
 
-    ids = [first.id, second.id, *(step.id for plan in (first, second) for step in plan.steps)]
+    ids = [first.id, second.id, *(node.id for plan in (first, second) for node in plan.nodes)]
     assert len(set(ids)) == 6
     assert {(is_id(one), shard_of(one)) for one in ids} == {(True, 7)}
     assert first.shard == 7
@@ -57,10 +57,10 @@ def test_ids_are_new_for_each_plan_and_on_the_wanted_shard() -> None:
 def test_repeated_keys_get_numbers() -> None:
     """So that keys are optional."""
     flow = Flow("f")
-    steps = [flow.task("a"), flow.task("a"), flow.task("a", key="x"), flow.task("a")]
+    nodes = [flow.task("a"), flow.task("a"), flow.task("a", key="x"), flow.task("a")]
 
-    assert [step.key for step in steps] == ["a", "a.2", "x", "a.3"]
-    assert flow["a.2"] is steps[1]
+    assert [node.key for node in nodes] == ["a", "a.2", "x", "a.3"]
+    assert flow["a.2"] is nodes[1]
     assert ("x" in flow, "y" in flow, len(flow)) == (True, False, 4)
 
 
@@ -82,7 +82,7 @@ def test_an_input_that_may_be_missing_is_null(
     flow = Flow("f")
     first = flow.task("a")
     flow.task("b", {"x": first}, **options)
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert inputs(plan, "b") == {"x": f"a{mark}"}
     assert edges(plan) == {("a", "b", *edge, None)}
@@ -95,7 +95,7 @@ def test_an_error_as_an_argument_is_an_edge_on_failure() -> None:
     flow.task("mend", {"why": first.error["message"]})
     flow.task("log", {"why": first.error, "result": first.or_none})
     flow.task("both", {"why": first.error, "result": first})
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert edges(plan) == {
         ("a", "mend", "failure", "fail", None),
@@ -113,7 +113,7 @@ def test_need_and_first() -> None:
     three.reduce("most", need=2)
     three.reduce("any", first=1)
     three.reduce("one", first=1, cancel_losers=True)
-    planned = steps_by_key(flow)
+    planned = nodes_by_key(flow)
 
     assert (planned["most"].need, planned["most"].early) == (2, False)
     assert (planned["any"].need, planned["any"].early) == (1, True)
@@ -126,7 +126,7 @@ def test_a_link_has_conditions_of_its_own() -> None:
     a, b, c = flow.group("a", "b", "c")
     flow.task("d", after=[a, b.link(on="failure"), c.link(if_failed="skip", when="x > 1")])
 
-    assert edges(flow.plan()) == {
+    assert edges(flow.compile()) == {
         ("a", "d", "success", "fail", None),
         ("b", "d", "failure", "fail", None),
         ("c", "d", "success", "skip", "x > 1"),
@@ -141,7 +141,7 @@ def test_a_condition_is_about_the_first_parent_or_about_of() -> None:
     flow.task("two", after=[a, b], of=b, when="x > 1")
     flow.task("three", {"y": a}, unless="x > 1")
     flow.task("four", of=b, when="x > 1")
-    found = {(parent, child, text) for parent, child, _, _, text in edges(flow.plan()) if text}
+    found = {(parent, child, text) for parent, child, _, _, text in edges(flow.compile()) if text}
 
     assert found == {
         ("a", "one", "x > 1"),
@@ -157,7 +157,7 @@ def test_precedence_of_options() -> None:
     flow.task(audit, {"path": "p", "depth": 1})
     flow.task(audit, {"path": "p", "depth": 1}, queue="other", delay=1.5)
     flow.task("plain")
-    first, second, plain = flow.plan().steps
+    first, second, plain = flow.compile().nodes
 
     assert first.template.spec.queue == "audits"
     assert (first.template.spec.priority, first.template.spec.timeout_ms) == ("low", 30_000)
@@ -171,12 +171,12 @@ def test_known_arguments_are_checked() -> None:
     path = flow.task("find")
     flow.task(audit, {"path": path, "depth": "3", "tags": ("a", "b")})
 
-    plan = flow.plan()
+    plan = flow.compile()
 
-    assert json.loads(plan.steps[1].args) == {
+    assert json.loads(plan.nodes[1].args) == {
         "depth": 3,
         "tags": ["a", "b"],
-        "$from": {"path": plan.steps[0].id},
+        "$from": {"path": plan.nodes[0].id},
     }
 
 
@@ -196,7 +196,7 @@ def test_middleware_is_called_for_tasks_of_a_flow() -> None:
     flow = Flow("f")
     flow.task(work, {"x": 1})
 
-    assert steps_by_key(flow)["work"].template.spec.headers == {"trace": "work"}
+    assert nodes_by_key(flow)["work"].template.spec.headers == {"trace": "work"}
 
 
 # -- fallbacks -------------------------------------------------------------------------------------
@@ -214,8 +214,8 @@ def test_a_fallback_has_the_arguments_of_its_task() -> None:
             ("note", {"why": Flow.ERROR["message"]}, {"queue": "slow", "key": "last"}),
         ],
     )
-    plan = flow.plan()
-    by_key = {step.key: step for step in plan.steps}
+    plan = flow.compile()
+    by_key = {node.key: node for node in plan.nodes}
 
     assert by_key["audit"].fallback == by_key["audit.fallback"].id
     assert by_key["audit.fallback"].fallback == by_key["last"].id
@@ -230,14 +230,14 @@ def test_a_fallback_has_the_arguments_of_its_task() -> None:
     assert (by_key["audit.fallback"].parents, by_key["last"].parents) == ((), ())
 
 
-def test_a_step_may_be_a_fallback() -> None:
+def test_a_node_may_be_a_fallback() -> None:
     """For example an approval."""
     flow = Flow("f")
     person = flow.approval("by_hand", "Do it yourself?")
     audited = flow.task("audit", fallback=person)
     flow.task("report", {"x": audited})
-    plan = flow.plan()
-    by_key = {step.key: step for step in plan.steps}
+    plan = flow.compile()
+    by_key = {node.key: node for node in plan.nodes}
 
     assert by_key["audit"].fallback == by_key["by_hand"].id
     assert by_key["by_hand"].is_fallback
@@ -261,17 +261,17 @@ def test_a_plan_puts_every_task_after_its_parents(
     """In any graph, without losing a task."""
     size, pairs = graph
     flow = Flow("f")
-    steps: list[Step] = [flow.task("t", key=f"k{at}") for at in range(size)]
+    nodes: list[Node] = [flow.task("t", key=f"k{at}") for at in range(size)]
     random.shuffle(pairs)
     for parent, child in pairs:
-        flow.edge(steps[parent], steps[child])
-    plan = flow.plan()
+        flow.edge(nodes[parent], nodes[child])
+    plan = flow.compile()
 
     view: set[str] = set()
-    for step in plan.steps:
-        assert {edge.parent for edge in step.parents} <= view
-        view.add(step.id)
-    assert len(plan.steps) == size
+    for node in plan.nodes:
+        assert {edge.parent for edge in node.parents} <= view
+        view.add(node.id)
+    assert len(plan.nodes) == size
     assert {(a, b) for a, b, *_ in edges(plan)} == {(f"k{a}", f"k{b}") for a, b in pairs}
 
 
@@ -279,10 +279,10 @@ def test_plans_are_values() -> None:
     """They can be compared."""
     flow = Flow("f")
     flow.task("a")
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert replace(plan) == plan
-    assert flow.plan() != plan
+    assert flow.compile() != plan
 
 
 def test_a_result_cannot_be_tested_while_the_flow_is_built() -> None:

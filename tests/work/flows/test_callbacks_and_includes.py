@@ -9,13 +9,13 @@ from coordq.work.flows.flow import Flow
 from tests.work.flows.read_plan import edges, inputs
 
 
-def test_waits_are_steps_without_a_handler() -> None:
+def test_waits_are_nodes_without_a_handler() -> None:
     """The plan says what each waits for."""
     flow = Flow("f")
     flow.approval("ok", message="Ship it?", timeout=60)
     flow.signal("deploy", after=flow["ok"])
     flow.timer(timedelta(minutes=5), after=flow["deploy"])
-    ok, deploy, timer = flow.plan().steps
+    ok, deploy, timer = flow.compile().nodes
 
     assert [(one.kind, one.template.spec.name) for one in (ok, deploy, timer)] == [
         ("approval", "coordq.approval"),
@@ -27,7 +27,7 @@ def test_waits_are_steps_without_a_handler() -> None:
     assert (deploy.signal, timer.delay_ms) == ("deploy", 300_000)
 
 
-def test_callbacks_run_after_all_steps() -> None:
+def test_callbacks_run_after_all_nodes() -> None:
     """They do not handle failures."""
     flow = Flow("f")
     flow.on_failure("page")
@@ -36,7 +36,7 @@ def test_callbacks_run_after_all_steps() -> None:
     flow.task("b", after=first, if_failed="skip")
     flow.task("c", fallback="d")
 
-    assert edges(flow.plan()) == {
+    assert edges(flow.compile()) == {
         ("a", "b", "success", "skip", None),
         ("b", "page", "failure", "ignore", None),
         ("c", "page", "failure", "ignore", None),
@@ -52,7 +52,7 @@ def test_callbacks_are_named_in_the_plan() -> None:
     flow.on_success("cheer", key="hooray")
     flow.task("a")
 
-    assert flow.plan().about == {"callbacks": ["hooray"]}
+    assert flow.compile().about == {"callbacks": ["hooray"]}
 
 
 def test_milestones_have_keys_and_a_deadline() -> None:
@@ -60,7 +60,7 @@ def test_milestones_have_keys_and_a_deadline() -> None:
     flow = Flow("f", description="d", labels={"team": "x"}, ttl=timedelta(hours=2))
     flow.milestone("half", needs=flow.group("a", "b"), by=datetime(2026, 1, 1, tzinfo=UTC))
     flow.milestone("all", needs=[flow.task("c")])
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert plan.ttl_s == 7200
     assert plan.about == {
@@ -84,26 +84,26 @@ def test_a_flow_can_be_included_several_times() -> None:
     once = flow.include(sub, after=start)
     twice = flow.include(sub, key="again", after=once["end"])
     flow.task("done", {"a": once["end"], "b": twice["end"]})
-    plan = flow.plan()
+    plan = flow.compile()
 
-    assert {step.key for step in sub} == {"list", "check", "end", "end.fallback"}
+    assert {node.key for node in sub} == {"list", "check", "end", "end.fallback"}
     assert ("start", "sub.list", "success", "fail", None) in edges(plan)
     assert ("sub.end", "again.list", "success", "fail", None) in edges(plan)
     assert inputs(plan, "again.end") == {"found": "again.check*", "first": "again.list"}
     assert inputs(plan, "done") == {"a": "sub.end", "b": "again.end"}
-    assert len(plan.steps) == 10
-    assert len(sub.plan().steps) == 4
+    assert len(plan.nodes) == 10
+    assert len(sub.compile().nodes) == 4
 
 
 def test_an_included_flow_has_parents() -> None:
-    """All its steps without parents get these edges."""
+    """All its nodes without parents get these edges."""
     sub = Flow("sub")
     sub.chain("a", "b")
     flow = Flow("f")
     start, other = flow.task("start"), flow.task("other")
     flow.include(sub, after=[start.link(when="x > 1", if_failed="skip"), other.link(on="always")])
 
-    assert edges(flow.plan()) == {
+    assert edges(flow.compile()) == {
         ("start", "sub.a", "success", "skip", "x > 1"),
         ("other", "sub.a", "always", "fail", None),
         ("sub.a", "sub.b", "success", "fail", None),
@@ -111,10 +111,10 @@ def test_an_included_flow_has_parents() -> None:
 
 
 def test_representations() -> None:
-    """Of flows, steps and groups."""
+    """Of flows, nodes and groups."""
     flow = Flow("f")
-    step = flow.task("a", key="x")
+    node = flow.task("a", key="x")
 
-    assert (repr(flow), repr(step)) == ("<Flow f: 1 step>", "<Step x (a) of flow f>")
-    assert repr(flow.group(step)) == "<Group of 1 in flow f>"
-    assert repr(flow.map("b", step)) == "<Group over b in flow f>"
+    assert (repr(flow), repr(node)) == ("<Flow f: 1 node>", "<Node x (a) of flow f>")
+    assert repr(flow.group(node)) == "<Group of 1 in flow f>"
+    assert repr(flow.map("b", node)) == "<Group over b in flow f>"

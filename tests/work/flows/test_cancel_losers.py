@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.work.flows.model import PlannedStep
-from tests.work.flows.flow_client import FlowClient, after, step
+from coordq.work.flows.model import CompiledNode
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.flows.test_concurrency import end_and_claim, run_together
 from tests.work.shard_client import ShardClient
 
@@ -16,10 +16,10 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def early_task(*parents: PlannedStep, first: int = 1) -> PlannedStep:
+def early_task(*parents: CompiledNode, first: int = 1) -> CompiledNode:
     """A task that starts after the first successes, and cancels the other parents."""
     edges = [after(each, policy="ignore") for each in parents]
-    return step("winner", *edges, need=first, early=True, cancel_losers=True)
+    return node("winner", *edges, need=first, early=True, cancel_losers=True)
 
 
 def settle(flows: FlowClient) -> None:
@@ -30,10 +30,10 @@ def settle(flows: FlowClient) -> None:
 
 def test_other_parents_are_cancelled(flows: FlowClient) -> None:
     """At once if they do not run; a running one is asked to stop."""
-    quick, slow, ready = step("quick"), step("slow"), step("ready", name="other")
-    later = step("later", slow, delay_ms=60_000)
-    approval = step("ask", kind="approval")
-    runners = [quick, slow, ready, step("soon", delay_ms=60_000), later, approval]
+    quick, slow, ready = node("quick"), node("slow"), node("ready", name="other")
+    later = node("later", slow, delay_ms=60_000)
+    approval = node("ask", kind="approval")
+    runners = [quick, slow, ready, node("soon", delay_ms=60_000), later, approval]
     winner = early_task(*runners)
     submitted = flows.start(*runners, winner)
     held = flows.take()
@@ -52,9 +52,9 @@ def test_other_parents_are_cancelled(flows: FlowClient) -> None:
 
 def test_parents_continue_without_cancel_losers(flows: FlowClient) -> None:
     """By default."""
-    quick, slow = step("quick"), step("slow")
+    quick, slow = node("quick"), node("slow")
     edges = [after(each, policy="ignore") for each in (quick, slow)]
-    flows.start(quick, slow, step("winner", *edges, need=1, early=True))
+    flows.start(quick, slow, node("winner", *edges, need=1, early=True))
     held = flows.take()
 
     flows.finish(held["quick"])
@@ -66,7 +66,7 @@ def test_parents_continue_without_cancel_losers(flows: FlowClient) -> None:
 
 def test_only_successes_count(flows: FlowClient) -> None:
     """Parents that have ended keep their state."""
-    runners = [step(f"n{n}") for n in range(4)]
+    runners = [node(f"n{n}") for n in range(4)]
     winner = early_task(*runners, first=2)
     flows.start(*runners, winner)
     held = flows.take()
@@ -91,11 +91,11 @@ def test_only_successes_count(flows: FlowClient) -> None:
 @pytest.mark.parametrize("amount", [3, 250, 700])
 def test_added_tasks_are_cancelled_as_well(flows: FlowClient, amount: int) -> None:
     """However many there are."""
-    root = step("root")
-    winner = step("winner", root, need=2, early=True, cancel_losers=True)
+    root = node("root")
+    winner = node("winner", root, need=2, early=True, cancel_losers=True)
     submitted = flows.start(root, winner)
     held = flows.take()["root"]
-    runners = [step(f"n{n}") for n in range(amount)]
+    runners = [node(f"n{n}") for n in range(amount)]
     links = [(winner, after(each, policy="ignore")) for each in runners]
     flows.add_tasks(submitted, *runners, links=links, added_by=held.key)
     flows.finish(held)
@@ -113,9 +113,9 @@ def test_added_tasks_are_cancelled_as_well(flows: FlowClient, amount: int) -> No
 
 def test_losers_stay_cancelled_in_a_retry(flows: FlowClient) -> None:
     """Only the task that failed runs again."""
-    quick, slow = step("quick"), step("slow", name="other")
+    quick, slow = node("quick"), node("slow", name="other")
     winner = early_task(quick, slow)
-    last = step("last", winner)
+    last = node("last", winner)
     submitted = flows.start(quick, slow, winner, last)
     flows.end("quick")
     settle(flows)
@@ -138,7 +138,7 @@ def test_losers_stay_cancelled_in_a_retry(flows: FlowClient) -> None:
 
 def test_a_due_task_stays_cancelled(flows: FlowClient) -> None:
     """One call both cancels and promotes it."""
-    quick, soon = step("quick"), step("soon", delay_ms=60_000)
+    quick, soon = node("quick"), node("soon", delay_ms=60_000)
     submitted = flows.start(quick, soon, early_task(quick, soon))
     flows.finish(flows.take()["quick"])
 
@@ -153,7 +153,7 @@ def test_a_due_task_stays_cancelled(flows: FlowClient) -> None:
 def test_two_simultaneous_successes_start_the_task_once(flows: FlowClient, redis_url: str) -> None:
     """The third parent is asked to stop."""
     for _ in range(10):
-        runners = [step(f"n{n}") for n in range(3)]
+        runners = [node(f"n{n}") for n in range(3)]
         submitted = flows.start(*runners, early_task(*runners))
         held = flows.take()
 

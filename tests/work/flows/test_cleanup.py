@@ -8,14 +8,14 @@ from coordq.base.ids import new_id
 from coordq.errors import Conflict, FlowNotFound, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.flows import calls
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowCleanupPage
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.maintenance import ScanCursor
 from coordq.work.tasks.calls.maintenance import cleanup as cleanup_tasks
 from coordq.work.tasks.calls.task_data import checkpoint
-from tests.work.flows.flow_client import FlowClient, plan, step
+from tests.work.flows.flow_client import FlowClient, node, plan
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
@@ -26,10 +26,10 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def ended_flow(flows: FlowClient, *, ttl_s: int = 60) -> FlowPlan:
+def ended_flow(flows: FlowClient, *, ttl_s: int = 60) -> CompiledFlow:
     """A flow with a task that succeeded and had a checkpoint, and one that failed."""
-    first = step("first")
-    submitted = flows.start(first, step("second", first), ttl_s=ttl_s)
+    first = node("first")
+    submitted = flows.start(first, node("second", first), ttl_s=ttl_s)
     claims = flows.take()["first"]
     flows.shard.run(checkpoint(claims.key, b"1"))
     flows.shard.finish(
@@ -39,22 +39,22 @@ def ended_flow(flows: FlowClient, *, ttl_s: int = 60) -> FlowPlan:
     return submitted
 
 
-def expire(shard: ShardClient, submitted: FlowPlan) -> None:
+def expire(shard: ShardClient, submitted: CompiledFlow) -> None:
     """Let a flow expire."""
     assert shard.execute("ZSCORE", shard.key("flows:ended"), submitted.id) is not None
     shard.execute("ZADD", shard.key("flows:ended"), 1, submitted.id)
 
 
-def remaining_keys(shard: ShardClient, submitted: FlowPlan) -> list[str]:
+def remaining_keys(shard: ShardClient, submitted: CompiledFlow) -> list[str]:
     """The keys of a flow and its tasks."""
-    ids = {submitted.id, *(each.id for each in submitted.steps)}
+    ids = {submitted.id, *(each.id for each in submitted.nodes)}
     return [name for name in shard.keys_of_shard() if any(one in name for one in ids)]
 
 
 def test_an_expired_flow_is_deleted(shard: ShardClient, flows: FlowClient) -> None:
     """With records, results, checkpoints, edges and dead letters."""
     submitted = ended_flow(flows)
-    other = flows.start(step("only"))
+    other = flows.start(node("only"))
     before = shard.run(cleanup_flows(0))
     assert before.tasks == before.flows == 0
     assert 0 < (before.due_in_ms or 0) <= 60_000
@@ -70,7 +70,7 @@ def test_an_expired_flow_is_deleted(shard: ShardClient, flows: FlowClient) -> No
 
 def test_a_large_flow_is_deleted_page_by_page(shard: ShardClient, flows: FlowClient) -> None:
     """It cannot be retried in between."""
-    submitted = flows.start(*(step(f"n{n}") for n in range(5)))
+    submitted = flows.start(*(node(f"n{n}") for n in range(5)))
     flows.end(*(f"n{n}" for n in range(5)), how="failed")
     expire(shard, submitted)
 
@@ -86,7 +86,7 @@ def test_a_flow_that_was_not_started_is_deleted_after_an_hour(
     shard: ShardClient, flows: FlowClient
 ) -> None:
     """Its client may have crashed."""
-    submitted = plan(step("first", total_timeout=90), step("second"))
+    submitted = plan(node("first", total_timeout=90), node("second"))
     flows.stage(submitted)
     assert 0 < (shard.run(cleanup_flows(0)).due_in_ms or 0) <= 3_600_000
 
@@ -101,7 +101,7 @@ def test_a_flow_that_was_not_started_is_deleted_after_an_hour(
 
 def test_a_running_flow_is_not_deleted(shard: ShardClient, flows: FlowClient) -> None:
     """However long it takes."""
-    submitted = flows.start(step("only"))
+    submitted = flows.start(node("only"))
 
     assert shard.run(cleanup_flows(0)).due_in_ms is None
     shard.execute("ZADD", shard.key("flows:ended"), 1, submitted.id)  # as if the book were wrong
@@ -141,8 +141,8 @@ def test_a_dead_letter_is_deleted_with_its_edges(
     shard: ShardClient, flows: FlowClient, how: str
 ) -> None:
     """It leaves the list at once. The rest goes with the flow, whose retry would need it."""
-    first = step("first")
-    submitted = flows.start(first, *(step(f"n{n}", first) for n in range(10)))
+    first = node("first")
+    submitted = flows.start(first, *(node(f"n{n}", first) for n in range(10)))
     flows.end("first", how="failed")
     assert shard.execute("EXISTS", shard.key(f"children:{first.id}")) == 1
 

@@ -13,11 +13,11 @@ from coordq.engine.call import Call
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import Conflict, Refused, is_error
 from coordq.work.flows import calls
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 from coordq.work.tasks.calls.cancel import cancel_task
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient, claim_request
 
 pytestmark = pytest.mark.integration
@@ -70,7 +70,7 @@ def end_and_claim(held: Claim) -> Part:
     return lambda shard: shard.run(finish(0, [outcome], who)).claimed.claims
 
 
-def retry(submitted: FlowPlan, nonce: str) -> Part:
+def retry(submitted: CompiledFlow, nonce: str) -> Part:
     """Retry a flow, one task in each call."""
 
     def play(shard: ShardClient) -> None:
@@ -83,8 +83,8 @@ def retry(submitted: FlowPlan, nonce: str) -> Part:
 def test_the_last_two_parents_release_a_join_once(flows: FlowClient, redis_url: str) -> None:
     """One of the workers claims it."""
     for _ in range(ROUNDS):
-        one, two = step("one"), step("two")
-        join = step("join", one, two)
+        one, two = node("one"), node("two")
+        join = node("join", one, two)
         submitted = flows.start(one, two, join)
         held = flows.take()
 
@@ -101,9 +101,9 @@ def test_a_cancelled_flow_ends_while_a_task_finishes(flows: FlowClient, redis_ur
     """No task waits or runs afterwards."""
     view: Counter[str] = Counter()
     for _ in range(ROUNDS):
-        first = step("first")
-        second = step("second", first)
-        submitted = flows.start(first, second, step("third", second))
+        first = node("first")
+        second = node("second", first)
+        submitted = flows.start(first, second, node("third", second))
         claim = flows.take()["first"]
         outcome = TaskOutcome("succeeded", claim.id, claim.fence, b"1")
 
@@ -124,8 +124,8 @@ def test_a_cancelled_flow_ends_while_a_task_finishes(flows: FlowClient, redis_ur
 def test_a_task_is_cancelled_or_released_and_never_both(flows: FlowClient, redis_url: str) -> None:
     """When its parent ends at the same time."""
     for _ in range(ROUNDS):
-        first = step("first")
-        second = step("second", first)
+        first = node("first")
+        second = node("second", first)
         submitted = flows.start(first, second)
         claim = flows.take()["first"]
         outcome = TaskOutcome("succeeded", claim.id, claim.fence, b"1")
@@ -145,7 +145,7 @@ def test_a_task_is_cancelled_or_released_and_never_both(flows: FlowClient, redis
 def test_a_flow_starts_once(flows: FlowClient, redis_url: str) -> None:
     """Although four clients start it."""
     for _ in range(ROUNDS):
-        submitted = plan(step("a"), step("b"))
+        submitted = plan(node("a"), node("b"))
         flows.stage(submitted)
 
         run_together(redis_url, flows.shard, *[run(calls.start(submitted))] * 4)
@@ -158,11 +158,11 @@ def test_tasks_are_added_completely_or_not_at_all(flows: FlowClient, redis_url: 
     """When the flow ends at the same time."""
     grown: Counter[bool] = Counter()
     for _ in range(ROUNDS):
-        root = step("root")
+        root = node("root")
         submitted = flows.start(root)
         claim = flows.take()["root"]
         outcome = TaskOutcome("succeeded", claim.id, claim.fence, b"1")
-        (call,) = calls.add_tasks(submitted.id, [step("new", root)])
+        (call,) = calls.add_tasks(submitted.id, [node("new", root)])
 
         results = run_together(
             redis_url,
@@ -182,8 +182,8 @@ def test_tasks_are_added_completely_or_not_at_all(flows: FlowClient, redis_url: 
 def test_an_edge_is_added_once(flows: FlowClient, redis_url: str) -> None:
     """By three clients."""
     for _ in range(ROUNDS):
-        root, other = step("root"), step("other")
-        child = step("child", root)
+        root, other = node("root"), node("other")
+        child = node("child", root)
         submitted = flows.start(root, other, child)
         (call,) = calls.add_tasks(submitted.id, (), [(child.id, after(other))])
 
@@ -197,8 +197,8 @@ def test_an_edge_is_added_once(flows: FlowClient, redis_url: str) -> None:
 def test_only_one_retry_succeeds(flows: FlowClient, redis_url: str) -> None:
     """The other client gets Conflict."""
     for _ in range(ROUNDS):
-        first = step("first")
-        submitted = flows.start(first, step("second", first))
+        first = node("first")
+        submitted = flows.start(first, node("second", first))
         flows.end("first", how="failed")
 
         results = run_together(

@@ -67,7 +67,7 @@ def test_why_tolerates_a_deleted_flow(client: Client) -> None:
     view = client.flows.run(flow).get()
     client.engine.execute(0, "DEL", keys.flow(keys.root(client.namespace, 0), view.id))
 
-    assert client.tasks.why(view.steps[1].id) == "It waits for another task to end."
+    assert client.tasks.why(view.nodes[1].id) == "It waits for another task to end."
 
 
 def test_a_task_is_cancelled_when_its_dependency_fails(client: Client) -> None:
@@ -147,6 +147,6 @@ def test_a_cancel_reaches_all_dependents_without_a_worker(client: Client) -> Non
     flow.chain(*["job"] * 60)
     handle = client.flows.run(flow)
 
-    client.tasks.cancel(handle.get().steps[0].id)
+    client.tasks.cancel(handle.get().nodes[0].id)
 
     assert client.queues.get("default").waiting == 0

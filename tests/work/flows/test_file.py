@@ -10,8 +10,8 @@ import pytest
 
 from coordq.errors import InvalidFlow
 from coordq.work.flows.file.parser import parse_file, read_file
-from coordq.work.flows.model import PlannedStep
-from coordq.work.flows.render.graph import graph_of_plan
+from coordq.work.flows.model import CompiledNode
+from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.render.text import text as text_of
 
 WHOLE = """
@@ -45,37 +45,37 @@ milestones: [{name: shipped, needs: [ship, two], by: "2026-12-01T00:00:00+00:00"
 """
 
 
-def planned(text: str, name: str = "flow.yaml", **given: str) -> dict[str, PlannedStep]:
-    """The steps by key."""
-    return {step.key: step for step in parse_file(text, Path(name), given).plan().steps}
+def planned(text: str, name: str = "flow.yaml", **given: str) -> dict[str, CompiledNode]:
+    """The nodes by key."""
+    return {node.key: node for node in parse_file(text, Path(name), given).compile().nodes}
 
 
 def test_all_keys_of_a_file() -> None:
     """With tasks in any order."""
     flow = parse_file(WHOLE, Path("f.yaml"), {"repository": "r", "depth": "9"})
-    plan = flow.plan()
-    steps = {step.key: step for step in plan.steps}
-    deep = steps["deep_audit"].template.spec
+    plan = flow.compile()
+    nodes = {node.key: node for node in plan.nodes}
+    deep = nodes["deep_audit"].template.spec
 
     assert (plan.name, plan.ttl_s) == ("audit", 7200)
     assert plan.about["description"] == "nobody's audit costs 5$"
     assert plan.about["milestones"] == [
         {"name": "shipped", "needs": ["ship", "two.0", "two.1"], "by": 1_796_083_200_000}
     ]
-    assert json.loads(steps["list_files"].args) == {"repository": "r/9"}
+    assert json.loads(nodes["list_files"].args) == {"repository": "r/9"}
     assert (deep.queue, deep.timeout_ms, deep.capabilities) == ("audits", 300_000, ("http", "llm"))
     assert deep.backoff is not None
     assert deep.backoff.encode().startswith("s:1000,10000:")
-    assert steps["two.0"].parents[0].on == "always"
-    assert (steps["heard"].signal, steps["pause"].delay_ms) == ("deploy", 300_000)
-    assert steps["hooray"].template.spec.name == "cheer"
+    assert nodes["two.0"].parents[0].on == "always"
+    assert (nodes["heard"].signal, nodes["pause"].delay_ms) == ("deploy", 300_000)
+    assert nodes["hooray"].template.spec.name == "cheer"
 
 
 def test_the_graph_of_a_file() -> None:
     """With all its edges."""
     flow = parse_file(WHOLE, Path("f.yaml"), {"repository": "r"})
 
-    assert text_of(graph_of_plan(flow.plan())).splitlines() == [
+    assert text_of(graph_of_compiled(flow.compile())).splitlines() == [
         "list_files",
         "├─ picked (pick)  [n > 1, or skip]",
         "│  └─ log  [always]",
@@ -103,18 +103,18 @@ def test_flow_files_can_be_json() -> None:
         "name": "f",
         "tasks": {"a": {"args": {"x": [1, None, "${y}"]}}, "b": {"inputs": {"z": "a"}}},
     }
-    steps = planned(json.dumps(data), "flow.JSON".lower(), y="!")
+    nodes = planned(json.dumps(data), "flow.JSON".lower(), y="!")
 
-    assert json.loads(steps["a"].args) == {"x": [1, None, "!"]}
-    assert [edge.parent for edge in steps["b"].parents] == [steps["a"].id]
+    assert json.loads(nodes["a"].args) == {"x": [1, None, "!"]}
+    assert [edge.parent for edge in nodes["b"].parents] == [nodes["a"].id]
 
 
 def test_yaml_is_restricted_to_json() -> None:
     """`on`, `yes` and dates are texts."""
     args = "{on: yes, when: 2026-01-01, n: 0x10, t: true, e: ~, f: 1.5, s: 12:30:00}"
-    steps = planned(f"name: f\ntasks:\n  a: {{args: {args}}}\n  b: {{after: a, on: failure}}")
+    nodes = planned(f"name: f\ntasks:\n  a: {{args: {args}}}\n  b: {{after: a, on: failure}}")
 
-    assert json.loads(steps["a"].args) == {
+    assert json.loads(nodes["a"].args) == {
         "on": "yes",
         "when": "2026-01-01",
         "n": 16,
@@ -123,7 +123,7 @@ def test_yaml_is_restricted_to_json() -> None:
         "f": 1.5,
         "s": "12:30:00",
     }
-    assert steps["b"].parents[0].on == "failure"
+    assert nodes["b"].parents[0].on == "failure"
 
 
 def test_a_task_can_consist_of_its_key() -> None:
@@ -133,12 +133,12 @@ def test_a_task_can_consist_of_its_key() -> None:
 
 def test_the_longest_key_wins() -> None:
     """Keys and paths may contain dots."""
-    steps = planned(
+    nodes = planned(
         "name: f\ntasks: {a: {}, a.b: {}, c: {inputs: {x: a.b.c, y: 'a.c?', z: 'a?.c', e: 'a!.m'}}}"
     )
-    long, short = steps["a.b"].id, steps["a"].id
+    long, short = nodes["a.b"].id, nodes["a"].id
 
-    assert json.loads(steps["c"].args)["$from"] == {
+    assert json.loads(nodes["c"].args)["$from"] == {
         "x": f"{long}/c",
         "y": f"{short}?/c",
         "z": f"{short}?/c",
@@ -148,9 +148,9 @@ def test_the_longest_key_wins() -> None:
 
 def test_values_of_parameters_are_not_substituted() -> None:
     """They may come from others."""
-    steps = planned("name: f\ntasks: {a: {args: {x: '${y}'}}}", y="${z} $$")
+    nodes = planned("name: f\ntasks: {a: {args: {x: '${y}'}}}", y="${z} $$")
 
-    assert json.loads(steps["a"].args) == {"x": "${z} $$"}
+    assert json.loads(nodes["a"].args) == {"x": "${z} $$"}
 
 
 def test_unreadable_files_are_refused(tmp_path: Path) -> None:

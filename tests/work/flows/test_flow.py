@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordq.work.flows import calls
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient
 
 
@@ -19,9 +19,9 @@ def flows(shard: ShardClient) -> FlowClient:
 
 def test_a_chain_runs_in_order(flows: FlowClient) -> None:
     """Each task can be claimed when the one before it has ended."""
-    first = step("first")
-    second = step("second", first)
-    third = step("third", second)
+    first = node("first")
+    second = node("second", first)
+    third = node("third", second)
     submitted = flows.start(first, second, third)
 
     flows.end("first")
@@ -34,8 +34,8 @@ def test_a_chain_runs_in_order(flows: FlowClient) -> None:
 
 def test_a_join_waits_for_all_its_parents(flows: FlowClient) -> None:
     """However many there are."""
-    parents = [step(f"p{n}") for n in range(20)]
-    join = step("join", *parents)
+    parents = [node(f"p{n}") for n in range(20)]
+    join = node("join", *parents)
     submitted = flows.start(*parents, join)
     claims = flows.take()
 
@@ -52,8 +52,8 @@ def test_a_join_waits_for_all_its_parents(flows: FlowClient) -> None:
 @pytest.mark.integration
 def test_many_children_are_released_page_by_page(flows: FlowClient) -> None:
     """One call releases a limited number; the next claims release the rest."""
-    root = step("root")
-    children = [step(f"c{n}", root) for n in range(160)]
+    root = node("root")
+    children = [node(f"c{n}", root) for n in range(160)]
     submitted = flows.start(root, *children)
 
     flows.end("root")
@@ -71,7 +71,7 @@ def test_many_children_are_released_page_by_page(flows: FlowClient) -> None:
 
 def test_no_task_starts_before_its_flow(flows: FlowClient) -> None:
     """A flow that is not complete waits."""
-    first = step("first")
+    first = node("first")
     submitted = plan(first)
     flows.stage(submitted)
 
@@ -82,11 +82,11 @@ def test_no_task_starts_before_its_flow(flows: FlowClient) -> None:
 
 def test_a_fallback_has_the_children_of_its_task(flows: FlowClient) -> None:
     """They wait for the last fallback, and use its result."""
-    third = step("third", is_fallback=True)
-    second = replace(step("second", is_fallback=True), fallback=third.id)
-    first = replace(step("first"), fallback=second.id)
-    child = step("child", after(first, when="score > 1"))
-    many = [step(f"c{n}", first) for n in range(9)]
+    third = node("third", is_fallback=True)
+    second = replace(node("second", is_fallback=True), fallback=third.id)
+    first = replace(node("first"), fallback=second.id)
+    child = node("child", after(first, when="score > 1"))
+    many = [node(f"c{n}", first) for n in range(9)]
     submitted = flows.start(first, second, third, child, *many)
 
     flows.end("first", how="failed")
@@ -102,11 +102,11 @@ def test_a_fallback_has_the_children_of_its_task(flows: FlowClient) -> None:
 
 def test_an_unused_fallback_is_skipped(flows: FlowClient) -> None:
     """Also if its task never ran."""
-    spare = step("spare", is_fallback=True)
-    other = step("other", is_fallback=True)
-    bad = step("bad")
-    first = replace(step("first"), fallback=spare.id)
-    unmet = replace(step("unmet", bad), fallback=other.id)
+    spare = node("spare", is_fallback=True)
+    other = node("other", is_fallback=True)
+    bad = node("bad")
+    first = replace(node("first"), fallback=spare.id)
+    unmet = replace(node("unmet", bad), fallback=other.id)
     submitted = flows.start(bad, first, spare, unmet, other)
 
     claims = flows.take()
@@ -119,8 +119,8 @@ def test_an_unused_fallback_is_skipped(flows: FlowClient) -> None:
 
 def test_an_early_task_starts_after_the_first_success(flows: FlowClient) -> None:
     """Parents that end later have no effect."""
-    parents = [step(f"p{n}") for n in range(3)]
-    child = step("child", *[after(each, policy="ignore") for each in parents], need=1, early=True)
+    parents = [node(f"p{n}") for n in range(3)]
+    child = node("child", *[after(each, policy="ignore") for each in parents], need=1, early=True)
     submitted = flows.start(*parents, child)
     claims = flows.take()
 
@@ -136,8 +136,8 @@ def test_an_early_task_starts_after_the_first_success(flows: FlowClient) -> None
 
 def test_an_early_task_fails_when_too_few_parents_are_left(flows: FlowClient) -> None:
     """It does not wait for the last parent."""
-    parents = [step(f"p{n}") for n in range(3)]
-    child = step("child", *[after(each, policy="ignore") for each in parents], need=2, early=True)
+    parents = [node(f"p{n}") for n in range(3)]
+    child = node("child", *[after(each, policy="ignore") for each in parents], need=2, early=True)
     submitted = flows.start(*parents, child)
     claims = flows.take()
 
@@ -151,8 +151,8 @@ def test_an_early_task_fails_when_too_few_parents_are_left(flows: FlowClient) ->
 
 def test_a_delay_starts_after_the_parents(flows: FlowClient) -> None:
     """So does the time in which a task expires."""
-    first = step("first")
-    child = step("child", first, delay_ms=60_000, expires=30)
+    first = node("first")
+    child = node("child", first, delay_ms=60_000, expires=30)
     flows.start(first, child)
     flows.end("first")
 
@@ -166,8 +166,8 @@ def test_a_delay_starts_after_the_parents(flows: FlowClient) -> None:
 
 def test_a_timer_ends_by_itself(flows: FlowClient) -> None:
     """Its children start then."""
-    timer = step("timer", kind="timer", delay_ms=60_000)
-    child = step("child", timer)
+    timer = node("timer", kind="timer", delay_ms=60_000)
+    child = node("child", timer)
     submitted = flows.start(timer, child)
     assert flows.states(timer, child) == ["scheduled", "waiting"]
 
@@ -181,9 +181,9 @@ def test_a_timer_ends_by_itself(flows: FlowClient) -> None:
 @pytest.mark.integration
 def test_a_failure_ends_a_long_chain(flows: FlowClient) -> None:
     """Without recursion, for a thousand tasks."""
-    chain = [step("n0")]
+    chain = [node("n0")]
     for at in range(1, 1000):
-        chain.append(step(f"n{at}", chain[-1]))
+        chain.append(node(f"n{at}", chain[-1]))
     submitted = flows.start(*chain)
 
     flows.end("n0", how="failed")
@@ -196,15 +196,15 @@ def test_a_failure_ends_a_long_chain(flows: FlowClient) -> None:
 
 def test_a_handled_failure_does_not_fail_the_flow(flows: FlowClient) -> None:
     """A task after the failure handles it; one with the policy `ignore` does not."""
-    first = step("first")
-    second = step("second", first)
-    saved = flows.start(first, second, step("cleanup", after(second, on="failure")))
+    first = node("first")
+    second = node("second", first)
+    saved = flows.start(first, second, node("cleanup", after(second, on="failure")))
     flows.end("first", how="failed")
     flows.end("cleanup")
     assert flows.outcome(saved) == "succeeded"
 
-    bad = step("bad")
-    watched = flows.start(bad, step("watch", after(bad, on="failure", policy="ignore")))
+    bad = node("bad")
+    watched = flows.start(bad, node("watch", after(bad, on="failure", policy="ignore")))
     flows.end("bad", how="failed")
     flows.end("watch")
     assert flows.outcome(watched) == "failed"
@@ -212,8 +212,8 @@ def test_a_handled_failure_does_not_fail_the_flow(flows: FlowClient) -> None:
 
 def test_a_requeued_task_counts_once(flows: FlowClient) -> None:
     """Its children do not run again; `flow retry` does that."""
-    first = step("first")
-    child = step("child", after(first, policy="continue"))
+    first = node("first")
+    child = node("child", after(first, policy="continue"))
     submitted = flows.start(first, child)
     flows.end("first", how="failed")
     claims = flows.take()["child"]
@@ -228,8 +228,8 @@ def test_a_requeued_task_counts_once(flows: FlowClient) -> None:
 
 def test_purging_a_queue_ends_its_flow(flows: FlowClient) -> None:
     """Ready tasks are cancelled, and their children end."""
-    first = step("first", queue="q")
-    second = step("second", first)
+    first = node("first", queue="q")
+    second = node("second", first)
     submitted = flows.start(first, second)
 
     flows.shard.purge("q")
@@ -240,8 +240,8 @@ def test_purging_a_queue_ends_its_flow(flows: FlowClient) -> None:
 
 def test_results_are_kept_until_the_flow_ends(flows: FlowClient) -> None:
     """Children may need them later, whatever `result_ttl` says."""
-    first = step("first", result_ttl=5)
-    flows.start(first, step("second", first), step("other"))
+    first = node("first", result_ttl=5)
+    flows.start(first, node("second", first), node("other"))
     flows.finish(flows.take()["first"])
 
     assert flows.shard.execute("PTTL", flows.shard.key(f"t:{first.id}")) == -1

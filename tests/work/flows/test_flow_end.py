@@ -1,4 +1,4 @@
-"""Callbacks tell how a flow really ended, each time, and a requeued step continues its flow."""
+"""Callbacks tell how a flow really ended, each time, and a requeued node continues its flow."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import coordq
 from coordq import Agent, Context, Flow, Reject
 from coordq.testing import run_burst
 from coordq.work.flows import calls
-from coordq.work.flows.model import FlowPlan, PlannedStep
+from coordq.work.flows.model import CompiledFlow, CompiledNode
 from tests.raising import raises_code
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
@@ -26,26 +26,26 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def callbacks() -> list[PlannedStep]:
+def callbacks() -> list[CompiledNode]:
     """Both callbacks, each with the state that it tells as its key."""
-    return [step("succeeded", callback_on="success"), step("failed", callback_on="failure")]
+    return [node("succeeded", callback_on="success"), node("failed", callback_on="failure")]
 
 
-def random_steps(rng: random.Random) -> list[PlannedStep]:
-    """Steps with all kinds of edges, some with a fallback."""
+def random_nodes(rng: random.Random) -> list[CompiledNode]:
+    """Nodes with all kinds of edges, some with a fallback."""
     kinds = [("success", policy) for policy in ("fail", "fail", "skip", "continue")]
     kinds += [("failure", "fail"), ("always", "fail")]
-    steps: list[PlannedStep] = []
+    nodes: list[CompiledNode] = []
     for number in range(6):
-        parents = rng.sample([s for s in steps if not s.is_fallback], min(number, rng.randrange(3)))
+        parents = rng.sample([s for s in nodes if not s.is_fallback], min(number, rng.randrange(3)))
         edges = [after(parent, *rng.choice(kinds)) for parent in parents]
-        spare = [step(f"spare{number}", is_fallback=True)] if rng.random() < 0.3 else []
-        steps += [step(f"s{number}", *edges, fallback=spare[0].id if spare else None), *spare]
-    return steps
+        spare = [node(f"spare{number}", is_fallback=True)] if rng.random() < 0.3 else []
+        nodes += [node(f"s{number}", *edges, fallback=spare[0].id if spare else None), *spare]
+    return nodes
 
 
 def run_randomly(
-    flows: FlowClient, flow: FlowPlan, steps: list[PlannedStep], rng: random.Random
+    flows: FlowClient, flow: CompiledFlow, nodes: list[CompiledNode], rng: random.Random
 ) -> Counter[str]:
     """Run a flow to its end, with failures, spawns and requeues. Returns the runs by key."""
     runs: Counter[str] = Counter()
@@ -53,11 +53,11 @@ def run_randomly(
         for key, claim in claims.items():
             runs[key] += 1
             if key in ("succeeded", "failed"):
-                assert "waiting" not in flows.states(*steps)
+                assert "waiting" not in flows.states(*nodes)
             elif "outcome" not in flows.fields(flow) and rng.random() < 0.3:
-                steps.append(step(f"spawned{len(steps)}"))
-                flows.add_tasks(flow, steps[-1], added_by=claim.key)
-                if dead := [one.id for one in steps if flows.state(one) == "failed"]:
+                nodes.append(node(f"spawned{len(nodes)}"))
+                flows.add_tasks(flow, nodes[-1], added_by=claim.key)
+                if dead := [one.id for one in nodes if flows.state(one) == "failed"]:
                     flows.shard.requeue(rng.choice(dead))
             flows.finish(claim, rng.choice(("succeeded", "succeeded", "failed")))
     return runs
@@ -67,18 +67,18 @@ def run_randomly(
 def test_each_end_of_a_random_flow_runs_its_callback_once(flows: FlowClient, seed: int) -> None:
     """Whatever fails, is skipped, spawned, requeued or retried; nothing succeeds twice."""
     rng = random.Random(seed)
-    steps = random_steps(rng)
-    flow = flows.start(*steps, *callbacks())
+    nodes = random_nodes(rng)
+    flow = flows.start(*nodes, *callbacks())
     while True:
         assert run_audit(flows.shard, dry_run=True).findings == []
-        done = {one.key for one in steps if flows.state(one) == "succeeded"}
-        runs, outcome = run_randomly(flows, flow, steps, rng), flows.outcome(flow)
+        done = {one.key for one in nodes if flows.state(one) == "succeeded"}
+        runs, outcome = run_randomly(flows, flow, nodes, rng), flows.outcome(flow)
 
         assert (runs[outcome], runs["succeeded"] + runs["failed"]) == (1, 1)
         assert not done & runs.keys()
         if outcome == "succeeded":
             return
-        dead = [one.id for one in steps if flows.state(one) == "failed"]
+        dead = [one.id for one in nodes if flows.state(one) == "failed"]
         assert dead
         if rng.random() < 0.3:
             flows.retry(flow, limit=rng.choice((1, 500)))
@@ -86,10 +86,10 @@ def test_each_end_of_a_random_flow_runs_its_callback_once(flows: FlowClient, see
             flows.shard.requeue(rng.choice(dead))
 
 
-def test_a_requeue_runs_only_its_step_and_those_after_it(flows: FlowClient) -> None:
+def test_a_requeue_runs_only_its_node_and_those_after_it(flows: FlowClient) -> None:
     """The flow is larger than one call may look at; a repeated requeue changes nothing."""
-    chosen, other = step("chosen"), step("other")
-    children = [step(f"child{n}", chosen) for n in range(250)]
+    chosen, other = node("chosen"), node("other")
+    children = [node(f"child{n}", chosen) for n in range(250)]
     flow = flows.start(chosen, other, *children, *callbacks())
     flows.end("chosen", "other", how="failed")
     flows.end("failed")
@@ -102,16 +102,16 @@ def test_a_requeue_runs_only_its_step_and_those_after_it(flows: FlowClient) -> N
     assert (flows.outcome(flow), flows.state(other)) == ("failed", "failed")
 
 
-def test_a_requeued_step_may_spawn_while_its_flow_is_counted_anew(flows: FlowClient) -> None:
+def test_a_requeued_node_may_spawn_while_its_flow_is_counted_anew(flows: FlowClient) -> None:
     """The first pass over a large flow takes several calls."""
-    bad = step("bad")
-    flow = flows.start(bad, step("tidy", after(bad, "failure")))
+    bad = node("bad")
+    flow = flows.start(bad, node("tidy", after(bad, "failure")))
     flows.cancel(flow)
     flows.shard.requeue(bad.id)
     claim = flows.take()["bad"]
     assert flows.run(calls.retry(flow.id, retry_id="n", limit=1)).more
 
-    flows.add_tasks(flow, step("spawned"), added_by=claim.key)
+    flows.add_tasks(flow, node("spawned"), added_by=claim.key)
 
     flows.retry(flow)
     flows.finish(claim)
@@ -119,10 +119,10 @@ def test_a_requeued_step_may_spawn_while_its_flow_is_counted_anew(flows: FlowCli
     assert flows.outcome(flow) == "succeeded"
 
 
-def test_a_requeued_step_may_wait_for_another_one(flows: FlowClient) -> None:
+def test_a_requeued_node_may_wait_for_another_one(flows: FlowClient) -> None:
     """Both are requeued while the flow still runs."""
-    parent, child = step("parent"), step("child")
-    flow = flows.start(parent, child, step("slow"))
+    parent, child = node("parent"), node("child")
+    flow = flows.start(parent, child, node("slow"))
     claims = flows.take()
     flows.finish(claims["child"], "failed")
     flows.finish(claims["parent"], "failed")
@@ -143,7 +143,7 @@ def test_a_new_wait_gets_the_next_end_of_a_requeued_task(
 ) -> None:
     """Its first end has answered an earlier wait."""
     if in_flow:
-        flows.start(step("parent"), step("child"))
+        flows.start(node("parent"), node("child"))
     else:
         for key in ("parent", "child"):
             flows.shard.enqueue(args={"key": key})
@@ -163,8 +163,8 @@ def test_an_id_in_the_text_of_a_wait_does_not_wake_its_task(
     flows: FlowClient, field: str, text: str
 ) -> None:
     """A signal is often named after a task, for which the handler may have waited before."""
-    parent = step("parent")
-    child = step("child")
+    parent = node("parent")
+    child = node("child")
     flows.start(parent, child)
     claims = flows.take()
     suspend(flows.shard, claims["parent"], wait("tasks", ids=(child.id,)))
@@ -181,7 +181,7 @@ def test_an_id_in_the_text_of_a_wait_does_not_wake_its_task(
 
 def test_a_failure_that_a_handler_waited_for_stays_handled(flows: FlowClient) -> None:
     """The handler has succeeded, and does not run again to handle it."""
-    parent, child, bad = step("parent"), step("child"), step("bad")
+    parent, child, bad = node("parent"), node("child"), node("bad")
     flow = flows.start(parent, child, bad)
     claims = flows.take()
     suspend(flows.shard, claims["parent"], wait("tasks", ids=(child.id,)))
@@ -199,8 +199,8 @@ def test_a_failure_that_a_handler_waited_for_stays_handled(flows: FlowClient) ->
 def test_a_callback_that_runs_during_a_requeue_runs_again(
     flows: FlowClient, *, callback_died: bool
 ) -> None:
-    """It has not ended yet, or is requeued together with the step."""
-    bad, (_, page) = step("bad"), callbacks()
+    """It has not ended yet, or is requeued together with the node."""
+    bad, (_, page) = node("bad"), callbacks()
     flow = flows.start(bad, page)
     flows.end("bad", how="failed")
     if callback_died:
@@ -215,14 +215,14 @@ def test_a_callback_that_runs_during_a_requeue_runs_again(
 
 def test_nothing_changes_the_outcome_that_a_callback_tells(flows: FlowClient) -> None:
     """Neither a late task nor a cancellation. One that comes earlier runs no callback."""
-    flow = flows.start(step("only"), *callbacks())
+    flow = flows.start(node("only"), *callbacks())
     flows.cancel(flow, limit=1)
     assert (flows.outcome(flow), flows.take()) == ("cancelled", {})
     flows.retry(flow)
     flows.end("only")
 
     with raises_code("flow-ended"):
-        flows.add_tasks(flow, step("late"))
+        flows.add_tasks(flow, node("late"))
     flows.cancel(flow, limit=1)
 
     assert flows.outcome(flow) == "succeeded"
@@ -272,7 +272,7 @@ def test_a_callback_spawns_and_publishes_anew_at_each_end(redis_url: str, namesp
 
 
 @pytest.mark.parametrize("has_clean_up", [False, True])
-def test_a_cancelled_last_step_fails_its_flow(
+def test_a_cancelled_last_node_fails_its_flow(
     redis_url: str, namespace: str, *, has_clean_up: bool
 ) -> None:
     """Its work was not done, so nobody may be told of a success."""
@@ -283,10 +283,10 @@ def test_a_cancelled_last_step_fails_its_flow(
     flow.on_success(give, key="cheer")
     with coordq.connect(redis_url, namespace=namespace) as client:
         handle = client.flows.run(flow)
-        client.tasks.cancel(handle.get().step("last").id, reason="too dear")
+        client.tasks.cancel(handle.get().node("last").id, reason="too dear")
         view = handle.get()
 
-    assert (view.state, view.step("cheer").state) == ("failed", "skipped")
+    assert (view.state, view.node("cheer").state) == ("failed", "skipped")
     assert view.cause == "last: cancelled: too dear"
 
 
@@ -315,15 +315,15 @@ async def delegate(ctx: Context, depth: int) -> None:
 def test_what_handlers_cope_with_does_not_fail_a_flow(
     redis_url: str, namespace: str, then: str
 ) -> None:
-    """It hides no other failure, and outlasts the requeue of a step with cancelled descendants."""
+    """It hides no other failure, and outlasts the requeue of a node with cancelled descendants."""
     flow = Flow("f")
     flow.task(tolerate, key="tolerant")
     flow.task(delegate, {"depth": 2}, key="other")
     with coordq.connect(redis_url, namespace=namespace) as client:
         handle = client.flows.run(flow)
         run_burst(client, agent)
-        client.tasks.approve(handle.get().step("tolerant").id)
-        other = handle.get().step("other").id
+        client.tasks.approve(handle.get().node("tolerant").id)
+        other = handle.get().node("other").id
         if then:
             client.tasks.cancel(other)
             run_burst(client, agent)

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from coordq.engine.sync_engine import Engine
 from coordq.work.flows import calls
-from coordq.work.flows.model import OUTCOMES, POLICIES, FlowPlan, PlannedStep
+from coordq.work.flows.model import OUTCOMES, POLICIES, CompiledFlow, CompiledNode
 from coordq.work.tasks.calls.cancel import cancel_task
 from coordq.work.tasks.calls.claim import Claim
 from tests.forms import by_form
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.flows.flow_model import FlowModel
 from tests.work.shard_client import ShardClient
 
@@ -27,11 +27,11 @@ Ends = dict[str, tuple[str, Any]]
 
 
 @st.composite
-def flows_with_outcomes(draw: st.DrawFn) -> tuple[FlowPlan, Ends]:
+def flows_with_outcomes(draw: st.DrawFn) -> tuple[CompiledFlow, Ends]:
     """A flow of up to eight tasks with fallbacks, and the outcome of each task."""
-    steps: list[PlannedStep] = []
+    nodes: list[CompiledNode] = []
     for at in range(draw(st.integers(1, 8))):
-        chosen = draw(st.lists(st.sampled_from(steps), max_size=4, unique_by=id)) if steps else []
+        chosen = draw(st.lists(st.sampled_from(nodes), max_size=4, unique_by=id)) if nodes else []
         edges = [
             after(
                 parent,
@@ -42,12 +42,12 @@ def flows_with_outcomes(draw: st.DrawFn) -> tuple[FlowPlan, Ends]:
             for parent in chosen
         ]
         want = draw(st.integers(0, len(edges)))
-        steps.append(step(f"n{at}", *edges, need=want))
+        nodes.append(node(f"n{at}", *edges, need=want))
         for spare in range(draw(st.sampled_from((0, 0, 0, 1, 2)))):
-            steps.append(step(f"n{at}spare{spare}", is_fallback=True))
-            steps[-2] = replace(steps[-2], fallback=steps[-1].id)
-    ends = {each.id: draw(outcome()) for each in steps}
-    return plan(*steps), ends
+            nodes.append(node(f"n{at}spare{spare}", is_fallback=True))
+            nodes[-2] = replace(nodes[-2], fallback=nodes[-1].id)
+    ends = {each.id: draw(outcome()) for each in nodes}
+    return plan(*nodes), ends
 
 
 def outcome() -> st.SearchStrategy[tuple[str, Any]]:
@@ -59,13 +59,13 @@ def outcome() -> st.SearchStrategy[tuple[str, Any]]:
 
 
 def run_flow(
-    flows: FlowClient, submitted: FlowPlan, ends: Ends, seed: int
+    flows: FlowClient, submitted: CompiledFlow, ends: Ends, seed: int
 ) -> list[tuple[str, str]]:
     """Run the whole flow in random order. Returns the events in order."""
     rng = random.Random(seed)
     claims: dict[str, Claim] = {}
     said: list[tuple[str, str]] = []
-    by_key = {each.key: each for each in submitted.steps}
+    by_key = {each.key: each for each in submitted.nodes}
     while True:
         taken = flows.take()
         said += [("start", key) for key in taken]
@@ -78,11 +78,11 @@ def run_flow(
             said.append(("end", key))
 
 
-def check_order(submitted: FlowPlan, said: list[tuple[str, str]]) -> None:
+def check_order(submitted: CompiledFlow, said: list[tuple[str, str]]) -> None:
     """No task started before its parents had ended."""
     at = {event: n for n, event in enumerate(said)}
-    key_of = {each.id: each.key for each in submitted.steps}
-    for each in submitted.steps:
+    key_of = {each.id: each.key for each in submitted.nodes}
+    for each in submitted.nodes:
         for edge in each.parents:
             start, ended = ("start", each.key), ("end", key_of[edge.parent])
             if start in at and ended in at:
@@ -96,7 +96,9 @@ def check_order(submitted: FlowPlan, said: list[tuple[str, str]]) -> None:
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(case=flows_with_outcomes(), seed=st.integers(0, 1000))
-def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], seed: int) -> None:
+def test_flows_end_like_the_model(
+    engine: Engine, case: tuple[CompiledFlow, Ends], seed: int
+) -> None:
     """Whatever the order in which tasks run."""
     submitted, ends = case
     flows = FlowClient(ShardClient(engine))
@@ -107,8 +109,8 @@ def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], s
 
     model = FlowModel(submitted, ends)
     check_order(submitted, said)
-    assert {each.key: flows.state(each) for each in submitted.steps} == {
-        each.key: model.states[each.id] for each in submitted.steps
+    assert {each.key: flows.state(each) for each in submitted.nodes} == {
+        each.key: model.states[each.id] for each in submitted.nodes
     }
     assert flows.outcome(submitted) == model.outcome()
     assert flows.fields(submitted)["left"] == "0"
@@ -122,7 +124,7 @@ def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], s
 )
 @given(case=flows_with_outcomes(), seed=st.integers(0, 1000))
 def test_every_task_ends_after_cancels_and_retries(
-    engine: Engine, case: tuple[FlowPlan, Ends], seed: int
+    engine: Engine, case: tuple[CompiledFlow, Ends], seed: int
 ) -> None:
     """No task waits for ever."""
     submitted, ends = case
@@ -131,11 +133,11 @@ def test_every_task_ends_after_cancels_and_retries(
     flows.run(calls.start(submitted))
     rng = random.Random(seed)
 
-    for each in rng.sample(submitted.steps, len(submitted.steps) // 2):
+    for each in rng.sample(submitted.nodes, len(submitted.nodes) // 2):
         flows.run(cancel_task(each.id))
         if rng.random() < 0.5:
             for key, claim in flows.take().items():
-                how, result = ends[next(n.id for n in submitted.steps if n.key == key)]
+                how, result = ends[next(n.id for n in submitted.nodes if n.key == key)]
                 flows.finish(claim, how, result)
     run_flow(flows, submitted, ends, seed)
     first = flows.outcome(submitted)
@@ -147,13 +149,13 @@ def test_every_task_ends_after_cancels_and_retries(
 
     assert_ended(flows, submitted)
     assert not {"failed", "cancelled"} & {
-        flows.state(each) for each in submitted.steps if each.fallback is None
+        flows.state(each) for each in submitted.nodes if each.fallback is None
     }
 
 
-def assert_ended(flows: FlowClient, submitted: FlowPlan) -> None:
+def assert_ended(flows: FlowClient, submitted: CompiledFlow) -> None:
     """The flow and all its tasks have ended."""
     assert flows.fields(submitted)["left"] == "0"
     assert flows.outcome(submitted) in {"succeeded", "failed", "cancelled"}
-    assert not {"waiting", "ready", "running", "scheduled"} & set(flows.states(*submitted.steps))
+    assert not {"waiting", "ready", "running", "scheduled"} & set(flows.states(*submitted.nodes))
     assert flows.shard.execute("HLEN", flows.shard.key("edge-progress")) == 0

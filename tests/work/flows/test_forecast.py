@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode, graph_of_plan
+from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode, graph_of_compiled
 from coordq.work.flows.status.critical_path import Forecast, compute_forecast, read_durations
 
 PACE = {"fetch": 100.0, "parse": 50.0, "slow": 400.0, "sum": 10.0}
@@ -23,7 +23,7 @@ def diamond() -> Graph:
     flow.task("parse", after=first)
     flow.task("slow", after=first)
     flow.join("sum", [flow["parse"], flow["slow"]])
-    return graph_of_plan(flow.plan())
+    return graph_of_compiled(flow.compile())
 
 
 def in_states(graph: Graph, **states: str) -> Graph:
@@ -84,7 +84,7 @@ def test_an_approval_has_no_duration() -> None:
     """The path is known, its end is not."""
     flow = Flow("f")
     flow.chain("fetch", flow.approval("ok"), "parse")
-    forecast = compute_forecast(graph_of_plan(flow.plan()), PACE)
+    forecast = compute_forecast(graph_of_compiled(flow.compile()), PACE)
 
     assert (forecast.finish_ms, forecast.waits_for) == (None, ("ok",))
     assert forecast.path == ("fetch", "ok", "parse")
@@ -96,7 +96,7 @@ def test_failures_are_not_expected_until_they_happen() -> None:
     first = flow.task("fetch", fallback="slow")
     flow.task("parse", after=first)
     flow.task("sum", after=first, on="failure")
-    graph = graph_of_plan(flow.plan())
+    graph = graph_of_compiled(flow.compile())
 
     assert compute_forecast(graph, PACE).timings.keys() == {"fetch", "parse"}
     failed = in_states(graph, fetch="failed", **{"fetch.fallback": "ready", "parse": "waiting"})

@@ -15,7 +15,7 @@ from coordq.work.flows.condition_parser import parse
 from coordq.work.flows.file.parser import parse_file
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.model import EDGES_INTO_MAX
-from coordq.work.flows.step import Step
+from coordq.work.flows.node import Node
 from coordq.work.handlers.agent import Agent
 
 agent = Agent("auditor")
@@ -27,27 +27,27 @@ def audit(path: str, depth: int = 1) -> int:
     return len(path) * depth
 
 
-def two_steps(flow: Flow) -> tuple[Step, Step]:
-    """A step and its child."""
+def two_nodes(flow: Flow) -> tuple[Node, Node]:
+    """A node and its child."""
     first = flow.task("fetch")
     return first, flow.task("parse", after=first)
 
 
 def cycle(flow: Flow) -> None:
-    """Three steps that wait for each other."""
-    first, second = two_steps(flow)
+    """Three nodes that wait for each other."""
+    first, second = two_nodes(flow)
     flow.edge(flow.task("third", after=second), first)
 
 
 def fallback_cycle(flow: Flow) -> None:
-    """Two steps that are fallbacks of each other."""
+    """Two nodes that are fallbacks of each other."""
     first = flow.task("a")
     second = flow.task("b", fallback=first)
     flow.task("c", fallback=[second, first])
 
 
 def after_callback(flow: Flow) -> None:
-    """A step after a callback."""
+    """A node after a callback."""
     flow.task("a")
     flow.task("b", after=flow.on_failure("tell"))
 
@@ -60,7 +60,7 @@ def unrelated_input(flow: Flow) -> None:
 
 def late_edge(flow: Flow) -> None:
     """A parent of a fallback."""
-    first, _ = two_steps(flow)
+    first, _ = two_nodes(flow)
     flow.task("main", fallback="rescue")
     flow.edge(first, flow["main.fallback"])
 
@@ -72,7 +72,7 @@ def many_parents(flow: Flow) -> None:
 
 BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     # the graph
-    (lambda f: f.plan(), "invalid-flow", "flow 'f': it has no tasks"),
+    (lambda f: f.compile(), "invalid-flow", "flow 'f': it has no tasks"),
     (cycle, "invalid-flow", "tasks wait for each other: fetch -> parse -> third -> fetch"),
     (lambda f: f.edge(a := f.task("a"), a), "invalid-flow", "'a': it waits for itself"),
     (fallback_cycle, "invalid-flow", "it is a fallback of"),
@@ -80,7 +80,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (after_callback, "invalid-flow", "'b': nothing can come after the callback 'tell'"),
     (lambda f: f.task("b", after=Flow("g").task("a")), "invalid-flow", "belongs to flow 'g'"),
     (lambda f: f.task("b", {"x": Flow("g").task("a")}), "invalid-flow", "add that flow with incl"),
-    (lambda f: f.task("b", after="a"), "invalid-flow", "after='a': give steps and groups"),  # type: ignore[arg-type]
+    (lambda f: f.task("b", after="a"), "invalid-flow", "after='a': give nodes and groups"),  # type: ignore[arg-type]
     (lambda f: f.task("b", after=[a := f.task("a"), a]), "invalid-flow", "after 'a' twice"),
     (lambda f: [f.task("a", key="x"), f.task("b", key="x")], "invalid-flow", "with this key alr"),
     (lambda f: f.task("a", key="a b"), "invalid-name", "key name 'a b' is not allowed"),
@@ -88,11 +88,11 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("a b"), "invalid-name", "task name 'a b' is not allowed"),
     (lambda f: f.task("coordq.timer"), "invalid-flow", "begin with 'coordq.' are coordq's own"),
     (
-        lambda f: f.task(two_steps),
+        lambda f: f.task(two_nodes),
         "invalid-flow",
-        "'two_steps' is not a task: give the name of a task, or a",
+        "'two_nodes' is not a task: give the name of a task, or a",
     ),
-    (lambda f: f["a"], "invalid-flow", "'a': there is no such step"),
+    (lambda f: f["a"], "invalid-flow", "'a': there is no such node"),
     # edges
     (lambda f: f.task("b", after=f.task("a"), on="end"), "invalid-flow", "use one of success, fa"),  # type: ignore[arg-type]
     (lambda f: f.task("b", after=f.task("a"), if_failed="no"), "invalid-flow", "use fail, skip,"),  # type: ignore[arg-type]
@@ -122,14 +122,14 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "leave if_failed out",
     ),
     (
-        lambda f: f.edge(*two_steps(f), if_failed="skip") or f.edge(*f),  # type: ignore[func-returns-value]
+        lambda f: f.edge(*two_nodes(f), if_failed="skip") or f.edge(*f),  # type: ignore[func-returns-value]
         "invalid-flow",
         "it has an edge from 'fetch' already",
     ),
     # conditions
     (lambda f: f.task("b", when="x > 1"), "invalid-flow", "about a parent's result: give after="),
     (lambda f: f.task("b", after=f.task("a"), of=f["a"]), "invalid-flow", "add when= or unless="),
-    (lambda f: f.task("b", of="a", when="x"), "invalid-flow", "of='a': give one step"),  # type: ignore[arg-type]
+    (lambda f: f.task("b", of="a", when="x"), "invalid-flow", "of='a': give one node"),  # type: ignore[arg-type]
     (lambda f: f.task("b", after=f.task("a"), when="x", unless="y"), "invalid-flow", "exclude ea"),
     (
         lambda f: f.task("b", after=f.task("a"), on="failure", when="x"),
@@ -157,9 +157,9 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (
         lambda f: f.task("b", {"x": {"y": [f.task("a")]}}),
         "invalid-flow",
-        "x.y[0] is a step inside an argument: give it as a parameter of its own",
+        "x.y[0] is a node inside an argument: give it as a parameter of its own",
     ),
-    (lambda f: f.task("b", {"x": [f.task("a"), 1]}), "invalid-flow", "mixes steps with plain"),
+    (lambda f: f.task("b", {"x": [f.task("a"), 1]}), "invalid-flow", "mixes nodes with plain"),
     (lambda f: f.task("b", {"x": [f.group("a")]}), "invalid-flow", "give the group itself"),
     (lambda f: f.task("b", {"x": f.task("a")[-1]}), "invalid-flow", "count from the start"),
     (lambda f: f.task("b", {"x": f.task("a")[1.5]}), "invalid-flow", "neither a field nor an in"),  # type: ignore[index]
@@ -192,7 +192,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda _: Flow("f", labels={"a": 1}), "invalid-flow", "labels: give texts by name"),  # type: ignore[dict-item]
     (lambda _: Flow(""), "invalid-name", "flow name ''"),
     # maps, chains, fallbacks, waits
-    (lambda f: f.map("a", "abc", into="x"), "invalid-flow", "neither a list nor a step"),
+    (lambda f: f.map("a", "abc", into="x"), "invalid-flow", "neither a list nor a node"),
     (lambda f: f.map("a", [1, 2]), "invalid-flow", "1 is not a mapping of arguments: give into="),
     (lambda f: f.map("a", f.task("l"), fallback="b"), "invalid-flow", "has no fallback"),
     (
@@ -210,7 +210,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "invalid-flow",
         "be a case: give it wh",
     ),
-    (lambda f: f.group("a")["b"], "invalid-flow", "the group has no such step"),
+    (lambda f: f.group("a")["b"], "invalid-flow", "the group has no such node"),
     (lambda f: f.chain(("a", 3)), "invalid-flow", "give a task, (task, args), or"),
     (lambda f: f.task("a", fallback=[("b", {}, {"after": ()})]), "invalid-flow", "has no after="),
     (lambda f: f.task("a", fallback=f.on_failure("b")), "invalid-flow", "neither a callback nor"),
@@ -224,7 +224,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.timer("5m"), "invalid-time", "give seconds or a timedelta"),  # type: ignore[arg-type]
     (lambda f: f.approval("ok", 3), "invalid-flow", "message=3 is not text"),  # type: ignore[arg-type]
     (lambda f: f.signal("a b"), "invalid-name", "signal name 'a b'"),
-    (lambda f: f.returns("a"), "invalid-flow", "give one step, such as a join"),  # type: ignore[arg-type]
+    (lambda f: f.returns("a"), "invalid-flow", "give one node, such as a join"),  # type: ignore[arg-type]
     (lambda f: f.returns(f.group("a")), "invalid-flow", "cannot return <Group of 1"),  # type: ignore[arg-type]
     (lambda f: f.returns(Flow("g").task("b")), "invalid-flow", "'b' belongs to flow 'g'"),
     (lambda f: f.returns(f.on_failure("b")), "invalid-flow", "neither a callback nor a map can be"),
@@ -234,7 +234,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "the flow returns 'a' already",
     ),
     (lambda f: f.milestone("", needs=[f.task("a")]), "invalid-flow", "give it a name"),
-    (lambda f: f.milestone("m", needs=[]), "invalid-flow", "milestone 'm' needs steps"),
+    (lambda f: f.milestone("m", needs=[]), "invalid-flow", "milestone 'm' needs nodes"),
     (
         lambda f: f.milestone("m", needs=f.task("a"), by=datetime(2026, 1, 1)),  # noqa: DTZ001
         "invalid-time",
@@ -258,7 +258,7 @@ def test_invalid_flows_are_refused(build: Callable[[Flow], Any], code: str, word
     def make() -> None:
         flow = Flow("f")
         build(flow)
-        flow.plan()
+        flow.compile()
 
     with pytest.raises(InvalidInput) as caught:
         make()
@@ -270,11 +270,11 @@ def test_invalid_flows_are_refused(build: Callable[[Flow], Any], code: str, word
 def test_a_cycle_is_reported_with_its_path() -> None:
     """Complete in the facts, shortened in the message."""
     flow = Flow("f")
-    steps = flow.chain(*(("task", {"n": n}, {"key": f"k{n}"}) for n in range(50)))
-    flow.edge(steps[-1], steps[0])
+    nodes = flow.chain(*(("task", {"n": n}, {"key": f"k{n}"}) for n in range(50)))
+    flow.edge(nodes[-1], nodes[0])
 
     with pytest.raises(InvalidFlow) as caught:
-        flow.plan()
+        flow.compile()
 
     path = caught.value.facts["path"]
     assert len(path) == 51

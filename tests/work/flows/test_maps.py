@@ -15,10 +15,10 @@ from coordq.work.flows.condition_eval import evaluate
 from coordq.work.flows.dynamic_map import Expansion
 from coordq.work.flows.dynamic_map import expand as expansion
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.model import Edge, FlowPlan
+from coordq.work.flows.model import CompiledFlow, Edge
 from coordq.work.handlers.agent import Agent
 from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, split_inputs
-from tests.work.flows.read_plan import edges, inputs, steps_by_key
+from tests.work.flows.read_plan import edges, inputs, nodes_by_key
 
 agent = Agent("auditor")
 
@@ -34,10 +34,10 @@ def test_a_map_creates_a_task_for_each_item() -> None:
     flow = Flow("f")
     parts = flow.map("part", ["a", "b", "c"], {"depth": 1}, into="x", queue="q")
     parts.reduce("sum", {"unit": "kg"}, into="found")
-    plan = flow.plan()
+    plan = flow.compile()
 
-    assert [step.key for step in parts] == ["part.0", "part.1", "part.2"]
-    assert [json.loads(step.args)["x"] for step in plan.steps[:3]] == ["a", "b", "c"]
+    assert [node.key for node in parts] == ["part.0", "part.1", "part.2"]
+    assert [json.loads(node.args)["x"] for node in plan.nodes[:3]] == ["a", "b", "c"]
     assert inputs(plan, "sum") == {"found": ["part.0", "part.1", "part.2"]}
     assert len(edges(plan)) == 3
 
@@ -47,7 +47,7 @@ def test_a_map_over_an_empty_list() -> None:
     flow = Flow("f")
     flow.map("part", [], into="x").reduce("sum")
 
-    assert json.loads(steps_by_key(flow)["sum"].args) == {"parts": []}
+    assert json.loads(nodes_by_key(flow)["sum"].args) == {"parts": []}
 
 
 def test_two_maps_of_one_task_have_different_keys() -> None:
@@ -55,7 +55,7 @@ def test_two_maps_of_one_task_have_different_keys() -> None:
     flow = Flow("f")
     first, second = flow.map("p", [1], into="x"), flow.map("p", [1, 2], into="x")
 
-    assert [step.key for step in (*first, *second)] == ["p.0", "p.2.0", "p.2.1"]
+    assert [node.key for node in (*first, *second)] == ["p.0", "p.2.0", "p.2.1"]
 
 
 def test_dynamic_maps_have_different_keys() -> None:
@@ -64,11 +64,11 @@ def test_dynamic_maps_have_different_keys() -> None:
     source = flow.task("list")
     maps = [flow.map("p", [1], into="x"), flow.map("p", source, into="x"), flow.map("p", source)]
 
-    assert [step.key for group in maps for step in group.awaited_steps] == ["p.0", "p.2", "p.3"]
+    assert [node.key for group in maps for node in group.awaited_nodes] == ["p.0", "p.2", "p.3"]
 
 
 def test_keys_of_a_dynamic_map_are_reserved() -> None:
-    """Against steps before and after it."""
+    """Against nodes before and after it."""
     flow = Flow("f")
     source = flow.task("list")
     flow.task("x", key="early.07")
@@ -76,12 +76,12 @@ def test_keys_of_a_dynamic_map_are_reserved() -> None:
     flow.map("p", source, into="x")
     with pytest.raises(InvalidFlow, match="the map 'p' will have this key"):
         flow.task("x", key="p.3")
-    with pytest.raises(InvalidFlow, match=r"early.0, early.1, ...: a step has one"):
+    with pytest.raises(InvalidFlow, match=r"early.0, early.1, ...: a node has one"):
         flow.map("p", source, into="x", key="early")
     flow.task("x", key="p.03")
     flow.task("x", key="p.a")
 
-    assert flow.map("early", source, into="x").awaited_steps[0].key == "early.2"
+    assert flow.map("early", source, into="x").awaited_nodes[0].key == "early.2"
     assert [flow.task("p").key for _ in range(2)] == ["p-2", "p-3"]
 
 
@@ -92,7 +92,7 @@ def test_keys_of_an_included_map_are_reserved() -> None:
     flow = Flow("f")
     flow.task("x", key="part.p.1")
 
-    with pytest.raises(InvalidFlow, match="a step has one"):
+    with pytest.raises(InvalidFlow, match="a node has one"):
         flow.include(part, key="part")
 
 
@@ -103,7 +103,7 @@ def test_a_chain_passes_results_on() -> None:
     flow.chain(
         first, "second", ("third", {"y": 1}), ("fourth", None, {"queue": "q"}), into="x", after=()
     )
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert inputs(plan, "second") == {"x": "first"}
     assert inputs(plan, "fourth") == {"x": "third"}
@@ -111,11 +111,11 @@ def test_a_chain_passes_results_on() -> None:
 
 
 def test_a_join_without_into_takes_no_results() -> None:
-    """It only waits for all steps."""
+    """It only waits for all nodes."""
     flow = Flow("f")
     two = flow.group("a", ("b", {"x": 1}))
     flow.join("after_both", [two, flow.task("c")], after=flow.task("d"))
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert inputs(plan, "after_both") == {}
     assert {parent for parent, *_ in edges(plan)} == {"a", "b", "c", "d"}
@@ -128,7 +128,7 @@ def test_a_branch_runs_one_case() -> None:
     fast = flow.task("fast", {"x": first})
     flow.branch(first, ("q > 0.8", fast), ("q > 0.5", "medium"), otherwise=("deep", {"x": first}))
     flow.task("publish", {"audit": fast | flow["medium"] | flow["deep"]["report"]})
-    plan = flow.plan()
+    plan = flow.compile()
 
     conditions = {child: text for _, child, _, _, text in edges(plan) if text}
     assert conditions == {
@@ -147,7 +147,7 @@ def test_exactly_one_condition_of_a_branch_holds(score: float, flagged: bool) ->
         flow.task("a"), ("score > 0.8", "b"), ("flagged or score < 0.2", "c"), otherwise="d"
     )
     result = {"score": score, "flagged": flagged}
-    ways = [step.parents[0].condition for step in flow.plan().steps if step.parents]
+    ways = [node.parents[0].condition for node in flow.compile().nodes if node.parents]
 
     assert [way is not None and evaluate(way.tree, result) for way in ways].count(True) == 1
 
@@ -158,19 +158,19 @@ def test_skipped_cases_are_null_inputs() -> None:
     ways = flow.branch(flow.task("a"), ("x", "b"), otherwise="c")
     flow.task("d", {"b": ways[0], "c": ways[1]})
 
-    assert inputs(flow.plan(), "d") == {"b": "b?", "c": "c?"}
+    assert inputs(flow.compile(), "d") == {"b": "b?", "c": "c?"}
 
 
 # -- maps over a result ----------------------------------------------------------------------------
 
 
-def expand(flow: Flow, key: str, over: Any) -> tuple[FlowPlan, Expansion]:
+def expand(flow: Flow, key: str, over: Any) -> tuple[CompiledFlow, Expansion]:
     """The tasks that a dynamic map creates from a list."""
-    plan = flow.plan()
-    step = next(step for step in plan.steps if step.key == key)
-    args, inputs = split_inputs(step.args)
+    plan = flow.compile()
+    node = next(node for node in plan.nodes if node.key == key)
+    args, inputs = split_inputs(node.args)
     found = {one: ParentOutcome("succeeded", over) for one in ids_in(inputs)}
-    return plan, expansion(step.id, fill(args, inputs, found))
+    return plan, expansion(node.id, fill(args, inputs, found))
 
 
 def test_a_dynamic_map_creates_its_tasks_later() -> None:
@@ -182,14 +182,14 @@ def test_a_dynamic_map_creates_its_tasks_later() -> None:
     checked.reduce("sum", if_failed="continue")
     flow.task("later", after=checked, on="always")
     plan, submitted = expand(flow, "check", ["a", "b"])
-    ids = {step.key: step.id for step in plan.steps}
+    ids = {node.key: node.id for node in plan.nodes}
 
-    assert [step.key for step in submitted.steps] == ["check.0", "check.1"]
-    assert [json.loads(step.args) for step in submitted.steps] == [
+    assert [node.key for node in submitted.nodes] == ["check.0", "check.1"]
+    assert [json.loads(node.args) for node in submitted.nodes] == [
         {"file": "a", "$from": {"seed": ids["seed"]}},
         {"file": "b", "$from": {"seed": ids["seed"]}},
     ]
-    assert {(step.template.spec.queue, step.delay_ms) for step in submitted.steps} == {("q", 2000)}
+    assert {(node.template.spec.queue, node.delay_ms) for node in submitted.nodes} == {("q", 2000)}
     assert submitted.edges == (
         *((ids["sum"], Edge(one, "success", "continue")) for one in submitted.result),
         *((ids["later"], Edge(one, "always", "fail")) for one in submitted.result),
@@ -201,12 +201,12 @@ def test_a_repeated_map_creates_the_same_tasks() -> None:
     """So a crash creates no duplicates."""
     flow = Flow("f")
     flow.map("check", flow.task("list"), into="file")
-    plan = flow.plan()
-    args = {**json.loads(plan.steps[1].args), "over": ["a", "b"]}
-    first, again = expansion(plan.steps[1].id, args), expansion(plan.steps[1].id, args)
+    plan = flow.compile()
+    args = {**json.loads(plan.nodes[1].args), "over": ["a", "b"]}
+    first, again = expansion(plan.nodes[1].id, args), expansion(plan.nodes[1].id, args)
 
     assert first == again
-    assert len({*first.result, *(step.id for step in plan.steps)}) == 4
+    assert len({*first.result, *(node.id for node in plan.nodes)}) == 4
     assert {shard_of(one) for one in first.result} == {plan.shard}
 
 
@@ -217,7 +217,7 @@ def test_items_can_be_arguments() -> None:
     flow.map(audit, source["todo"], {"depth": 1})
     _, submitted = expand(flow, "audit", {"todo": [{"path": "p"}, {"path": "q", "depth": 2}]})
 
-    assert [json.loads(step.args) for step in submitted.steps] == [
+    assert [json.loads(node.args) for node in submitted.nodes] == [
         {"depth": 1, "path": "p"},
         {"depth": 2, "path": "q"},
     ]
@@ -227,9 +227,9 @@ def test_need_counts_the_tasks_of_a_dynamic_map() -> None:
     """The map itself must always succeed."""
     flow = Flow("f")
     flow.map("check", flow.task("list"), into="file").reduce("sum", first=3)
-    step = steps_by_key(flow)["sum"]
+    node = nodes_by_key(flow)["sum"]
 
-    assert (step.need, step.early, step.parents[0].policy) == (4, True, "fail")
+    assert (node.need, node.early, node.parents[0].policy) == (4, True, "fail")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from coordq.errors import Conflict, FlowNotFound
 from coordq.work.flows.status.calls import get_flow
 from tests.raising import raises_code
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient
 
 
@@ -21,10 +21,10 @@ def flows(shard: ShardClient) -> FlowClient:
 
 def test_the_counters_of_a_flow(flows: FlowClient) -> None:
     """Each task is in exactly one."""
-    good, bad = step("good"), step("bad")
-    skipped = step("skipped", after(bad, policy="skip"))
-    unmet = step("unmet", bad)
-    waits = step("waits", good)
+    good, bad = node("good"), node("bad")
+    skipped = node("skipped", after(bad, policy="skip"))
+    unmet = node("unmet", bad)
+    waits = node("waits", good)
     submitted = flows.start(good, bad, skipped, unmet, waits, name="sums", ttl_s=90)
     claims = flows.take()
     flows.finish(claims["bad"], "failed")
@@ -41,10 +41,10 @@ def test_the_counters_of_a_flow(flows: FlowClient) -> None:
 @pytest.mark.parametrize("limit", [1, 500])
 def test_a_cancelled_flow_ends_with_its_running_tasks(flows: FlowClient, limit: int) -> None:
     """Waiting tasks are cancelled at once."""
-    runs, other = step("runs"), step("other")
-    always = step("always", after(other, on="always"))
-    spare = step("spare", is_fallback=True)
-    primary = replace(step("primary", other), fallback=spare.id)
+    runs, other = node("runs"), node("other")
+    always = node("always", after(other, on="always"))
+    spare = node("spare", is_fallback=True)
+    primary = replace(node("primary", other), fallback=spare.id)
     submitted = flows.start(runs, other, always, primary, spare)
     claims = flows.take()
     flows.shard.finish_one(claims["other"], "release", b"")
@@ -63,22 +63,22 @@ def test_a_cancelled_flow_ends_with_its_running_tasks(flows: FlowClient, limit: 
 
 def test_a_flow_that_has_not_started_can_be_cancelled(flows: FlowClient) -> None:
     """It ends at once."""
-    submitted = plan(step("a"))
+    submitted = plan(node("a"))
     flows.stage(submitted)
 
     assert flows.cancel(submitted).left == 0
 
     assert flows.outcome(submitted) == "cancelled"
     with pytest.raises(FlowNotFound):
-        flows.cancel(plan(step("b")))
+        flows.cancel(plan(node("b")))
 
 
 @pytest.mark.parametrize("limit", [1, 500])
 def test_a_retry_runs_what_did_not_succeed(flows: FlowClient, limit: int) -> None:
     """Results of tasks that succeeded are kept."""
-    good, bad = step("good"), step("bad")
-    join = step("join", good, bad)
-    last = step("last", join)
+    good, bad = node("good"), node("bad")
+    join = node("join", good, bad)
+    last = node("last", join)
     submitted = flows.start(good, bad, join, last)
     claims = flows.take()
     flows.finish(claims["good"])
@@ -97,9 +97,9 @@ def test_a_retry_runs_what_did_not_succeed(flows: FlowClient, limit: int) -> Non
 
 def test_a_retry_evaluates_conditions_again(flows: FlowClient) -> None:
     """A skipped task stays skipped."""
-    good, bad = step("good"), step("bad")
-    left_out = step("left-out", after(good, when="missing"))
-    join = step("join", after(left_out, on="always"), bad)
+    good, bad = node("good"), node("bad")
+    left_out = node("left-out", after(good, when="missing"))
+    join = node("join", after(left_out, on="always"), bad)
     submitted = flows.start(good, bad, left_out, join)
     claims = flows.take()
     flows.finish(claims["good"], result={})
@@ -120,9 +120,9 @@ def test_a_retry_evaluates_conditions_again(flows: FlowClient) -> None:
 
 def test_a_failure_with_a_successful_fallback_is_not_retried(flows: FlowClient) -> None:
     """Children of the fallback run again."""
-    spare = step("spare", is_fallback=True)
-    first = replace(step("first"), fallback=spare.id)
-    child = step("child", first)
+    spare = node("spare", is_fallback=True)
+    first = replace(node("first"), fallback=spare.id)
+    child = node("child", first)
     submitted = flows.start(first, spare, child)
     flows.end("first", how="failed")
     flows.end("spare")
@@ -137,7 +137,7 @@ def test_a_failure_with_a_successful_fallback_is_not_retried(flows: FlowClient) 
 
 def test_only_failed_and_cancelled_flows_can_be_retried(flows: FlowClient) -> None:
     """Not running or successful ones."""
-    submitted = flows.start(step("a"))
+    submitted = flows.start(node("a"))
 
     with pytest.raises(Conflict):
         flows.retry(submitted)
@@ -145,13 +145,13 @@ def test_only_failed_and_cancelled_flows_can_be_retried(flows: FlowClient) -> No
     with pytest.raises(Conflict):
         flows.retry(submitted)
     with pytest.raises(FlowNotFound):
-        flows.retry(plan(step("b")))
+        flows.retry(plan(node("b")))
 
 
 def test_a_cancelled_flow_can_be_retried(flows: FlowClient) -> None:
     """It can succeed then."""
-    first = step("first")
-    second = step("second", first)
+    first = node("first")
+    second = node("second", first)
     submitted = flows.start(first, second)
     flows.cancel(submitted)
 
@@ -165,9 +165,9 @@ def test_a_cancelled_flow_can_be_retried(flows: FlowClient) -> None:
 @pytest.mark.parametrize("limit", [1, 2, 500])
 def test_a_deleted_flow_leaves_no_keys(flows: FlowClient, limit: int) -> None:
     """Neither of its own nor of its tasks."""
-    big = replace(step("big"), args=b'{"key":"big","text":"%s"}' % (b"x" * 3000))
-    children = [step(f"c{n}", big) for n in range(9)]
-    join = step("join", *children, total_timeout=600)
+    big = replace(node("big"), args=b'{"key":"big","text":"%s"}' % (b"x" * 3000))
+    children = [node(f"c{n}", big) for n in range(9)]
+    join = node("join", *children, total_timeout=600)
     submitted = flows.start(big, *children, join)
     with pytest.raises(Conflict):
         flows.delete(submitted, limit)
@@ -175,7 +175,7 @@ def test_a_deleted_flow_leaves_no_keys(flows: FlowClient, limit: int) -> None:
 
     flows.delete(submitted, limit)
 
-    ids = [submitted.id, *(each.id for each in submitted.steps)]
+    ids = [submitted.id, *(each.id for each in submitted.nodes)]
     assert [name for name in flows.shard.keys_of_shard() if any(each in name for each in ids)] == []
     assert flows.shard.execute("ZCARD", flows.shard.key("dead")) == 0
     assert flows.shard.execute("ZCARD", flows.shard.key("due")) == 0
@@ -183,7 +183,7 @@ def test_a_deleted_flow_leaves_no_keys(flows: FlowClient, limit: int) -> None:
 
 def test_the_end_of_a_flow_is_announced(flows: FlowClient) -> None:
     """Once, to everybody who waits for it."""
-    submitted = flows.start(step("a"), mailbox="m")
+    submitted = flows.start(node("a"), mailbox="m")
     flows.end("a")
 
     letters = flows.shard.execute("LRANGE", flows.shard.key("mailbox:m"), 0, -1)

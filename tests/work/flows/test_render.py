@@ -17,7 +17,7 @@ from coordq.work.flows.render.graph import (
     Graph,
     RenderEdge,
     RenderNode,
-    graph_of_plan,
+    graph_of_compiled,
     graph_of_view,
 )
 from coordq.work.flows.render.layout import (
@@ -30,14 +30,14 @@ from coordq.work.flows.render.layout import (
 )
 from coordq.work.flows.render.mermaid import mermaid
 from coordq.work.flows.render.text import rows, text
-from coordq.work.flows.status.view import ENDED, EdgeView, StepView, read_flow
+from coordq.work.flows.status.view import ENDED, EdgeView, NodeView, read_flow
 from coordq.work.tasks.model import TaskState
 
 VIEW = read_flow("0" * 22, {b"name": b"f", b"state": b"running"})
 
 
 def audit() -> Graph:
-    """A flow with all kinds of steps and edges."""
+    """A flow with all kinds of nodes and edges."""
     flow = Flow("audit")
     files = flow.task("list_files")
     looked = flow.map("look", range(8), into="n", after=files)
@@ -47,7 +47,7 @@ def audit() -> Graph:
     flow.task("publish", {"y": flow["fast"] | flow["slow"]}, after=flow.timer(5, after=files))
     flow.approval("ok", after=flow["publish"])
     flow.on_failure("page")
-    return graph_of_plan(flow.plan())
+    return graph_of_compiled(flow.compile())
 
 
 def in_states(graph: Graph, **states: str) -> Graph:
@@ -98,7 +98,7 @@ def test_only_similar_tasks_are_folded() -> None:
     flow.map("x", range(6), into="n", after=first)
     flow.map("x", range(5), into="n", after=second)
     flow.map("x", range(6), into="n", after=first, on="always")
-    graph = graph_of_plan(flow.plan())
+    graph = graph_of_compiled(flow.compile())
     counts = sorted(node.count for node in graph.folded().nodes)
 
     assert counts == [*[1] * 7, 6, 6]
@@ -107,23 +107,23 @@ def test_only_similar_tasks_are_folded() -> None:
 
 
 def test_indentation_is_limited() -> None:
-    """Every step of a long chain still has its row."""
+    """Every node of a long chain still has its row."""
     flow = Flow("long")
-    flow.chain(*(("a", None, {"key": f"step.{n}"}) for n in range(500)))
+    flow.chain(*(("a", None, {"key": f"node.{n}"}) for n in range(500)))
 
-    shown_rows = rows(graph_of_plan(flow.plan()))
+    shown_rows = rows(graph_of_compiled(flow.compile()))
 
     assert len(shown_rows) == 500
     assert max(len(str(row)) for row in shown_rows) < 80
 
 
 def test_a_node_is_named_after_a_map_only_if_all_belong_to_it() -> None:
-    """Another step with the same task and edges is folded with them."""
+    """Another node with the same task and edges is folded with them."""
     flow = Flow("f")
     flow.map("job", range(6), into="n", key="pages")
     flow.task("job", key="index")
 
-    (node,) = graph_of_plan(flow.plan()).folded().nodes
+    (node,) = graph_of_compiled(flow.compile()).folded().nodes
 
     assert (node.key, len(node.members)) == ("job", 7)
 
@@ -134,7 +134,7 @@ def test_similar_paths_are_folded() -> None:
     first = flow.map("a", range(8), into="n")
     second = [flow.task("b", {"n": one}, when="n > 1") for one in first]
     flow.join("end", second)
-    folded = graph_of_plan(flow.plan()).folded()
+    folded = graph_of_compiled(flow.compile()).folded()
 
     assert [node.count for node in folded.nodes] == [8, 8, 1]
     assert [line.label for line in folded.edges] == ["n > 1", ""]
@@ -184,7 +184,7 @@ def test_labels_do_not_overlap() -> None:
         (f"kind == 'number {at}'", ("way", {}, {"key": f"w{at}"})) for at in range(3)
     ]
     flow.branch(flow.task("a"), *ways, otherwise="other")
-    labels = place_labels(layout_of(graph_of_plan(flow.plan())))
+    labels = place_labels(layout_of(graph_of_compiled(flow.compile())))
     spans = [(x, y, len(short) * LABEL_CHARACTER) for x, y, short, _ in labels]
 
     assert len(spans) == 4
@@ -204,13 +204,13 @@ def test_pictures_are_reproducible() -> None:
 def test_a_submitted_flow_looks_like_its_plan() -> None:
     """With states. Edges from the flow itself are not shown."""
     flow = "0" * 22
-    steps = (
-        StepView("a" * 22, "a", "a", "q", state="failed", fallback="b" * 22),
-        StepView("b" * 22, "b", "b", "q", state="running"),
-        StepView("c" * 22, "c", "c", "q"),
+    nodes = (
+        NodeView("a" * 22, "a", "a", "q", state="failed", fallback="b" * 22),
+        NodeView("b" * 22, "b", "b", "q", state="running"),
+        NodeView("c" * 22, "c", "c", "q"),
     )
     edges = (EdgeView(flow, "a" * 22), EdgeView("a" * 22, "c" * 22, condition="x > 1"))
-    view = replace(VIEW, id=flow, steps=steps, edges=edges)
+    view = replace(VIEW, id=flow, nodes=nodes, edges=edges)
 
     assert text(graph_of_view(view)).splitlines() == [
         "✗ a",
@@ -223,16 +223,16 @@ def test_a_dynamic_map_is_the_parent_of_its_tasks() -> None:
     """Its children are below these tasks."""
     maker, last = "a" * 22, "b" * 22
     children = [child_id(maker, str(at)) for at in range(7)]
-    steps = (
-        StepView(maker, "check", "coordq.expand", "q", state="succeeded"),
-        StepView(last, "sum", "sum", "q"),
+    nodes = (
+        NodeView(maker, "check", "coordq.expand", "q", state="succeeded"),
+        NodeView(last, "sum", "sum", "q"),
         *(
-            StepView(one, f"check.{at}", "check", "q", state="ready")
+            NodeView(one, f"check.{at}", "check", "q", state="ready")
             for at, one in enumerate(children)
         ),
     )
     edges = (EdgeView(maker, last), *(EdgeView(one, last) for one in children))
-    view = replace(VIEW, steps=steps, edges=edges)
+    view = replace(VIEW, nodes=nodes, edges=edges)
 
     assert text(graph_of_view(view)).splitlines() == [
         "✓ check (map)",
@@ -298,6 +298,6 @@ def test_a_large_flow_is_drawn(draw: Any) -> None:
     """Ten thousand similar tasks are one node."""
     flow = Flow("f")
     wide = flow.map("leaf", range(10_000), into="n")
-    flow.chain(wide.reduce("sum"), *(["step"] * 1000))
+    flow.chain(wide.reduce("sum"), *(["node"] * 1000))
 
-    assert "leaf ×10000" in draw(graph_of_plan(flow.plan()))  # noqa: RUF001 - times
+    assert "leaf ×10000" in draw(graph_of_compiled(flow.compile()))  # noqa: RUF001 - times

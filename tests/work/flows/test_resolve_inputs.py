@@ -26,17 +26,17 @@ def record(state: str, outcome: Any = None, *, instead: str = "") -> bytes:
 
 
 def resolved(
-    args: dict[str, Any], kept: dict[str, bytes], steps: list[set[str]] | None = None
+    args: dict[str, Any], kept: dict[str, bytes], nodes: list[set[str]] | None = None
 ) -> Any:
-    """The arguments, with results from `records`; `steps` gets the ids that were read."""
+    """The arguments, with results from `records`; `nodes` gets the ids that were read."""
     plain = dict(args)
     inputs = plain.pop("$from")
     plan = resolve(attach_inputs(json.dumps(plain).encode(), inputs))
     try:
         ids = next(plan)
         while True:
-            if steps is not None:
-                steps.append(set(ids))
+            if nodes is not None:
+                nodes.append(set(ids))
             ids = plan.send({one: kept.get(one) for one in ids})
     except StopIteration as end:
         return json.loads(end.value)
@@ -44,11 +44,11 @@ def resolved(
 
 def test_results_replace_parameters_and_keep_their_order() -> None:
     """All are read in one step, each once."""
-    steps: list[set[str]] = []
+    nodes: list[set[str]] = []
     given = {"depth": 2, "$from": {"page": A, "all": [B, A, B], "title": f"{B}/title/0"}}
     kept = {A: record("s", "a"), B: record("s", {"title": ["b"]})}
 
-    args = resolved(given, kept, steps)
+    args = resolved(given, kept, nodes)
 
     assert args == {
         "depth": 2,
@@ -56,22 +56,22 @@ def test_results_replace_parameters_and_keep_their_order() -> None:
         "all": [{"title": ["b"]}, "a", {"title": ["b"]}],
         "title": "b",
     }
-    assert steps == [{A, B}]
+    assert nodes == [{A, B}]
 
 
 def test_a_failed_task_is_replaced_by_its_fallback() -> None:
     """By the last one that ran; its own error stays available."""
-    steps: list[set[str]] = []
+    nodes: list[set[str]] = []
     kept = {
         A: record("f", FAILED, instead=B),
         B: record("f", {"reason": "timeout"}, instead=C),
         C: record("s", 3),
     }
 
-    args = resolved({"$from": {"n": A, "why": f"{A}!"}}, kept, steps)
+    args = resolved({"$from": {"n": A, "why": f"{A}!"}}, kept, nodes)
 
     assert args == {"n": 3, "why": FAILED}
-    assert steps == [{A}, {B}, {C}]
+    assert nodes == [{A}, {B}, {C}]
 
 
 def test_the_fallback_of_a_successful_task_is_not_read() -> None:
@@ -81,13 +81,13 @@ def test_the_fallback_of_a_successful_task_is_not_read() -> None:
 
 def test_results_of_a_map_are_found_by_their_ids() -> None:
     """The task that expands a map returns the ids of its tasks."""
-    steps: list[set[str]] = []
+    nodes: list[set[str]] = []
     kept = {A: record("s", [B, C]), B: record("s", "b"), C: record("c", {"reason": "skipped"})}
 
-    args = resolved({"$from": {"parts": f"{A}*"}}, kept, steps)
+    args = resolved({"$from": {"parts": f"{A}*"}}, kept, nodes)
 
     assert args == {"parts": ["b", None]}
-    assert steps == [{A}, {B, C}]
+    assert nodes == [{A}, {B, C}]
 
 
 @pytest.mark.parametrize("mark", ["", "?", "!"])

@@ -109,10 +109,10 @@ def test_every_task_is_needed_once() -> None:
     assert listed_ids(inputs, {}) == []
 
 
-STEPS = st.lists(st.text(max_size=5), max_size=4).map(tuple)
+NODES = st.lists(st.text(max_size=5), max_size=4).map(tuple)
 
 
-@given(st.sampled_from(MARKS), STEPS)
+@given(st.sampled_from(MARKS), NODES)
 def test_references_are_parsed_as_they_were_written(mark: str, path: tuple[str, ...]) -> None:
     """Fields can have any name."""
     ref = Ref(A, mark, path)

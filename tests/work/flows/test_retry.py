@@ -10,9 +10,9 @@ import pytest
 
 from coordq.errors import Conflict
 from coordq.work.flows import calls
-from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.tasks.audit._sync.api import Audit
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
 
@@ -24,7 +24,7 @@ def flows(shard: ShardClient) -> FlowClient:
 
 
 def continue_retry(
-    flows: FlowClient, submitted: FlowPlan, pages: int = 1000, nonce: str = "n"
+    flows: FlowClient, submitted: CompiledFlow, pages: int = 1000, nonce: str = "n"
 ) -> bool:
     """Retry some pages of one task. Returns whether there are more."""
     more = True
@@ -34,22 +34,22 @@ def continue_retry(
     return more
 
 
-def requeue_alone(flows: FlowClient, submitted: FlowPlan, task: PlannedStep) -> None:
-    """Requeue a step as in a cancelled flow, which does not go on by that."""
+def requeue_alone(flows: FlowClient, submitted: CompiledFlow, task: CompiledNode) -> None:
+    """Requeue a node as in a cancelled flow, which does not go on by that."""
     flows.shard.execute("HSET", flows.shard.key(f"flow:{submitted.id}"), "state", "cancelled")
     assert flows.shard.requeue(task.id) == ["ok"]
 
 
-def failed_join(flows: FlowClient) -> tuple[FlowPlan, list[PlannedStep]]:
+def failed_join(flows: FlowClient) -> tuple[CompiledFlow, list[CompiledNode]]:
     """A failed flow: one parent of a join failed, and was requeued by itself."""
-    steps = [step("requeued"), step("other")]
-    join = step("join", *steps)
-    submitted = flows.start(*steps, join)
+    nodes = [node("requeued"), node("other")]
+    join = node("join", *nodes)
+    submitted = flows.start(*nodes, join)
     claims = flows.take()
     flows.finish(claims["other"])
     flows.finish(claims["requeued"], "failed")
-    requeue_alone(flows, submitted, steps[0])
-    return submitted, [*steps, join]
+    requeue_alone(flows, submitted, nodes[0])
+    return submitted, [*nodes, join]
 
 
 @pytest.mark.parametrize("pages", range(8))
@@ -79,9 +79,9 @@ def test_a_requeued_task_counts_once_in_a_retry(flows: FlowClient, pages: int, h
 @pytest.mark.parametrize("pages", range(10))
 def test_a_join_waits_for_all_parents_during_a_retry(flows: FlowClient, pages: int) -> None:
     """Whenever these end."""
-    first, bad = step("first"), step("bad")
-    second = step("second", bad)
-    join = step("join", first, second)
+    first, bad = node("first"), node("bad")
+    second = node("second", bad)
+    join = node("join", first, second)
     submitted = flows.start(first, bad, second, join)
     claims = flows.take()
     flows.finish(claims["bad"], "failed")
@@ -104,9 +104,9 @@ def test_a_join_waits_for_all_parents_during_a_retry(flows: FlowClient, pages: i
 def test_tasks_that_end_during_a_retry_count_once(flows: FlowClient, seed: int) -> None:
     """They may end before the last page."""
     rng = random.Random(seed)
-    roots = [step(f"root{n}") for n in range(3)]
-    middle = [step(f"middle{n}", *rng.sample(roots, 2)) for n in range(3)]
-    last = step("last", *middle)
+    roots = [node(f"root{n}") for n in range(3)]
+    middle = [node(f"middle{n}", *rng.sample(roots, 2)) for n in range(3)]
+    last = node("last", *middle)
     submitted = flows.start(*roots, *middle, last)
     flows.cancel(submitted)
 
@@ -153,7 +153,7 @@ def test_a_retry_goes_on_without_its_caller(flows: FlowClient, pages: int) -> No
 
 def test_tasks_outside_the_flow_count_a_parent_once(flows: FlowClient) -> None:
     """They still wait for their other parents."""
-    good, bad = step("good"), step("bad")
+    good, bad = node("good"), node("bad")
     submitted = flows.start(good, bad)
     slow = flows.shard.enqueue(args={"key": "slow"})
     outside = task_request(args={"key": "outside"})
@@ -172,9 +172,9 @@ def test_tasks_outside_the_flow_count_a_parent_once(flows: FlowClient) -> None:
 
 def test_a_requeued_fallback_runs_instead_of_its_task(flows: FlowClient) -> None:
     """The task itself is not retried."""
-    spare = step("spare", is_fallback=True)
-    first = replace(step("first"), fallback=spare.id)
-    child = step("child", first)
+    spare = node("spare", is_fallback=True)
+    first = replace(node("first"), fallback=spare.id)
+    child = node("child", first)
     submitted = flows.start(first, spare, child)
     flows.end("first", how="failed")
     flows.end("spare", how="failed")
@@ -191,7 +191,7 @@ def test_a_requeued_fallback_runs_instead_of_its_task(flows: FlowClient) -> None
 @pytest.mark.parametrize("pages", range(1, 5))
 def test_an_edge_added_during_a_retry_counts_once(flows: FlowClient, pages: int) -> None:
     """Its parent has ended already."""
-    good, bad = step("good"), step("bad")
+    good, bad = node("good"), node("bad")
     submitted = flows.start(good, bad)
     claims = flows.take()
     flows.finish(claims["good"])
@@ -200,7 +200,7 @@ def test_an_edge_added_during_a_retry_counts_once(flows: FlowClient, pages: int)
     more = continue_retry(flows, submitted, pages - 1)
     new: dict[str, Any] = flows.take()
 
-    flows.add_tasks(submitted, step("child", after(good), after(bad)))
+    flows.add_tasks(submitted, node("child", after(good), after(bad)))
     continue_retry(flows, submitted, 1000 if more else 0)
 
     new.update(flows.take())
@@ -212,9 +212,9 @@ def test_an_edge_added_during_a_retry_counts_once(flows: FlowClient, pages: int)
 
 def test_an_added_task_without_parents_is_retried(flows: FlowClient) -> None:
     """Together with the flow."""
-    holds = step("holds")
+    holds = node("holds")
     submitted = flows.start(holds)
-    grown = step("grown")
+    grown = node("grown")
     flows.add_tasks(submitted, grown)
     claims = flows.take()
     flows.finish(claims["grown"], "failed")
@@ -228,9 +228,9 @@ def test_an_added_task_without_parents_is_retried(flows: FlowClient) -> None:
 
 def test_what_a_cancel_has_left_to_do_does_not_fail_the_retry(flows: FlowClient) -> None:
     """A claim between two pages of the retry finds edges of the cancel that were not fired yet."""
-    root = step("root")
-    handlers = [step(f"c{n}", after(root, "failure")) for n in range(60)]
-    submitted = flows.start(step("other"), root, *handlers)
+    root = node("root")
+    handlers = [node(f"c{n}", after(root, "failure")) for n in range(60)]
+    submitted = flows.start(node("other"), root, *handlers)
     flows.cancel(submitted)
     call = calls.retry(submitted.id, retry_id=submitted.id, limit=1)
     flows.run(call)

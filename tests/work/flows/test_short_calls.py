@@ -11,9 +11,9 @@ import coordq
 from coordq.errors import InvalidFlow
 from coordq.testing import run_burst
 from coordq.work.flows import calls
-from coordq.work.flows.model import AFTER_MAX, PlannedStep
+from coordq.work.flows.model import AFTER_MAX, CompiledNode
 from coordq.work.flows.status.calls import get_graph_page
-from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.flows.test_staging import add_calls, run_all, run_ready
 from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
@@ -27,8 +27,8 @@ def flows(shard: ShardClient) -> FlowClient:
 
 def test_the_edges_of_a_wide_join_fill_several_pages(flows: FlowClient) -> None:
     """Each page may be repeated, and equal conditions are stored once."""
-    parents = [step(f"p{n}") for n in range(600)]
-    join = step("join", *(after(one, when="n == 1") for one in parents))
+    parents = [node(f"p{n}") for n in range(600)]
+    join = node("join", *(after(one, when="n == 1") for one in parents))
     submitted = plan(*parents, join)
     staging = list(calls.stage_pages(submitted))
 
@@ -40,18 +40,18 @@ def test_the_edges_of_a_wide_join_fill_several_pages(flows: FlowClient) -> None:
 
 
 @pytest.mark.parametrize("how", ["open", "succeeded", "failed", "replaced"])
-def test_edges_from_existing_steps_are_staged(flows: FlowClient, how: str) -> None:
+def test_edges_from_existing_nodes_are_staged(flows: FlowClient, how: str) -> None:
     """The last call does not carry them, and a failure that was counted is not counted again."""
-    spare = step("spare", is_fallback=True)
-    parent = replace(step("parent"), fallback=spare.id if how == "replaced" else None)
+    spare = node("spare", is_fallback=True)
+    parent = replace(node("parent"), fallback=spare.id if how == "replaced" else None)
     others = [spare] if how == "replaced" else []
-    submitted = flows.start(step("holds"), parent, step("old", after(parent, "always")), *others)
+    submitted = flows.start(node("holds"), parent, node("old", after(parent, "always")), *others)
     held = flows.take()
     if how != "open":
         flows.finish(held["parent"], "succeeded" if how == "succeeded" else "failed")
         run_ready(flows)
     handled = flows.fields(submitted).get("handled")
-    added = [step(f"n{n}", after(parent, policy="continue")) for n in range(120)]
+    added = [node(f"n{n}", after(parent, policy="continue")) for n in range(120)]
     growth = add_calls(submitted, added)
 
     run_all(flows, growth + growth)
@@ -72,8 +72,8 @@ def test_edges_from_existing_steps_are_staged(flows: FlowClient, how: str) -> No
 
 def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) -> None:
     """Later pages of edges use the verdicts of the first, and miss a planted change."""
-    first = step("first")
-    children = [step(f"c{n}", after(first, when=f"n == {n % 2}")) for n in range(120)]
+    first = node("first")
+    children = [node(f"c{n}", after(first, when=f"n == {n % 2}")) for n in range(120)]
     flows.start(first, *children)
     result = {"n": 1, "text": "x" * 3000}
 
@@ -110,12 +110,12 @@ def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str)
     for _ in range(4):  # each claim fires a page of the edges
         run_burst(client, agent)
 
-    states = [one.state for one in handle.get().steps if one.name == "next"]
+    states = [one.state for one in handle.get().nodes if one.name == "next"]
     assert states == ["ready", "skipped"] * 60
 
 
 def test_a_retry_keeps_the_verdicts_on_a_large_result(client: coordq.Client) -> None:
-    """Redis cannot find the last value, and would skip the step that has failed before."""
+    """Redis cannot find the last value, and would skip the node that has failed before."""
     agent, flow = coordq.Agent("rows"), coordq.Flow("large")
 
     @agent.task
@@ -134,13 +134,13 @@ def test_a_retry_keeps_the_verdicts_on_a_large_result(client: coordq.Client) -> 
 
     handle.retry()
 
-    assert [one.state for one in handle.get().steps] == ["succeeded", "ready", "skipped"]
+    assert [one.state for one in handle.get().nodes] == ["succeeded", "ready", "skipped"]
 
 
 def test_a_page_of_a_deletion_ends_after_a_megabyte(flows: FlowClient) -> None:
     """Redis frees large strings in its main thread."""
-    steps = [step(f"s{n}", args=b'{"a":"%s"}' % (b"x" * 600_000)) for n in range(3)]
-    submitted = flows.start(*steps)
+    nodes = [node(f"s{n}", args=b'{"a":"%s"}' % (b"x" * 600_000)) for n in range(3)]
+    submitted = flows.start(*nodes)
     flows.cancel(submitted)
 
     assert [flows.run(calls.delete(submitted.id)).more for _ in range(2)] == [True, False]
@@ -153,10 +153,10 @@ def test_a_long_search_for_a_cycle_continues_in_later_calls(
     flows: FlowClient, shape: str, *, is_cycle: bool
 ) -> None:
     """The task is suspended meanwhile, and fails only if there is a cycle."""
-    first, apart, between = step("first"), step("apart"), list[PlannedStep]()
+    first, apart, between = node("first"), node("apart"), list[CompiledNode]()
     for n in range(250):
-        between.append(step(f"b{n}", between[-1] if between and shape == "deep" else first))
-    last = step("last", between[-1] if is_cycle else apart)
+        between.append(node(f"b{n}", between[-1] if between and shape == "deep" else first))
+    last = node("last", between[-1] if is_cycle else apart)
     flows.start(first, apart, *between, last)
 
     assert suspend(flows.shard, flows.take()["first"], wait("tasks", ids=(last.id,))) == "ok"
@@ -170,7 +170,7 @@ def test_a_long_search_for_a_cycle_continues_in_later_calls(
     assert not [key for key in flows.shard.keys_of_shard() if "cycle-search" in key]
 
 
-def test_an_addition_comes_after_a_limited_number_of_steps(redis_url: str, namespace: str) -> None:
+def test_an_addition_comes_after_a_limited_number_of_nodes(redis_url: str, namespace: str) -> None:
     """One call changes all of them."""
     flow, added = coordq.Flow("wide"), coordq.Flow("added")
     keys = [f"s{n}" for n in range(AFTER_MAX + 1)]

@@ -12,17 +12,17 @@ from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.work.flows import calls
-from coordq.work.flows.encoding import PAGE_STEPS_MAX
-from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.flows.encoding import PAGE_NODES_MAX
+from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.flows.status.calls import cleanup, get_graph_page
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.raising import raises_code
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.flows.test_concurrency import end_and_claim, run, run_together
 from tests.work.shard_client import ShardClient
 
-MANY = 2 * PAGE_STEPS_MAX + 1
-Link = tuple[PlannedStep, Edge]
+MANY = 2 * PAGE_NODES_MAX + 1
+Link = tuple[CompiledNode, Edge]
 
 
 @pytest.fixture
@@ -31,18 +31,18 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def many_steps(*before: Edge) -> list[PlannedStep]:
-    """More steps than one call can add."""
-    head = step("head", *before)
-    return [head, *(step(f"n{n}", *([head] if n % 2 else [])) for n in range(1, MANY))]
+def many_nodes(*before: Edge) -> list[CompiledNode]:
+    """More nodes than one call can add."""
+    head = node("head", *before)
+    return [head, *(node(f"n{n}", *([head] if n % 2 else [])) for n in range(1, MANY))]
 
 
 def add_calls(
-    submitted: FlowPlan, steps: Sequence[PlannedStep], *links: Link, member: str = ""
+    submitted: CompiledFlow, nodes: Sequence[CompiledNode], *links: Link, member: str = ""
 ) -> list[Call[None]]:
-    """The calls that add these steps."""
+    """The calls that add these nodes."""
     edges = [(child.id, edge) for child, edge in links]
-    return [*calls.add_tasks(submitted.id, steps, edges, added_by=member)]
+    return [*calls.add_tasks(submitted.id, nodes, edges, added_by=member)]
 
 
 def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
@@ -65,80 +65,80 @@ def run_ready(flows: FlowClient) -> list[str]:
 @pytest.mark.integration
 def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     """With parents, children and fallbacks, as in a single call."""
-    over, root = step("over"), step("root")
-    join = step("join", root)
-    early = step("early", after(root, policy="ignore"), need=2, early=True)
+    over, root = node("over"), node("root")
+    join = node("join", root)
+    early = node("early", after(root, policy="ignore"), need=2, early=True)
     submitted = flows.start(over, root, join, early)
     held = flows.take()
     flows.finish(held["over"])
-    spare = step("spare", is_fallback=True)
-    steps = many_steps(after(over))
-    steps[2] = replace(steps[2], fallback=spare.id)
-    behind = step("behind", steps[0], steps[7], root)
-    asks = after(steps[0], policy="ignore", when="n == 1")
-    links = [(join, after(each)) for each in steps]
-    links += [(early, after(steps[4], policy="ignore")), (early, asks)]
+    spare = node("spare", is_fallback=True)
+    nodes = many_nodes(after(over))
+    nodes[2] = replace(nodes[2], fallback=spare.id)
+    behind = node("behind", nodes[0], nodes[7], root)
+    asks = after(nodes[0], policy="ignore", when="n == 1")
+    links = [(join, after(each)) for each in nodes]
+    links += [(early, after(nodes[4], policy="ignore")), (early, asks)]
 
-    *staging, last = add_calls(submitted, [*steps, spare, behind], *links)
+    *staging, last = add_calls(submitted, [*nodes, spare, behind], *links)
     run_all(flows, staging)
     assert flows.take() == {}
     assert flows.fields(submitted)["total"] == "4"
     flows.run(last)
 
     assert flows.fields(submitted)["total"] == str(4 + MANY + 2)
-    assert sorted(run_ready(flows)) == sorted(["early", *(each.key for each in steps)])
+    assert sorted(run_ready(flows)) == sorted(["early", *(each.key for each in nodes)])
     assert flows.states(join, behind, spare) == ["waiting", "waiting", "skipped"]
     flows.finish(held["root"])
     assert sorted(run_ready(flows)) == ["behind", "join"]
     assert flows.outcome(submitted) == "succeeded"
     graph = [get_graph_page(submitted.id, at) for at in range(8)]
-    assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
+    assert len({each.key for page in graph for each in flows.run(page).nodes}) == 4 + MANY + 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("done", range(6))
 def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) -> None:
     """It has one effect."""
-    root = step("root")
-    join = step("join", root)
+    root = node("root")
+    join = node("join", root)
     submitted = flows.start(root, join)
     held = flows.take()["root"]
-    steps = many_steps()
-    links = [(join, after(each)) for each in steps]
-    for call in add_calls(submitted, steps, *links, member=held.key)[:done]:
+    nodes = many_nodes()
+    links = [(join, after(each)) for each in nodes]
+    for call in add_calls(submitted, nodes, *links, member=held.key)[:done]:
         flows.run(call)
 
-    run_all(flows, add_calls(submitted, steps, *links, member=held.key))
+    run_all(flows, add_calls(submitted, nodes, *links, member=held.key))
 
     assert flows.fields(submitted)["total"] == str(2 + MANY)
     flows.finish(held)
     ended = run_ready(flows)
     assert ended[-1] == "join"
-    assert sorted(ended[:-1]) == sorted(each.key for each in steps)
+    assert sorted(ended[:-1]) == sorted(each.key for each in nodes)
     assert flows.outcome(submitted) == "succeeded"
 
 
 @pytest.mark.integration
 def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     """They are deleted after an hour."""
-    over, open_ = step("over"), step("open")
-    waits = step("waits", open_)
+    over, open_ = node("over"), node("open")
+    waits = node("waits", open_)
     submitted = flows.start(over, open_, waits)
     held = flows.take()
     flows.finish(held["over"])
     before = flows.fields(submitted)
-    steps = many_steps(after(waits))
+    nodes = many_nodes(after(waits))
     refused: list[tuple[list[Call[None]], str | type[Exception]]] = [
-        (add_calls(submitted, many_steps(), (over, after(open_))), Conflict),
-        (add_calls(submitted, many_steps(Edge(new_id()))), TaskNotFound),
+        (add_calls(submitted, many_nodes(), (over, after(open_))), Conflict),
+        (add_calls(submitted, many_nodes(Edge(new_id()))), TaskNotFound),
         (
-            add_calls(submitted, steps, (waits, after(steps[-1])), (waits, after(steps[1]))),
+            add_calls(submitted, nodes, (waits, after(nodes[-1])), (waits, after(nodes[1]))),
             "dependency-cycle",
         ),
-        (add_calls(submitted, many_steps(), member=f"{over.id}|1"), StaleClaim),
-        (add_calls(replace(submitted, id=new_id()), many_steps()), FlowNotFound),
+        (add_calls(submitted, many_nodes(), member=f"{over.id}|1"), StaleClaim),
+        (add_calls(replace(submitted, id=new_id()), many_nodes()), FlowNotFound),
     ]
-    late = many_steps()
+    late = many_nodes()
     refused.append((add_calls(submitted, late, *[(open_, after(each)) for each in late]), Conflict))
 
     for staged, wrong in refused:
@@ -160,9 +160,9 @@ def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
 
 def test_nothing_is_added_to_an_ended_flow(flows: FlowClient) -> None:
     """Although the tasks were staged before its end."""
-    root = step("root")
+    root = node("root")
     submitted = flows.start(root)
-    *staging, last = add_calls(submitted, many_steps())
+    *staging, last = add_calls(submitted, many_nodes())
     run_all(flows, staging)
     flows.end("root")
 
@@ -175,15 +175,15 @@ def test_nothing_is_added_to_an_ended_flow(flows: FlowClient) -> None:
 
 def test_incomplete_tasks_cannot_be_added(flows: FlowClient) -> None:
     """Neither can a task that exists already."""
-    root = step("root")
+    root = node("root")
     submitted = flows.start(root)
-    steps = many_steps()
-    *staging, last = add_calls(submitted, steps)
+    nodes = many_nodes()
+    *staging, last = add_calls(submitted, nodes)
 
     with pytest.raises(Conflict, match="not complete"):
         flows.run(last)
     with pytest.raises(DuplicateTask):
-        flows.run(add_calls(submitted, [step("new"), root, *steps])[0])
+        flows.run(add_calls(submitted, [node("new"), root, *nodes])[0])
 
     flows.run(staging[0])
     flows.end("root")
@@ -192,10 +192,10 @@ def test_incomplete_tasks_cannot_be_added(flows: FlowClient) -> None:
 @pytest.mark.integration
 def test_staged_tasks_are_retried_with_their_flow(flows: FlowClient) -> None:
     """Also those without parents."""
-    root = step("root")
+    root = node("root")
     submitted = flows.start(root)
     held = flows.take()["root"]
-    run_all(flows, add_calls(submitted, many_steps()))
+    run_all(flows, add_calls(submitted, many_nodes()))
     flows.cancel(submitted)
     flows.finish(held, "cancelled")
     assert flows.outcome(submitted) == "cancelled"
@@ -210,12 +210,12 @@ def test_staged_tasks_are_retried_with_their_flow(flows: FlowClient) -> None:
 def test_a_child_waits_for_all_new_parents_or_none(flows: FlowClient, redis_url: str) -> None:
     """When its last old parent ends at the same time."""
     for _ in range(8):
-        root = step("root")
-        join = step("join", root)
+        root = node("root")
+        join = node("join", root)
         submitted = flows.start(root, join)
         held = flows.take()["root"]
-        steps = many_steps()
-        *staging, last = add_calls(submitted, steps, *((join, after(each)) for each in steps))
+        nodes = many_nodes()
+        *staging, last = add_calls(submitted, nodes, *((join, after(each)) for each in nodes))
         run_all(flows, staging)
 
         claimed, refused = run_together(redis_url, flows.shard, end_and_claim(held), run(last))

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from coordq.work.flows.model import PlannedStep
-from tests.work.flows.flow_client import FlowClient, after, step
+from coordq.work.flows.model import CompiledNode
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page
 from tests.work.shard_client import ShardClient
 
@@ -19,27 +19,27 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def approval(*parents: PlannedStep, **how: Any) -> PlannedStep:
-    """A step that waits for an approval."""
-    return step("ok", *parents, name="coordq.approval", kind="approval", **how)
+def approval(*parents: CompiledNode, **how: Any) -> CompiledNode:
+    """A node that waits for an approval."""
+    return node("ok", *parents, name="coordq.approval", kind="approval", **how)
 
 
-def signal(*parents: PlannedStep, **how: Any) -> PlannedStep:
-    """A step that waits for a signal."""
-    return step("heard", *parents, name="coordq.signal", kind="signal", signal="go", **how)
+def signal(*parents: CompiledNode, **how: Any) -> CompiledNode:
+    """A node that waits for a signal."""
+    return node("heard", *parents, name="coordq.signal", kind="signal", signal="go", **how)
 
 
-def time_limit(shard: ShardClient, waiting: PlannedStep) -> Any:
-    """When the wait of a step times out."""
+def time_limit(shard: ShardClient, waiting: CompiledNode) -> Any:
+    """When the wait of a node times out."""
     return shard.execute("ZSCORE", shard.key("due"), f"z{waiting.id}")
 
 
 @pytest.mark.parametrize("make", [approval, signal])
 def test_a_wait_fails_after_its_timeout(flows: FlowClient, make: Any) -> None:
     """It starts when the parents have ended."""
-    first = step("first")
+    first = node("first")
     waiting = make(first, timeout=60)
-    late = step("late", after(waiting, on="failure"))
+    late = node("late", after(waiting, on="failure"))
     submitted = flows.start(first, waiting, late)
     assert time_limit(flows.shard, waiting) is None
     flows.end("first")
@@ -56,7 +56,7 @@ def test_a_wait_fails_after_its_timeout(flows: FlowClient, make: Any) -> None:
 
 def test_a_fallback_runs_after_a_timeout(flows: FlowClient) -> None:
     """For example when a person is away."""
-    instead = step("instead", is_fallback=True)
+    instead = node("instead", is_fallback=True)
     waiting = replace(approval(timeout=60), fallback=instead.id)
     submitted = flows.start(waiting, instead)
 
@@ -69,7 +69,7 @@ def test_a_fallback_runs_after_a_timeout(flows: FlowClient) -> None:
 
 @pytest.mark.parametrize("make", [approval, signal])
 def test_an_answer_removes_the_time_limit(flows: FlowClient, make: Any) -> None:
-    """The step cannot fail afterwards."""
+    """The node cannot fail afterwards."""
     waiting = make(timeout=60)
     submitted = flows.start(waiting)
 

@@ -141,7 +141,7 @@ def test_totals_count_once_even_if_they_are_repeated_late_or_of_a_lost_claim(
 
 
 def test_children_inherit_the_tenant_unless_they_name_one(client: Client) -> None:
-    """Also as steps of a flow; the parent, which reports nothing, counts with its cost."""
+    """Also as nodes of a flow; the parent, which reports nothing, counts with its cost."""
     args = {"children": [{}, {"tenant": "other"}]}
     flow = coordq.Flow("f")
     flow.task("lead", args, tenant="acme", budget=5000)

@@ -19,7 +19,7 @@ from coordq.work.tasks.calls.queries import notify_on_completion
 from coordq.work.tasks.calls.task_data import checkpoint
 from coordq.work.tasks.queues.calls import set_queue_options
 from tests.servers import Server
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page, suspend, wait
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
 from tests.work.tasks.audit.planted_errors import (
@@ -147,7 +147,7 @@ def test_a_checkpoint_is_refused_and_changes_nothing(server: Server, shard: Shar
 def test_ended_flows_are_deleted(server: Server, shard: ShardClient) -> None:
     """Nothing frees more memory; stuck flows are reported, too."""
     flows = FlowClient(shard)
-    over, held_up = flows.start(step("a")), flows.start(step("b", name="exotic"))
+    over, held_up = flows.start(node("a")), flows.start(node("b", name="exotic"))
     flows.end("a")
     shard.execute("ZADD", shard.key("flows:ended"), 1, over.id)
     moved = int(shard.execute("ZSCORE", shard.key("flows:open"), held_up.id))

@@ -15,7 +15,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.queues.calls import merge_queues
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient, task_request, task_requests
 from tests.work.tasks.listed import listed
 
@@ -222,9 +222,9 @@ def test_unrecognized_dead_letters_are_listed(shard: ShardClient) -> None:
 def test_waiting_tasks_are_listed(shard: ShardClient) -> None:
     """Those of flows, and others."""
     flows = FlowClient(shard)
-    first = step("first")
-    approval = step("approval", kind="approval")
-    flows.start(first, approval, step("second", first), step("other", first, queue="q"))
+    first = node("first")
+    approval = node("approval", kind="approval")
+    flows.start(first, approval, node("second", first), node("other", first, queue="q"))
     parent, waits = shard.enqueue("parent"), task_request()
     shard.run(add_dependent_task(waits, [Edge(parent)]))
     sleeper = shard.enqueue("sleeper")

@@ -12,7 +12,7 @@ from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.claim import Claim, read_claim
 from coordq.work.tasks.dead_letters.calls import requeue_tasks
 from coordq.work.tasks.model import BY_LETTER, TERMINAL, TaskState
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.transitions import NEXT
 
@@ -28,7 +28,7 @@ KINDS = {
     "time-out": "approval",
     "signal": "signal",
 }
-"""The kind of step that an event needs, unless it is an ordinary task."""
+"""The kind of node that an event needs, unless it is an ordinary task."""
 
 
 def task_in(shard: ShardClient, state: TaskState, event: str = "") -> str:
@@ -54,9 +54,9 @@ def task_in(shard: ShardClient, state: TaskState, event: str = "") -> str:
 
 def flow_task_in(shard: ShardClient, state: TaskState, event: str) -> str:
     """A task of a flow that waits for another one, which runs unless `state` is a later one."""
-    first = step("first", name="first")
+    first = node("first", name="first")
     policy = "skip" if event == "skip" else "fail"
-    child = step(
+    child = node(
         "child",
         after(first, policy=policy),
         kind="timer" if event == "elapse" else KINDS.get(event, "task"),

@@ -74,13 +74,13 @@ def test_bad_tasks_become_dead_letters_and_their_batch_runs(
     assert len(worker.children()) == 1
 
 
-def test_a_flow_whose_last_step_is_lost_fails(client: Client) -> None:
-    """No step is left, but the work was not done; a retry does not change that."""
+def test_a_flow_whose_last_node_is_lost_fails(client: Client) -> None:
+    """No node is left, but the work was not done; a retry does not change that."""
     flow, shard = Flow("payout"), ShardClient(client.engine)
     flow.task("job")
     damaged, deleted = client.flows.run(flow), client.flows.run(flow)
-    shard.execute("SET", keys.task(shard.root, client.flows.get(damaged.id).steps[0].id), "junk")
-    shard.execute("DEL", keys.task(shard.root, client.flows.get(deleted.id).steps[0].id))
+    shard.execute("SET", keys.task(shard.root, client.flows.get(damaged.id).nodes[0].id), "junk")
+    shard.execute("DEL", keys.task(shard.root, client.flows.get(deleted.id).nodes[0].id))
     shard.claim()
 
     run_audit(shard)

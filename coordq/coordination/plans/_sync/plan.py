@@ -207,7 +207,7 @@ class Plan(PlanView, APIBase):
         """Syncs, and starts the task or flow of an item: once, whoever asks and however often.
 
         The task gets the item's args, options, role, capabilities, priority and estimate; for the
-        steps of its flow, all but args and estimate are defaults. The item then follows its run,
+        nodes of its flow, all but args and estimate are defaults. The item then follows its run,
         see `refresh`. If it has a run already, that is returned, with `created` False.
 
         Args:
@@ -365,7 +365,7 @@ class Plan(PlanView, APIBase):
             return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**{**options_of(item), **overrides})
         return self._runs.start_flow(
-            start, flow_of(item, flow, overrides).plan(self._runs.shard), checked
+            start, flow_of(item, flow, overrides).compile(self._runs.shard), checked
         )
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
@@ -512,7 +512,7 @@ class Plan(PlanView, APIBase):
                 forecasts[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                view = get_flow_view(self._engine, run.id, steps=True)
+                view = get_flow_view(self._engine, run.id, nodes=True)
                 flow = read_flow_progress(self._engine, view)
                 forecasts[key] = with_flow(expected, flow.forecast)
         return forecasts

@@ -10,7 +10,7 @@ from coordq.coordination.plans.progress import ItemForecast
 from coordq.coordination.plans.runs.item_tasks import flow_of
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.errors import InvalidInput
-from coordq.work.flows.render.graph import graph_of_plan
+from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.status.critical_path import Forecast, compute_forecast
 from coordq.work.tasks.options import DURATION_MAX_S
 
@@ -25,16 +25,16 @@ def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) ->
     if item["flow"] is None or item["run"] or item["status"] in ENDED_STATUSES:
         return expected
     try:
-        flow = flow_of(item, None, {}).plan()
+        flow = flow_of(item, None, {}).compile()
     except InvalidInput:  # starting it says why
         return expected
     estimates_ms = {
-        step.key: spec.estimate_ms
-        for step in flow.steps
-        if (spec := step.template.spec).estimate_ms and spec.name not in durations_ms
+        node.key: spec.estimate_ms
+        for node in flow.nodes
+        if (spec := node.template.spec).estimate_ms and spec.name not in durations_ms
     }
     return with_flow(
-        expected, compute_forecast(graph_of_plan(flow), durations_ms, given_ms=estimates_ms)
+        expected, compute_forecast(graph_of_compiled(flow), durations_ms, given_ms=estimates_ms)
     )
 
 

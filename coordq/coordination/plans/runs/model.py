@@ -44,14 +44,14 @@ class ItemRun:
     """False when its record has expired, and only its outcome is left."""
     worker: str | None = None
     """The agent that has it or ended it. "": it was given back. None: unknown, or never claimed."""
-    step_task: str = ""
+    node_task: str = ""
     """For a flow, the name of the task that `worker` has claimed."""
     since_ms: int = 0
     """When a task entered its state."""
     due_ms: int = 0
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
-    """What a task has reported, or how many steps of a flow have ended."""
+    """What a task has reported, or how many nodes of a flow have ended."""
 
     @property
     def is_claim(self) -> bool:

@@ -34,7 +34,7 @@ from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows.lookup import delete_flow
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
@@ -107,10 +107,10 @@ class ItemRuns:
         return self._once("plan_runs/start_task", inner, start, entry, durable=template.durable)
 
     async def start_flow(
-        self, start: ItemStart, flow: FlowPlan, options: TaskOptions
+        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
     ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
-        flow = replace(flow, steps=await blobs.store_flow_args(self._engine, flow.steps))
+        flow = replace(flow, nodes=await blobs.store_flow_args(self._engine, flow.nodes))
         for call in calls.stage_pages(flow, force=options.force):
             await self._engine.run(call)
         result = await self._engine.run(self.start_flow_call(start, flow, options))
@@ -120,7 +120,7 @@ class ItemRuns:
         return result
 
     def start_flow_call(
-        self, start: ItemStart, flow: FlowPlan, options: TaskOptions
+        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
     ) -> Call[EnqueueResult]:
         """The last call of `start_flow`."""
         return self._once(
@@ -232,7 +232,7 @@ class ItemRuns:
                 runs[run.item] = run
                 if run.is_flow and run.has_record:
                     with suppress(UnrecognizedData):
-                        runs[run.item] = _with_steps(
+                        runs[run.item] = _with_nodes(
                             run, await self._engine.run(get_graph_page(run.id, 0))
                         )
         return runs | await self._with_agents(runs)
@@ -244,7 +244,7 @@ class ItemRuns:
         for item, run in runs.items():
             if not run.worker or "/" not in run.worker:
                 continue
-            key = run.id, run.worker, run.step_task or run.name
+            key = run.id, run.worker, run.node_task or run.name
             if not (agent := self._agents.get(key)):
                 if resolver is None:
                     directory = Directory()
@@ -298,14 +298,14 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
     )
 
 
-def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
-    """Adds who works on a flow, or did last, and whether it waits: by its first 500 steps."""
+def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
+    """Adds who works on a flow, or did last, and whether it waits: by its first 500 nodes."""
     claimed = [
         (one.state == "running", one.since_ms, one.worker, one.name)
-        for one in page.steps
+        for one in page.nodes
         if one.worker
     ]
-    states = {step.state for step in page.steps}
+    states = {node.state for node in page.nodes}
     status = run.status
     if status == "running" and page.pages == 1:
         if "suspended" in states and states.isdisjoint({"running", "ready", "scheduled"}):
@@ -313,4 +313,4 @@ def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
         elif states <= {"waiting", "ready", "scheduled"}:
             status = "queued"
     worker, task = max(claimed)[2:] if claimed else (None, "")
-    return replace(run, status=status, worker=worker, step_task=task)
+    return replace(run, status=status, worker=worker, node_task=task)

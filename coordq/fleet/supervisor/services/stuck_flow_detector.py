@@ -21,7 +21,7 @@ from coordq.work.explain.sentences import WAITS_ITS_TURN
 from coordq.work.flows import lookup
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.causes import Blocker
-from coordq.work.flows.status.view import FlowView, StepView
+from coordq.work.flows.status.view import FlowView, NodeView
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.model import TaskState
 
@@ -56,15 +56,15 @@ class IdleFlow:
         self.checks += 1
         return True
 
-    def restarting(self, view: FlowView) -> StepView | None:
+    def restarting(self, view: FlowView) -> NodeView | None:
         """Returns a task that has started anew too often."""
-        running = [step for step in view.steps if not step.ended]
-        for step in running:
-            if self.since.get(step.id, step.since_ms) != step.since_ms:
-                self.restarts[step.id] = self.restarts.get(step.id, 0) + 1
-        self.since = {step.id: step.since_ms for step in running}
+        running = [node for node in view.nodes if not node.ended]
+        for node in running:
+            if self.since.get(node.id, node.since_ms) != node.since_ms:
+                self.restarts[node.id] = self.restarts.get(node.id, 0) + 1
+        self.since = {node.id: node.since_ms for node in running}
         return next(
-            (step for step in running if self.restarts.get(step.id, 0) >= RESTARTS_MAX), None
+            (node for node in running if self.restarts.get(node.id, 0) >= RESTARTS_MAX), None
         )
 
 
@@ -115,7 +115,7 @@ class StuckFlowDetector(ShardService):
     async def _examine(self, term: LeadershipTerm, flow_id: str, idle: IdleFlow) -> None:
         """Examines one flow, and reports what blocks it."""
         try:
-            view = await lookup.get_flow_view(term.engine, flow_id, steps=True)
+            view = await lookup.get_flow_view(term.engine, flow_id, nodes=True)
             blocker = await self._find_blocker(term, view, idle)
         except (NotFound, UnrecognizedData):
             return  # it was deleted just now, or the auditor will repair it
@@ -134,29 +134,29 @@ class StuckFlowDetector(ShardService):
         restarting = idle.restarting(view)
         if restarting is not None:
             return causes.restart_loop(view, restarting, idle.restarts[restarting.id])
-        if causes.has_active_step(view):
+        if causes.has_active_node(view):
             return None
         waiting = await self._suspended(term, view)
-        for step in causes.oldest_steps(view, TaskState.READY):
-            why = await api.explain_task(term.engine, step.id)
+        for node in causes.oldest_nodes(view, TaskState.READY):
+            why = await api.explain_task(term.engine, node.id)
             waiting.append(
-                (step, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
+                (node, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
             )
         if any(reason is None for _, reason in waiting):
             return None
         return causes.find_blockers(
-            view, [(step, reason) for step, reason in waiting if reason is not None]
+            view, [(node, reason) for node, reason in waiting if reason is not None]
         )
 
     async def _suspended(
         self, term: LeadershipTerm, view: FlowView
-    ) -> list[tuple[StepView, str | None]]:
+    ) -> list[tuple[NodeView, str | None]]:
         """Returns the suspended tasks and what they wait for; None if that will come by itself."""
-        steps = causes.oldest_steps(view, TaskState.SUSPENDED)
-        if not steps:
+        nodes = causes.oldest_nodes(view, TaskState.SUSPENDED)
+        if not nodes:
             return []
-        states = await term.run(get_checkpoints(shard_of(view.id), [step.id for step in steps]))
+        states = await term.run(get_checkpoints(shard_of(view.id), [node.id for node in nodes]))
         return [
-            (step, causes.describe_wait(view, step, fields))
-            for step, fields in zip(steps, states, strict=True)
+            (node, causes.describe_wait(view, node, fields))
+            for node, fields in zip(nodes, states, strict=True)
         ]

@@ -11,7 +11,7 @@ from typing import Final
 from coordq.engine.call import chunks
 from coordq.errors import InvalidOption
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.step import Step
+from coordq.work.flows.node import Node
 
 FILES_PER_SUMMARY: Final = 100
 COMPLEX: Final = 25
@@ -29,7 +29,7 @@ def audit_flow(files: Sequence[Path]) -> Flow:
     return flow
 
 
-def _summarize(flow: Flow, files: Sequence[Path]) -> Step:
+def _summarize(flow: Flow, files: Sequence[Path]) -> Node:
     """Measure some files and add up their metrics. Files that fail are counted as missing."""
     audits = [_audit(flow, file) for file in files]
     details = [_analyze(flow, audit, file) for audit, file in zip(audits, files, strict=True)]
@@ -37,12 +37,12 @@ def _summarize(flow: Flow, files: Sequence[Path]) -> Step:
     return flow.task("audit_summary", arguments, if_failed="continue")
 
 
-def _audit(flow: Flow, file: Path) -> Step:
+def _audit(flow: Flow, file: Path) -> Node:
     arguments = {"path": str(file)}
     return flow.task("audit_file", arguments, fallback=("audit_text", arguments))
 
 
-def _analyze(flow: Flow, audit: Step, file: Path) -> Step:
+def _analyze(flow: Flow, audit: Node, file: Path) -> Node:
     condition = f"most_complex.complexity >= {COMPLEX}"
     arguments = {"path": str(file)}
     return flow.task("audit_functions", arguments, after=audit, when=condition, if_failed="skip")

@@ -133,10 +133,10 @@ class _DemoRun:
         """Run the flow, kill a process halfway, and return the report."""
         self.worker.wait_ready(self.client)
         start = clock.monotonic()
-        plan = audit_flow(self.files).plan()
-        self.history = TaskHistory(frozenset(node.id for node in plan.steps))
-        audits = [node.id for node in plan.steps if node.template.spec.name == "audit_file"]
-        flow = self.client.flows.run(plan)
+        compiled = audit_flow(self.files).compile()
+        self.history = TaskHistory(frozenset(node.id for node in compiled.nodes))
+        audits = [node.id for node in compiled.nodes if node.template.spec.name == "audit_file"]
+        flow = self.client.flows.run(compiled)
         self._watch(frozenset(audits) if kill else frozenset())
         complete = len(self.history.ends) == len(self.history.ids)
         totals = self._totals(flow) if complete else None

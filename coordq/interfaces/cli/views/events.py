@@ -157,7 +157,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "flow-started": _started,
     "flow-tasks-added": lambda event: _with_detail(event, "tasks were added"),
     "flow-ended": lambda event: f"the flow has ended: {event.detail}",
-    "flow-retried": lambda _: "the flow runs again, except for the steps that succeeded",
+    "flow-retried": lambda _: "the flow runs again, except for the nodes that succeeded",
     "flow-stuck": lambda event: f"the flow is stuck: {event.detail}",
     "worker-stalled": lambda event: _with_detail(event, "its event loop is blocked"),
 }

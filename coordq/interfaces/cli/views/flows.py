@@ -16,16 +16,16 @@ from coordq.interfaces.cli.views.tasks import note, state_cell
 from coordq.interfaces.text_format import format_age, format_number, format_time, one_line
 
 if TYPE_CHECKING:
-    from coordq.work.flows.status.view import FlowView, StepView
+    from coordq.work.flows.status.view import FlowView, NodeView
 
 
 def flow_fields(flow: FlowView) -> Fields:
-    """Everything about a flow except its steps."""
+    """Everything about a flow except its nodes."""
     fields: Fields = [
         ("id", flow.id),
         ("name", flow.name),
         ("state", state_cell(flow.state)),
-        ("steps", outcome_counts(flow)),
+        ("nodes", outcome_counts(flow)),
         ("created", format_time(flow.created_ms)),
     ]
     labels = flow.about.get("labels") or {}
@@ -86,29 +86,29 @@ FLOW_COLUMNS: Final[Columns[FlowView]] = (
 )
 
 
-def _step_note(step: StepView) -> str:
-    if step.state == "suspended" and step.kind == "approval":
-        return f"coordq approve {step.id}"
-    return note(step.error, None if step.ended else step.worker)
+def _node_note(node: NodeView) -> str:
+    if node.state == "suspended" and node.kind == "approval":
+        return f"coordq approve {node.id}"
+    return note(node.error, None if node.ended else node.worker)
 
 
-STEP_COLUMNS: Final[Columns[StepView]] = (
-    Column("Step", lambda step: one_line(step.key)),
-    Column("State", lambda step: state_cell(step.state)),
-    Column("ID", lambda step: step.id),
-    Column("Task", lambda step: step.name, drop=2),
-    Column("In state", lambda step: format_age(step.since_ms), right=True, drop=3),
-    Column("Note", _step_note, truncate=True, drop=1),
+NODE_COLUMNS: Final[Columns[NodeView]] = (
+    Column("Node", lambda node: one_line(node.key)),
+    Column("State", lambda node: state_cell(node.state)),
+    Column("ID", lambda node: node.id),
+    Column("Task", lambda node: node.name, drop=2),
+    Column("In state", lambda node: format_age(node.since_ms), right=True, drop=3),
+    Column("Note", _node_note, truncate=True, drop=1),
 )
 
 
-def steps_needing_attention(flow: FlowView) -> list[StepView]:
-    """The steps that are dead letters or that wait for an answer."""
-    return [*flow.failures(), *(step for step in flow.steps if step.state == "suspended")]
+def nodes_needing_attention(flow: FlowView) -> list[NodeView]:
+    """The nodes that are dead letters or that wait for an answer."""
+    return [*flow.failures(), *(node for node in flow.nodes if node.state == "suspended")]
 
 
 def print_tree(flow: FlowView) -> None:
-    """Print the steps of a flow as a tree."""
+    """Print the nodes of a flow as a tree."""
     from coordq.work.flows.render.graph import graph_of_view
     from coordq.work.flows.render.text import rows
 

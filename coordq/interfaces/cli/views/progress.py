@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
 
 ACTIVE_SHOWN: Final = 12
-"""Running and suspended steps of a flow that are shown; the others are counted."""
+"""Running and suspended nodes of a flow that are shown; the others are counted."""
 BAR_WIDTH: Final = 24
 _STYLES: Final = {"reached": "green", "on-time": "green", "late": "yellow", "missed": "red"}
 
@@ -45,11 +45,11 @@ class Bar:
 
 
 def flow_bars(progress: FlowProgress) -> list[Bar]:
-    """Lines for a flow, its active steps, its milestones and its bottlenecks."""
+    """Lines for a flow, its active nodes, its milestones and its bottlenecks."""
     flow = progress.flow
     style = state_cell(flow.state).style
     bars = [Bar(f"{flow.name} {flow.id}", flow.fraction, _flow_note(progress), style=style)]
-    bars += [_step_bar(active) for active in progress.active_tasks[:ACTIVE_SHOWN]]
+    bars += [_node_bar(active) for active in progress.active_tasks[:ACTIVE_SHOWN]]
     if len(progress.active_tasks) > ACTIVE_SHOWN:
         more = format_number(len(progress.active_tasks) - ACTIVE_SHOWN)
         bars.append(Bar(f"and {more} more", depth=1, style="dim"))
@@ -97,16 +97,16 @@ def _rate(per_s: float) -> str:
     return f"{per_s:.1f}/s" if per_s >= 1 else f"{per_s * 60:.1f}/min"
 
 
-def _step_bar(active: ActiveTask) -> Bar:
+def _node_bar(active: ActiveTask) -> Bar:
     fraction = active.progress.fraction if active.progress else None
-    text = progress_line(active.progress.to_json()) if active.progress else active.step.state
+    text = progress_line(active.progress.to_json()) if active.progress else active.node.state
     if active.left_s is not None and (
         active.progress is None or active.progress.remaining_s is None
     ):
         text = f"{text}, about {format_duration(active.left_s * 1000)} left"
-    if active.step.kind == "approval":
-        text = f"coordq approve {active.step.id}"
-    return Bar(one_line(active.step.key), fraction, text, depth=1)
+    if active.node.kind == "approval":
+        text = f"coordq approve {active.node.id}"
+    return Bar(one_line(active.node.key), fraction, text, depth=1)
 
 
 def task_bars(tasks: Iterable[Task]) -> list[Bar]:

@@ -15,11 +15,11 @@ from coordq.interfaces.cli.param_types import DURATION, PAIR
 from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
 from coordq.interfaces.cli.views.flows import (
     FLOW_COLUMNS,
-    STEP_COLUMNS,
+    NODE_COLUMNS,
     flow_fields,
+    nodes_needing_attention,
     outcome_counts,
     print_tree,
-    steps_needing_attention,
 )
 from coordq.interfaces.cli.views.table import (
     print_block,
@@ -94,11 +94,12 @@ def flow_run(
 @_set_option
 def flow_check(cli: GlobalOptions, *, file: Path, set: tuple[tuple[str, str], ...]) -> None:
     """Check the flow in a file, without connecting to Redis."""
-    plan = _read(file, set).plan()
-    edges = sum(len(step.parents) for step in plan.steps)
+    compiled = _read(file, set).compile()
+    edges = sum(len(node.parents) for node in compiled.nodes)
     cli.print(
-        {"name": plan.name, "steps": [step.key for step in plan.steps], "edges": edges},
-        f"flow {plan.name}: {pluralize(len(plan.steps), 'step')}, {pluralize(edges, 'edge')}",
+        {"name": compiled.name, "nodes": [node.key for node in compiled.nodes], "edges": edges},
+        f"flow {compiled.name}: {pluralize(len(compiled.nodes), 'node')}, "
+        f"{pluralize(edges, 'edge')}",
     )
 
 
@@ -114,9 +115,9 @@ def flow_list(cli: GlobalOptions, *, state: str | None, name: str, limit: int) -
 
 @flow_command.command("show")
 @_id_argument
-@option("--steps", "List all steps with their ids instead of the tree.", is_flag=True)
-def flow_show(cli: GlobalOptions, *, flow_id: str, steps: bool) -> None:
-    """Show a flow, its steps, its failures, and the approvals that it waits for."""
+@option("--nodes", "List all nodes with their ids instead of the tree.", is_flag=True)
+def flow_show(cli: GlobalOptions, *, flow_id: str, nodes: bool) -> None:
+    """Show a flow, its nodes, its failures, and the approvals that it waits for."""
     flow = cli.client.flows.get(flow_id)
     if cli.json:
         print_json(flow)
@@ -125,13 +126,13 @@ def flow_show(cli: GlobalOptions, *, flow_id: str, steps: bool) -> None:
     if flow.returns and flow.state == "succeeded":
         print_block("result", value_text(flow.result))
     print_text("")
-    if steps:
-        print_table(STEP_COLUMNS, flow.steps)
+    if nodes:
+        print_table(NODE_COLUMNS, flow.nodes)
         return
     print_tree(flow)
-    if attention := steps_needing_attention(flow):
+    if attention := nodes_needing_attention(flow):
         print_text("")
-        print_table(STEP_COLUMNS, attention)
+        print_table(NODE_COLUMNS, attention)
 
 
 @flow_command.command("graph")
@@ -148,9 +149,9 @@ def flow_graph(
         drawing = cli.client.flows.graph(flow, format=format)
     else:
         from coordq.work.flows.api import render
-        from coordq.work.flows.render.graph import graph_of_plan
+        from coordq.work.flows.render.graph import graph_of_compiled
 
-        drawing = render(graph_of_plan(_read(Path(flow), set).plan()), format)
+        drawing = render(graph_of_compiled(_read(Path(flow), set).compile()), format)
     cli.print({"format": format, "graph": drawing}, *drawing.rstrip("\n").split("\n"))
 
 
@@ -158,7 +159,7 @@ def flow_graph(
 @_id_argument
 @option("--reason TEXT", default="cancelled by request")
 def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str) -> None:
-    """Cancel all steps of a flow that have not ended."""
+    """Cancel all nodes of a flow that have not ended."""
     _print_state(cli, cli.client.flows.cancel(flow_id, reason=reason))
 
 
@@ -166,7 +167,7 @@ def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str) -> None:
 @_id_argument
 @_wait_options
 def flow_retry(cli: GlobalOptions, *, flow_id: str, wait: bool, wait_timeout: float | None) -> None:
-    """Rerun the steps of a flow that did not succeed."""
+    """Rerun the nodes of a flow that did not succeed."""
     flow = cli.client.flows.retry(flow_id)
     if wait or wait_timeout is not None:
         _print_results(cli, flow_id, wait_timeout)

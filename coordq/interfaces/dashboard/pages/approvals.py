@@ -14,7 +14,7 @@ def _approvals(visit: Visit) -> Context:
     flows = {}
     for flow_id in {request.flow_id for request in requests.rows if request.flow_id}:
         with suppress(FlowNotFound):
-            flows[flow_id] = visit.client.flows.get(flow_id, steps=False).name
+            flows[flow_id] = visit.client.flows.get(flow_id, nodes=False).name
     return {"requests": requests, "flows": flows}
 
 

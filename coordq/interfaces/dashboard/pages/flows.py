@@ -1,4 +1,4 @@
-"""The list of flows, and one flow with its graph and its steps."""
+"""The list of flows, and one flow with its graph and its nodes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Vi
 from coordq.interfaces.dashboard.pictures import draw_flow
 from coordq.work.flows.api import STATES
 from coordq.work.flows.render.graph import graph_of_view
-from coordq.work.flows.status.causes import causing_steps
-from coordq.work.flows.status.view import FlowView, StepView
+from coordq.work.flows.status.causes import causing_nodes
+from coordq.work.flows.status.view import FlowView, NodeView
 
 
 def _flows(visit: Visit) -> Context:
@@ -30,47 +30,47 @@ def _flow(visit: Visit) -> Context:
     flow, picture = visit.shared(_read_flow, visit.client, params["id"].strip())
     boxes = (node for node, *_ in picture["boxes"]) if picture else ()
     group = next((node for node in boxes if params["group"] in node.members), None)
-    steps = [flow.by_id[task_id] for task_id in group.members] if group else flow.steps
-    steps = [step for step in steps if visit.matches(step.key, step.name)]
-    held = _held_step(flow)
-    counts = Counter[str](step.state for step in steps)
+    nodes = [flow.by_id[task_id] for task_id in group.members] if group else flow.nodes
+    nodes = [node for node in nodes if visit.matches(node.key, node.name)]
+    held = _held_node(flow)
+    counts = Counter[str](node.state for node in nodes)
     states = sorted({*counts, params["state"]} - {""})
     tabs = {state: f"{state.capitalize()} {counts[state]:,}" for state in states}
     return {
         "flow": flow,
         "picture": picture,
         "group": group,
-        "tabs": {"": f"All {len(steps):,}"} | tabs,
-        "steps": visit.slice([step for step in steps if params["state"] in {"", step.state}]),
-        "causes": causing_steps(flow) if flow.state == "failed" else [],
+        "tabs": {"": f"All {len(nodes):,}"} | tabs,
+        "nodes": visit.slice([node for node in nodes if params["state"] in {"", node.state}]),
+        "causes": causing_nodes(flow) if flow.state == "failed" else [],
         "held": held,
         "why": held and visit.attempt(visit.shared, visit.client.tasks.why, held.id),
     }
 
 
-def _held_step(flow: FlowView) -> StepView | None:
-    """The step that the flow waits for; None if it has ended or a step runs."""
-    if flow.ended or any(step.state == "running" for step in flow.steps):
+def _held_node(flow: FlowView) -> NodeView | None:
+    """The node that the flow waits for; None if it has ended or a node runs."""
+    if flow.ended or any(node.state == "running" for node in flow.nodes):
         return None
     states = ("suspended", "ready", "scheduled")
-    return next((step for state in states for step in flow.steps if step.state == state), None)
+    return next((node for state in states for node in flow.nodes if node.state == state), None)
 
 
 def _ask_cancel(visit: Visit) -> Question:
-    flow = visit.client.flows.get(visit.params["id"], steps=False)
-    text = f"The steps that have not ended are cancelled. It has {flow.left:,} of them now."
+    flow = visit.client.flows.get(visit.params["id"], nodes=False)
+    text = f"The nodes that have not ended are cancelled. It has {flow.left:,} of them now."
     return Question(f"Cancel the flow {flow.name}?", text, "Cancel the flow")
 
 
 def _cancel(visit: Visit) -> str:
     flow = visit.client.flows.cancel(visit.params["id"], reason=f"cancelled by {visit.user}")
-    note = "" if flow.ended else " Its workers were asked to stop the running steps."
+    note = "" if flow.ended else " Its workers were asked to stop the running nodes."
     return f"Cancelled the flow {flow.name}.{note}"
 
 
 def _retry(visit: Visit) -> str:
     flow = visit.client.flows.retry(visit.params["id"])
-    return f"The flow {flow.name} runs again. Steps that have succeeded are not repeated."
+    return f"The flow {flow.name} runs again. Nodes that have succeeded are not repeated."
 
 
 PAGES: Final = (

@@ -74,7 +74,7 @@ def _task(visit: Visit) -> Context:
         task = client.tasks.get(task_id, load_blobs=False)
     except TaskNotFound as error:
         with suppress(FlowNotFound):
-            return {"flow": client.flows.get(task_id, steps=False)}
+            return {"flow": client.flows.get(task_id, nodes=False)}
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
     is_waiting = not task.state.ended and task.state != "running"

@@ -3,7 +3,7 @@
 
 Redis chooses the task, by the same script as for workers, so claimants never compete for one. A
 fleet may have no worker or supervisor, so a claimant also does what tasks need of them: it takes
-back expired claims, promotes what is due, and runs the built-in steps of flows.
+back expired claims, promotes what is due, and runs the built-in nodes of flows.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from coordq.errors import (
     is_error,
 )
 from coordq.work.claims.calls import (
-    FLOW_STEPS,
+    FLOW_NODES,
     ROUTES_PAGE,
     Claimant,
     ClaimStatus,
@@ -116,7 +116,7 @@ def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> Held
 def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: float) -> None:
     root = keys.root(engine.namespace, shard)
     known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
-    routes = filter(claimant.serves, (*claimant.names, *FLOW_STEPS, *map(read_route, known)))
+    routes = filter(claimant.serves, (*claimant.names, *FLOW_NODES, *map(read_route, known)))
     markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
     words = ("BZPOPMIN", *islice(markers, MARKERS_MAX), blocking(block_s))
     with waiting():
@@ -193,13 +193,13 @@ def _grant(engine: Engine, shard: int, claimant: Claimant, routes: Collection[st
 
 
 def _prepare(engine: Engine, granted: Claim) -> Claim | None:
-    """Returns the claim with its inputs; ends built-in steps and tasks that nobody could run."""
+    """Returns the claim with its inputs; ends built-in nodes and tasks that nobody could run."""
     ended = partial(TaskOutcome, id=granted.id, fence=granted.fence)
     try:
         ready = with_inputs(engine, granted)
-        if ready.name not in FLOW_STEPS:
+        if ready.name not in FLOW_NODES:
             return ready
-        body = dump_result(ready, _run_flow_step(engine, ready))
+        body = dump_result(ready, _run_flow_node(engine, ready))
         outcome = store_result(engine, ready, ended("succeeded", body=body))
     except (RedisFull, QueueFull, BlobStoreUnavailable) as error:
         _log.warning("task %s (%s) is put off: %s", granted.id, granted.name, error)
@@ -214,16 +214,16 @@ def _prepare(engine: Engine, granted: Claim) -> Claim | None:
     return None
 
 
-def _run_flow_step(engine: Engine, step: Claim) -> Any:
+def _run_flow_node(engine: Engine, node: Claim) -> Any:
     from coordq.work.flows.calls import add_tasks
     from coordq.work.flows.dynamic_map import expand
-    from coordq.work.flows.synthesis_step import run_synthesis
+    from coordq.work.flows.synthesis_node import run_synthesis
 
-    if step.name == SYNTHESIZE:
-        return run_synthesis(read_json(step.args))
-    made = expand(step.id, read_json(step.args))
-    steps = blobs.store_flow_args(engine, made.steps)
-    for call in add_tasks(step.spec.flow, steps, made.edges, added_by=step.key):
+    if node.name == SYNTHESIZE:
+        return run_synthesis(read_json(node.args))
+    made = expand(node.id, read_json(node.args))
+    nodes = blobs.store_flow_args(engine, made.nodes)
+    for call in add_tasks(node.spec.flow, nodes, made.edges, added_by=node.key):
         engine.run(call)
     return made.result
 

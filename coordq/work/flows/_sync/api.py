@@ -27,10 +27,10 @@ from coordq.errors import (
 )
 from coordq.work.flows import calls
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
-from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, Edge, FlowPlan
+from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
 from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
-from coordq.work.flows.status.causes import causing_steps
+from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
@@ -62,14 +62,14 @@ class FlowHandle:
         self._flows = flows
         self.id = flow_id
         self.created = created
-        """False when `plan.start` found that its item had this flow already."""
+        """False when `compiled.start` found that its item had this flow already."""
 
     def result(self, timeout: float | None = None) -> Any:
         """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.
 
         These are the results of the last tasks, those that no other task comes after; a failed
         task is replaced by its alternative, a skipped one is left out. A flow that `returns` a
-        step gives the result of that step alone.
+        node gives the result of that node alone.
 
         Raises:
             FlowFailed: The flow failed. The error names the failed tasks.
@@ -90,7 +90,7 @@ class FlowHandle:
 
     def summary(self) -> FlowView:
         """Returns the flow without its tasks, which costs the same for flows of any size."""
-        return self._flows.get(self.id, steps=False)
+        return self._flows.get(self.id, nodes=False)
 
     def cancel(self, reason: str = "cancelled by request") -> FlowView:
         """Cancels all tasks that have not ended."""
@@ -113,12 +113,12 @@ class FlowsAPI(APIBase):
         self._poller = FlowPoller(engine, FLOWS)
 
     def run(
-        self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
+        self, flow: Flow | CompiledFlow, *, force: bool = False, durability: str = "primary"
     ) -> FlowHandle:
         """Submits a flow, completely or not at all, and starts it.
 
         Args:
-            flow: A coordq.Flow, which can be run several times; or the plan of one, which has one
+            flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
             force: Also while the fleet is read-only.
             durability: As in coordq.TaskOptions. Defaults to "primary".
@@ -130,27 +130,28 @@ class FlowsAPI(APIBase):
             NotReplicated: Too few replicas confirmed the write that `durability` asks for.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        plan = to_plan(flow, self._shards)
+        compiled = to_compiled(flow, self._shards)
         check_choice("durability", durability, ("primary", "replica"))
-        with tracing.sending("run_flow", plan.name) as note:
-            plan = replace(plan, steps=blobs.store_flow_args(self._engine, plan.steps))
-            for call in calls.stage_pages(plan, force=force):
+        with tracing.sending("run_flow", compiled.name) as note:
+            compiled = replace(compiled, nodes=blobs.store_flow_args(self._engine, compiled.nodes))
+            for call in calls.stage_pages(compiled, force=force):
                 self._engine.run(call)
-            note([plan])
-            return self._start(plan, force=force, durability=durability)
+            note([compiled])
+            return self._start(compiled, force=force, durability=durability)
 
-    def _start(self, plan: FlowPlan, *, force: bool, durability: str) -> FlowHandle:
-        launch = calls.start(plan, force=force)
+    def _start(self, compiled: CompiledFlow, *, force: bool, durability: str) -> FlowHandle:
+        launch = calls.start(compiled, force=force)
         if durability == "primary":
             self._engine.run(launch)
-            return FlowHandle(self, plan.id)
+            return FlowHandle(self, compiled.id)
         if not self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
             raise NotReplicated(
-                f"No replica confirmed flow {plan.name!r} ({plan.id}) in time. It is on the "
+                f"No replica confirmed flow {compiled.name!r} ({compiled.id}) in time. "
+                f"It is on the "
                 "primary and runs, unless that is lost before a replica has caught up.",
-                ids=[plan.id],
+                ids=[compiled.id],
             )
-        return FlowHandle(self, plan.id)
+        return FlowHandle(self, compiled.id)
 
     def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
@@ -172,7 +173,7 @@ class FlowsAPI(APIBase):
 
         Raises FlowFailed, FlowNotFound.
         """
-        view = get_flow_view(self._engine, flow_id, steps=True)
+        view = get_flow_view(self._engine, flow_id, nodes=True)
         if not view.ended:
             return None
         if view.state != TaskState.SUCCEEDED:
@@ -180,9 +181,9 @@ class FlowsAPI(APIBase):
         if view.returns:
             return (blobs.load_value(self._engine, view.result),)
         wanted = {
-            key: step.id
-            for key, step in view.last_steps().items()
-            if step.state == TaskState.SUCCEEDED
+            key: node.id
+            for key, node in view.last_nodes().items()
+            if node.state == TaskState.SUCCEEDED
         }
         found: dict[str, Any] = {}
         records = blobs.read_records(self._engine, wanted.values())
@@ -192,12 +193,12 @@ class FlowsAPI(APIBase):
             found[key] = blobs.load_value(self._engine, read_task(task_id, record).result)
         return (found,)
 
-    def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
-        """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""
-        return get_flow_view(self._engine, flow_id, steps=steps)
+    def get(self, flow_id: str, *, nodes: bool = True) -> FlowView:
+        """Returns a flow as it is now, with its nodes or without. Raises FlowNotFound."""
+        return get_flow_view(self._engine, flow_id, nodes=nodes)
 
     def list(self, *, state: str = "", name: str = "", limit: int = 100) -> builtins.list[FlowView]:
-        """Returns flows without their steps, newest first, optionally of one state or name.
+        """Returns flows without their nodes, newest first, optionally of one state or name.
 
         Args:
             state: building, running, retrying, succeeded, failed or cancelled.
@@ -231,7 +232,7 @@ class FlowsAPI(APIBase):
         return read_flow_progress(self._engine, view)
 
     def follow(self, flow_id: str, *, timeout: float | None = None) -> Iterator[FlowProgress]:
-        """Yields the `progress` of a flow now, and whenever a step's state or progress has changed.
+        """Yields the `progress` of a flow now, and whenever a node's state or progress has changed.
 
         In the last one the flow has ended. All flows that a client follows are read on one
         connection per shard, each once for all its followers, up to five times a second; less often
@@ -251,7 +252,7 @@ class FlowsAPI(APIBase):
         check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
 
-    def graph(self, flow: str | Flow | FlowPlan, *, format: str = "text") -> str:  # noqa: A002
+    def graph(self, flow: str | Flow | CompiledFlow, *, format: str = "text") -> str:  # noqa: A002
         """Draws a flow: one that runs, by its id, or one that is not run yet.
 
         Args:
@@ -261,13 +262,13 @@ class FlowsAPI(APIBase):
             FlowNotFound: There is no such flow, or it has expired.
             InvalidOption: An option is not valid.
         """
-        from coordq.work.flows.render.graph import graph_of_plan, graph_of_view
+        from coordq.work.flows.render.graph import graph_of_compiled, graph_of_view
 
         check_choice("format", format, FORMATS)
         if isinstance(flow, str):
-            view = get_flow_view(self._engine, flow, steps=True)
+            view = get_flow_view(self._engine, flow, nodes=True)
             return render(graph_of_view(view), format)
-        return render(graph_of_plan(to_plan(flow, 1)), format)
+        return render(graph_of_compiled(to_compiled(flow, 1)), format)
 
     def add_tasks(self, flow_id: str, flow: Flow, *, after: Any = ()) -> dict[str, str]:
         """Adds the tasks of another flow to a running one. Returns their ids by key.
@@ -281,31 +282,31 @@ class FlowsAPI(APIBase):
             FlowNotFound: There is no such flow, or it has expired.
             InvalidFlow: One of the keys exists already.
         """
-        view = get_flow_view(self._engine, flow_id, steps=True)
-        made = flow.plan(shard_of(flow_id))
+        view = get_flow_view(self._engine, flow_id, nodes=True)
+        made = flow.compile(shard_of(flow_id))
         roots = tuple(
             Edge(_member(view, one)) for one in ((after,) if isinstance(after, str) else after)
         )
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
-        added = sum(bool(step.callback_on) for step in made.steps)
-        if added and added + sum(step.is_callback for step in view.steps) > CALLBACKS_MAX:
+        added = sum(bool(node.callback_on) for node in made.nodes)
+        if added and added + sum(node.is_callback for node in view.nodes) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
-        taken = {step.key for step in view.steps}
-        for step in made.steps:
-            if step.key in taken:
+        taken = {node.key for node in view.nodes}
+        for node in made.nodes:
+            if node.key in taken:
                 raise InvalidFlow(
-                    f"Flow {view.name!r} ({flow_id}) has a task {step.key!r} already.",
+                    f"Flow {view.name!r} ({flow_id}) has a task {node.key!r} already.",
                     flow=view.name,
-                    step=step.key,
+                    node=node.key,
                 )
-        steps = [
-            step if step.parents or step.is_fallback else replace(step, parents=roots)
-            for step in made.steps
+        nodes = [
+            node if node.parents or node.is_fallback else replace(node, parents=roots)
+            for node in made.nodes
         ]
-        for call in calls.add_tasks(flow_id, blobs.store_flow_args(self._engine, steps)):
+        for call in calls.add_tasks(flow_id, blobs.store_flow_args(self._engine, nodes)):
             self._engine.run(call)
-        return {step.key: step.id for step in steps}
+        return {node.key: node.id for node in nodes}
 
     def cancel(self, flow_id: str, *, reason: str = "cancelled by request") -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
@@ -318,7 +319,7 @@ class FlowsAPI(APIBase):
         done = self._engine.run(calls.cancel(check_id(flow_id), reason=reason))
         while done.more:
             done = self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
-        return get_flow_view(self._engine, flow_id, steps=False)
+        return get_flow_view(self._engine, flow_id, nodes=False)
 
     def retry(self, flow_id: str) -> FlowView:
         """Runs again what failed, was cancelled or never ran. What succeeded stays.
@@ -333,7 +334,7 @@ class FlowsAPI(APIBase):
         while more:
             done = self._engine.run(calls.retry(flow_id, retry_id=nonce))
             more = done.more
-        return get_flow_view(self._engine, flow_id, steps=False)
+        return get_flow_view(self._engine, flow_id, nodes=False)
 
     def delete(self, flow_id: str) -> None:
         """Deletes a flow that has ended, with its tasks. Raises FlowNotFound, Conflict."""
@@ -346,15 +347,15 @@ class FlowsAPI(APIBase):
 
 def _member(view: FlowView, which: str) -> str:
     """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
-    for step in view.steps:
-        if which in (step.key, step.id):
-            if step.is_callback:
+    for node in view.nodes:
+        if which in (node.key, node.id):
+            if node.is_callback:
                 raise InvalidFlow(
-                    f"Nothing can come after the callback {step.key!r}.", flow=view.name, step=which
+                    f"Nothing can come after the callback {node.key!r}.", flow=view.name, node=which
                 )
-            return step.id
+            return node.id
     raise InvalidFlow(
-        f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, step=which
+        f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, node=which
     )
 
 
@@ -366,7 +367,7 @@ class FlowPoller(ProgressPoller[FlowProgress]):
         for one in ids:
             try:
                 found[one] = read_flow_progress(
-                    self._engine, get_flow_view(self._engine, one, steps=True)
+                    self._engine, get_flow_view(self._engine, one, nodes=True)
                 )
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise
@@ -375,11 +376,11 @@ class FlowPoller(ProgressPoller[FlowProgress]):
         return found
 
     def _change_key(self, snapshot: FlowProgress) -> object:
-        steps = [(step.state, step.attempt) for step in snapshot.flow.steps]
+        nodes = [(node.state, node.attempt) for node in snapshot.flow.nodes]
         return (
             snapshot.flow.state,
             snapshot.flow.left,
-            steps,
+            nodes,
             [task.progress for task in snapshot.active_tasks],
         )
 
@@ -387,15 +388,13 @@ class FlowPoller(ProgressPoller[FlowProgress]):
         return snapshot.flow.ended
 
 
-def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
-    """Returns the plan of a flow, on the next shard in turn. Raises InvalidFlow."""
-    if isinstance(flow, FlowPlan):
+def to_compiled(flow: Flow | CompiledFlow, shards: int) -> CompiledFlow:
+    """Returns the compiled flow, on the next shard in turn. Raises InvalidFlow."""
+    if isinstance(flow, CompiledFlow):
         return flow
-    plan = getattr(flow, "plan", None)
-    if plan is None:
+    if not hasattr(flow, "compile"):
         raise InvalidFlow(f"{flow!r:.60} is not a flow: build one with coordq.Flow.")
-    made: FlowPlan = plan(shard_of_flow(shards))
-    return made
+    return flow.compile(shard_of_flow(shards))
 
 
 def flow_failed(view: FlowView) -> FlowFailed:
@@ -408,7 +407,7 @@ def flow_failed(view: FlowView) -> FlowFailed:
         f"Continue it with `coordq flow retry {view.id}`.",
         id=view.id,
         state=view.state,
-        failed={step.key: step.error for step in causing_steps(view)},
+        failed={node.key: node.error for node in causing_nodes(view)},
     )
 
 

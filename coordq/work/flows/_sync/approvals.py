@@ -1,5 +1,5 @@
 # Generated from ../approvals.py by scripts/generate_sync_client.py: do not edit.
-"""Approves or rejects what a task, or a step of a flow, waits for."""
+"""Approves or rejects what a task, or a node of a flow, waits for."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ NAMED_MAX: Final = 5
 def answer(
     engine: Engine,
     task_id: str,
-    step: str = "",
+    node: str = "",
     *,
     approved: bool,
     **answer: Any,
 ) -> None:
-    """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
+    """Approves or rejects what a task waits for. node: the key of a task, if `task_id` is a flow.
 
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
     """
-    if step:
+    if node:
         try:
-            task_id = _step_id(engine, task_id, step)
+            task_id = _node_id(engine, task_id, node)
         except FlowNotFound:
-            _refuse_task_id(engine, task_id, step)
+            _refuse_task_id(engine, task_id, node)
             raise
     try:
         call = approvals_and_signals.resolve_approval(task_id, approved=approved, **answer)
@@ -45,7 +45,7 @@ def answer(
         raise
 
 
-def _step_id(engine: Engine, flow_id: str, step: str) -> str:
+def _node_id(engine: Engine, flow_id: str, node: str) -> str:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
     view = engine.run(calls.get_flow(check_id(flow_id)))
     keys: list[str] = []
@@ -53,28 +53,28 @@ def _step_id(engine: Engine, flow_id: str, step: str) -> str:
     pages = 1
     while at < pages:
         page = engine.run(calls.get_graph_page(flow_id, at))
-        for one in page.steps:
-            if one.key == step:
+        for one in page.nodes:
+            if one.key == node:
                 return one.id
-        keys += [one.key for one in page.steps]
+        keys += [one.key for one in page.nodes]
         at = at + 1
         pages = page.pages
     raise TaskNotFound(
-        f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys) or '.'} "
+        f"Flow {view.name!r} ({flow_id}) has no task {node!r}{did_you_mean(node, keys) or '.'} "
         f"`coordq flow show {flow_id}` lists them.",
         id=flow_id,
-        step=step,
+        node=node,
     )
 
 
-def _refuse_task_id(engine: Engine, flow_id: str, step: str) -> None:
+def _refuse_task_id(engine: Engine, flow_id: str, node: str) -> None:
     """Raises a more helpful error if the id is that of a task."""
     try:
         engine.run(get_task(flow_id))
     except TaskNotFound:
         return
     raise FlowNotFound(
-        f"{flow_id} is a task, not a flow, and has no step {step!r}: name its approval with "
+        f"{flow_id} is a task, not a flow, and has no node {node!r}: name its approval with "
         "--key, or key= in Python.",
         id=flow_id,
     )
@@ -83,13 +83,13 @@ def _refuse_task_id(engine: Engine, flow_id: str, step: str) -> None:
 def _refuse_flow_id(engine: Engine, task_id: str) -> None:
     """Raises a more helpful error if the id is that of a flow."""
     try:
-        view = get_flow_view(engine, task_id, steps=True)
+        view = get_flow_view(engine, task_id, nodes=True)
     except FlowNotFound:
         return
     waiting = [
-        step.key
-        for step in view.steps
-        if step.kind == "approval" and step.state == TaskState.SUSPENDED
+        node.key
+        for node in view.nodes
+        if node.kind == "approval" and node.state == TaskState.SUSPENDED
     ]
     named = ", ".join(waiting[:NAMED_MAX]) or "none"
     raise TaskNotFound(

@@ -21,11 +21,11 @@ def store_result(engine: Engine, claim: Claim, outcome: TaskOutcome) -> TaskOutc
     if DECODED_MAX < len(body) <= PAYLOAD_MAX and claim.spec.conditions:
         return replace(outcome, verdicts=verdicts_for(claim.spec.conditions, body))
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
-        flow = get_flow_view(engine, claim.spec.flow, steps=True)
+        flow = get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}
-        for step in flow.steps:  # a fallback, which comes later, takes over the edges
-            if step.fallback and step.id in read:
-                read[step.fallback] = read[step.id]
+        for node in flow.nodes:  # a fallback, which comes later, takes over the edges
+            if node.fallback and node.id in read:
+                read[node.fallback] = read[node.id]
         if condition := read.get(claim.id):
             raise PayloadTooLarge(
                 f"Task {claim.name!r} returned {len(body):,} bytes of JSON, but the condition "

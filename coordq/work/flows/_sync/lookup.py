@@ -16,45 +16,45 @@ from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
-from coordq.work.flows.status.view import EdgeView, FlowView, StepView
+from coordq.work.flows.status.view import EdgeView, FlowView, NodeView
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
 
 
-def get_flow_view(engine: Engine, flow_id: str, *, steps: bool) -> FlowView:
-    """Reads a flow, with its steps or without. Raises FlowNotFound, UnrecognizedData."""
+def get_flow_view(engine: Engine, flow_id: str, *, nodes: bool) -> FlowView:
+    """Reads a flow, with its nodes or without. Raises FlowNotFound, UnrecognizedData."""
     view = engine.run(calls.get_flow(check_id(flow_id)))
-    return _with_steps(engine, view) if steps else view
+    return _with_nodes(engine, view) if nodes else view
 
 
-def _with_steps(engine: Engine, view: FlowView) -> FlowView:
-    """Adds the steps and edges of a flow, page by page."""
-    found: list[StepView] = []
+def _with_nodes(engine: Engine, view: FlowView) -> FlowView:
+    """Adds the nodes and edges of a flow, page by page."""
+    found: list[NodeView] = []
     edges: list[EdgeView] = []
     at = 0
     pages = 1
     while at < pages:
         page = engine.run(calls.get_graph_page(view.id, at))
-        found += _with_tracebacks(engine, page.steps)
+        found += _with_tracebacks(engine, page.nodes)
         edges += page.edges
         at = at + 1
         pages = page.pages
-    whole = replace(view, steps=tuple(found), edges=tuple(edges))
+    whole = replace(view, nodes=tuple(found), edges=tuple(edges))
     whole = replace(whole, cause=describe_cause(whole))
-    step = whole.returned_step()
-    if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
+    node = whole.returned_node()
+    if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
         return whole
-    record = (blobs.read_records(engine, [step.id]))[step.id]  # it may have expired since
-    return replace(whole, result=read_task(step.id, record).result) if record else whole
+    record = (blobs.read_records(engine, [node.id]))[node.id]  # it may have expired since
+    return replace(whole, result=read_task(node.id, record).result) if record else whole
 
 
-def _with_tracebacks(engine: Engine, steps: tuple[StepView, ...]) -> list[StepView]:
+def _with_tracebacks(engine: Engine, nodes: tuple[NodeView, ...]) -> list[NodeView]:
     """Completes the errors that a page has without their tracebacks, see tasks/lib/outcome."""
-    ids = [one.id for one in steps if one.error and one.error.get("traceback", "") is None]
+    ids = [one.id for one in nodes if one.error and one.error.get("traceback", "") is None]
     records = blobs.read_records(engine, ids)
     errors = {one: read_task(one, record).error for one, record in records.items() if record}
-    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in steps]
+    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in nodes]
 
 
 def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:
@@ -64,7 +64,7 @@ def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:
     flat: list[bytes] = engine.execute(shard, "HGETALL", keys.task_durations(root))
     pairs = zip(flat[::2], flat[1::2], strict=True)
     reported: dict[str, Progress | None] = {}
-    for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
+    for ids in chunks([node.id for node in view.nodes if node.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
         texts: list[bytes | None] = engine.execute(shard, "MGET", *names)
         reported |= {
@@ -80,7 +80,7 @@ def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:
 
 def delete_flow(engine: Engine, flow_id: str) -> None:
     """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
-    get_flow_view(engine, flow_id, steps=False)
+    get_flow_view(engine, flow_id, nodes=False)
     more = True
     while more:
         done = engine.run(delete(flow_id))

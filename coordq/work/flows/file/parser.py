@@ -49,7 +49,7 @@ from coordq.work.flows.file.values import (
 from coordq.work.flows.file.values import refuse as refuse_file
 from coordq.work.flows.flow import EDGE_OPTIONS, TTL_S, Flow, as_list
 from coordq.work.flows.model import OUTCOMES, POLICIES
-from coordq.work.flows.step import ERROR, FirstResult, Step, StepGroup, StepResult
+from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.ambiguous_values import from_yaml
 from coordq.work.tasks.options import NAMES
 
@@ -85,7 +85,7 @@ def parse_standalone(
 ) -> Flow:
     """Build a flow from the text or the data of a flow file. Raises InvalidInput.
 
-    source: its name in errors. options: for its steps, unless it has its own.
+    source: its name in errors. options: for its nodes, unless it has its own.
     """
     path = Path(source)
     data = _load(content, path, {}) if isinstance(content, str) else content
@@ -112,13 +112,13 @@ def _arguments(data: Any) -> Any:
 
 
 class _FlowFileParser(FieldReader):
-    """Builds the flow of one file. default_options: for its steps, unless it has its own."""
+    """Builds the flow of one file. default_options: for its nodes, unless it has its own."""
 
     def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
         super().__init__(path)
         self.default_options = default_options
         self.tasks: dict[str, dict[str, Any]] = {}
-        self.steps: dict[str, Step | StepGroup] = {}
+        self.nodes: dict[str, Node | NodeGroup] = {}
 
     def parse(self, data: dict[str, Any]) -> Flow:
         self.check_keys("", data, _FLOW_KEYS)
@@ -135,7 +135,7 @@ class _FlowFileParser(FieldReader):
             order = ordered(flow.name, parents, str)
         for key in order:
             with self.errors_at(f"tasks.{key}"):
-                self.steps[key] = self._add_task(flow, key, self.tasks[key])
+                self.nodes[key] = self._add_task(flow, key, self.tasks[key])
         self._add_rest(flow, data)
         return flow
 
@@ -159,7 +159,7 @@ class _FlowFileParser(FieldReader):
         for at, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
             self._add_milestone(flow, f"milestones[{at}]", milestone)
         if data.get("returns") is not None:
-            returned: Any = self.steps[self._key("returns", data["returns"])]
+            returned: Any = self.nodes[self._key("returns", data["returns"])]
             with self.errors_at("returns"):
                 flow.returns(returned)
 
@@ -191,7 +191,7 @@ class _FlowFileParser(FieldReader):
             found.append(self._split_input(f"{place}.map.over", over)[0])
         return found
 
-    def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Step | StepGroup:
+    def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Node | NodeGroup:
         place = f"tasks.{key}"
         edges: dict[str, Any] = {
             name: task[name] if name in {"after", "of"} else as_value(task[name])
@@ -201,7 +201,7 @@ class _FlowFileParser(FieldReader):
         if "after" in edges:
             edges["after"] = [self._link(place, one) for one in as_list(edges["after"])]
         if "of" in edges:
-            edges["of"] = self.steps[self._key(place, edges["of"])]
+            edges["of"] = self.nodes[self._key(place, edges["of"])]
         options = {**edges, **self.options(place, task, _TASK_KEYS)}
         builtin = self._add_builtin(flow, key, task, options)
         if builtin is not None:
@@ -226,8 +226,8 @@ class _FlowFileParser(FieldReader):
 
     def _add_builtin(
         self, flow: Flow, key: str, task: Mapping[str, Any], options: dict[str, Any]
-    ) -> Step | None:
-        """Add a step that needs no handler; None if the task is not one."""
+    ) -> Node | None:
+        """Add a node that needs no handler; None if the task is not one."""
         place = f"tasks.{key}"
         if "approval" in task:
             return flow.approval(key, task["approval"], **options)
@@ -238,8 +238,8 @@ class _FlowFileParser(FieldReader):
         if "synthesize" not in task:
             return None
         synthesis = self._synthesis(place, task)
-        steps = [self.steps[one] for one in as_list(synthesis.pop("of"))]
-        of = steps[0] if len(steps) == 1 else steps
+        nodes = [self.nodes[one] for one in as_list(synthesis.pop("of"))]
+        of = nodes[0] if len(nodes) == 1 else nodes
         return flow.synthesize(key, of, **synthesis, **options)
 
     def _synthesis(self, place: str, task: Mapping[str, Any]) -> dict[str, Any]:
@@ -253,9 +253,9 @@ class _FlowFileParser(FieldReader):
         if not isinstance(value, str):
             task, args, options = self._named_task(f"{place}.fallback", value)
             return task, args if "args" in value or "inputs" in value else None, options
-        return self.steps.get(value, value)
+        return self.nodes.get(value, value)
 
-    def _add_callback(self, add: Callable[..., Step], place: str, value: Any) -> None:
+    def _add_callback(self, add: Callable[..., Node], place: str, value: Any) -> None:
         task, args, options = self._named_task(
             place, {"task": value} if isinstance(value, str) else value
         )
@@ -274,7 +274,7 @@ class _FlowFileParser(FieldReader):
     def _add_milestone(self, flow: Flow, place: str, value: Any) -> None:
         milestone = self.mapping(place, value)
         self.check_keys(place, milestone, _MILESTONE_KEYS)
-        needs = [self.steps[self._key(place, one)] for one in as_list(milestone.get("needs", ()))]
+        needs = [self.nodes[self._key(place, one)] for one in as_list(milestone.get("needs", ()))]
         by = as_value(milestone.get("by"))
         if isinstance(by, str):
             try:
@@ -305,21 +305,21 @@ class _FlowFileParser(FieldReader):
         found = [self._single_input(place, one) for one in str(value).split("|")]
         if len(found) == 1:
             return found[0]
-        inputs = [one.result if isinstance(one, Step) else one for one in found]
-        if not all(isinstance(one, StepResult) for one in inputs):
+        inputs = [one.result if isinstance(one, Node) else one for one in found]
+        if not all(isinstance(one, NodeResult) for one in inputs):
             self.refuse(place, "a map cannot stand beside others: give it alone")
-        return FirstResult(tuple(one for one in inputs if isinstance(one, StepResult)))
+        return FirstResult(tuple(one for one in inputs if isinstance(one, NodeResult)))
 
-    def _single_input(self, place: str, text: str) -> Step | StepGroup | StepResult:
+    def _single_input(self, place: str, text: str) -> Node | NodeGroup | NodeResult:
         key, mark, path = self._split_input(place, text)
-        step = self.steps[key]
-        if isinstance(step, StepGroup):
+        node = self.nodes[key]
+        if isinstance(node, NodeGroup):
             if mark == "=" and not path:
-                return step.settled
+                return node.settled
             if mark or path:
                 self.refuse(place, f"{key} is many tasks: take all of it, as {key}")
-            return step
-        return StepResult(step, mark, path) if mark or path else step
+            return node
+        return NodeResult(node, mark, path) if mark or path else node
 
     def _split_input(self, place: str, text: Any) -> tuple[str, str, tuple[str, ...]]:
         """Key, mark and path of an input. The longest key wins, since keys may contain dots."""
@@ -364,15 +364,15 @@ class _FlowFileParser(FieldReader):
     def _link(self, place: str, value: Any) -> Any:
         """A parent in `after`, perhaps with conditions of its own."""
         key = self._link_key(place, value)
-        step = self.steps[key]
+        node = self.nodes[key]
         if not isinstance(value, dict):
-            return step
+            return node
         place = f"{place}.after"
         self.check_keys(place, value, _LINK_KEYS)
-        if not isinstance(step, Step):
+        if not isinstance(node, Node):
             self.refuse(place, f"{key} is many tasks: write on and if_failed beside after")
         self.check_choice(f"{place}.on", value.get("on"), OUTCOMES)
         self.check_choice(f"{place}.if_failed", value.get("if_failed"), POLICIES)
-        return step.link(
+        return node.link(
             on=value.get("on"), if_failed=value.get("if_failed"), when=value.get("when")
         )

@@ -1,4 +1,4 @@
-"""The graph of a plan or of a submitted flow, as pictures show it."""
+"""The graph of a compiled flow or of a submitted flow, as pictures show it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coordq.work.flows.compiler import layers, ordered
 from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE, VERDICT
 
 if TYPE_CHECKING:
-    from coordq.work.flows.model import FlowPlan
+    from coordq.work.flows.model import CompiledFlow
     from coordq.work.flows.status.view import FlowView
 
 FOLD_MIN: Final = 6
@@ -55,7 +55,7 @@ class RenderNode:
     name: str
     kind: str = "task"
     state: str = ""
-    """A state as in `StepView`; "" in a plan."""
+    """A state as in `NodeView`; "" in a compiled flow."""
     states: Mapping[str, int] = field(default_factory=dict)
     """For several tasks: how many are in each state."""
     members: tuple[str, ...] = ()
@@ -210,10 +210,10 @@ def _folded_node(group: list[RenderNode]) -> RenderNode:
     return replace(first, key=key, state=state, states=dict(states), members=members)
 
 
-def graph_of_plan(plan: FlowPlan) -> Graph:
+def graph_of_compiled(compiled: CompiledFlow) -> Graph:
     """The graph of a flow that has not been submitted."""
     nodes = tuple(
-        RenderNode(one.id, one.key, one.template.spec.name, one.kind) for one in plan.steps
+        RenderNode(one.id, one.key, one.template.spec.name, one.kind) for one in compiled.nodes
     )
     edges = [
         RenderEdge(
@@ -224,17 +224,19 @@ def graph_of_plan(plan: FlowPlan) -> Graph:
             str(edge.condition or "") or None,
             node.callback_on,
         )
-        for node in plan.steps
+        for node in compiled.nodes
         for edge in node.parents
     ]
-    edges += [RenderEdge(one.id, one.fallback, "fallback") for one in plan.steps if one.fallback]
-    return Graph(plan.name, nodes, tuple(edges))
+    edges += [
+        RenderEdge(one.id, one.fallback, "fallback") for one in compiled.nodes if one.fallback
+    ]
+    return Graph(compiled.name, nodes, tuple(edges))
 
 
 def graph_of_view(view: FlowView) -> Graph:
-    """The graph of a submitted flow, which must have been read with its steps and edges."""
-    nodes = tuple(RenderNode(one.id, one.key, one.name, one.kind, one.state) for one in view.steps)
-    known = {one.id: one for one in view.steps}
+    """The graph of a submitted flow, which must have been read with its nodes and edges."""
+    nodes = tuple(RenderNode(one.id, one.key, one.name, one.kind, one.state) for one in view.nodes)
+    known = {one.id: one for one in view.nodes}
     edges = [
         RenderEdge(
             edge.parent,
@@ -248,7 +250,7 @@ def graph_of_view(view: FlowView) -> Graph:
         if edge.parent in known and edge.child in known
     ]
     edges += [
-        RenderEdge(one.id, one.fallback, "fallback") for one in view.steps if one.fallback in known
+        RenderEdge(one.id, one.fallback, "fallback") for one in view.nodes if one.fallback in known
     ]
     return Graph(view.name, nodes, tuple(_connect_maps(nodes, edges)))
 

@@ -1,1 +1,1 @@
-"""The state of a submitted flow: its steps, its progress, and what blocks it."""
+"""The state of a submitted flow: its nodes, its progress, and what blocks it."""

@@ -1,4 +1,4 @@
-"""Calls that read flows, their steps and edges by pages, and that delete expired flows."""
+"""Calls that read flows, their nodes and edges by pages, and that delete expired flows."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
 from coordq.engine.call import SMALL_PAGE, Argument, Call
 from coordq.errors import FlowNotFound
-from coordq.work.flows.status.view import EdgeView, FlowView, StepView, read_flow, read_step
+from coordq.work.flows.status.view import EdgeView, FlowView, NodeView, read_flow, read_node
 
 PAGE_MAX: Final = 100
 """Flows on a page of a list."""
 
 
 def get_flow(flow_id: str, *, mailbox: str = "") -> Call[FlowView]:
-    """Read a flow without its steps. Raises FlowNotFound, UnrecognizedData.
+    """Read a flow without its nodes. Raises FlowNotFound, UnrecognizedData.
 
     mailbox: where to announce the end of the flow.
     """
@@ -51,16 +51,16 @@ def read_completion(entry: bytes) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class FlowGraphPage:
-    """Some steps of a flow, and edges."""
+    """Some nodes of a flow, and edges."""
 
-    steps: tuple[StepView, ...]
+    nodes: tuple[NodeView, ...]
     edges: tuple[EdgeView, ...]
     pages: int
     """Number of pages."""
 
 
 def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
-    """Read a page of the steps and edges of a flow. Pages count from 0."""
+    """Read a page of the nodes and edges of a flow. Pages count from 0."""
 
     def read(reply: Any) -> FlowGraphPage:
         pages, *rest = reply
@@ -68,11 +68,11 @@ def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
             return FlowGraphPage((), (), pages)
         graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [[(str, None)]]})
         records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
-        steps = tuple(
-            read_step(row, life, spec, outcome)
+        nodes = tuple(
+            read_node(row, life, spec, outcome)
             for row, (life, spec, outcome) in zip(graph["nodes"], records, strict=True)
         )
-        return FlowGraphPage(steps, tuple(EdgeView(*row) for row in graph["edges"]), pages)
+        return FlowGraphPage(nodes, tuple(EdgeView(*row) for row in graph["edges"]), pages)
 
     return Call("flows/get_graph_page", shard_of(flow_id), (flow_id, page), read)
 

@@ -1,4 +1,4 @@
-"""Finds out why a flow is stuck, or because of which steps it failed.
+"""Finds out why a flow is stuck, or because of which nodes it failed.
 
 These functions turn a snapshot of a flow into messages for people. The caller, usually the leader,
 reads what is known about its ready and suspended tasks.
@@ -16,7 +16,7 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import join_names
 from coordq.engine.call import Argument, Call
-from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, StepView
+from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, NodeView
 from coordq.work.tasks.model import TaskState
 
 NAMED_MAX: Final = 3
@@ -25,7 +25,7 @@ WORDS_MAX: Final = 600
 RETRYING: Final = "retrying"
 
 CAUSES_NAMED_MAX: Final = 5
-"""How many steps `describe_cause` lists at most."""
+"""How many nodes `describe_cause` lists at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,32 +37,32 @@ class Blocker:
     reason: str
 
 
-def has_active_step(view: FlowView) -> bool:
+def has_active_node(view: FlowView) -> bool:
     """Whether a task of the flow runs, or is scheduled to run."""
-    return any(step.state in (TaskState.RUNNING, TaskState.SCHEDULED) for step in view.steps)
+    return any(node.state in (TaskState.RUNNING, TaskState.SCHEDULED) for node in view.nodes)
 
 
-def oldest_steps(view: FlowView, state: TaskState) -> list[StepView]:
-    """The oldest steps in a state, as many as a message names, and one more."""
-    found = [step for step in view.steps if step.state == state]
-    return sorted(found, key=lambda step: step.since_ms)[: NAMED_MAX + 1]
+def oldest_nodes(view: FlowView, state: TaskState) -> list[NodeView]:
+    """The oldest nodes in a state, as many as a message names, and one more."""
+    found = [node for node in view.nodes if node.state == state]
+    return sorted(found, key=lambda node: node.since_ms)[: NAMED_MAX + 1]
 
 
-def describe_wait(view: FlowView, step: StepView, fields: Mapping[str, bytes]) -> str | None:
+def describe_wait(view: FlowView, node: NodeView, fields: Mapping[str, bytes]) -> str | None:
     """What a suspended task waits for; None if the wait ends by itself.
 
     fields: the HASH checkpoint:<id> of the task.
     """
-    since = _moment(step.since_ms)
-    if step.kind == "approval":
-        return f"waits for somebody to approve it since {since}: `coordq approve {step.id}`"
-    if step.kind == "signal":
+    since = _moment(node.since_ms)
+    if node.kind == "approval":
+        return f"waits for somebody to approve it since {since}: `coordq approve {node.id}`"
+    if node.kind == "signal":
         return f"waits for a signal since {since}"
     wait = parse_object(fields.get("wait", b"{}"))
     kind = wait.get("kind")
     if kind == "approval":
         key = wait.get("key")
-        return f"waits for the approval {key!r} since {since}: `coordq approve {step.id}`"
+        return f"waits for the approval {key!r} since {since}: `coordq approve {node.id}`"
     if kind == "signal":
         return f"waits for the signal {wait.get('name')!r} since {since}"
     if kind == "tasks" and "until" not in fields:
@@ -71,7 +71,7 @@ def describe_wait(view: FlowView, step: StepView, fields: Mapping[str, bytes]) -
 
 
 def _keys_of(view: FlowView, ids: Iterable[str]) -> str:
-    """The keys of the first unfinished steps among `ids`."""
+    """The keys of the first unfinished nodes among `ids`."""
     unfinished = [one for one in ids if one not in view.by_id or not view.by_id[one].ended]
     keys = [view.by_id[one].key if one in view.by_id else one for one in unfinished]
     return join_names(keys, NAMED_MAX)
@@ -81,46 +81,46 @@ def _moment(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
-def find_blockers(view: FlowView, held: Sequence[tuple[StepView, str]]) -> Blocker | None:
+def find_blockers(view: FlowView, held: Sequence[tuple[NodeView, str]]) -> Blocker | None:
     """Find out why a flow is stuck; None if it may continue by itself.
 
-    held: the steps that wait for something, each with the reason.
+    held: the nodes that wait for something, each with the reason.
     """
     if view.state == RETRYING:
         return _blocker(
             "retrying", [], "a retry was started and not completed: retry the flow again"
         )
     if held:
-        reasons = [f"{step.key} {why}" for step, why in held[:NAMED_MAX]]
+        reasons = [f"{node.key} {why}" for node, why in held[:NAMED_MAX]]
         more = [f"{len(held) - NAMED_MAX} more"] if len(held) > NAMED_MAX else []
-        return _blocker("held", [step for step, _ in held], "; ".join([*reasons, *more]))
-    waiting = [step for step in view.steps if step.state == TaskState.WAITING]
+        return _blocker("held", [node for node, _ in held], "; ".join([*reasons, *more]))
+    waiting = [node for node in view.nodes if node.state == TaskState.WAITING]
     if not waiting:
         return None
-    names = _keys_of(view, (step.id for step in waiting))
+    names = _keys_of(view, (node.id for node in waiting))
     return _blocker(
         "waiting", waiting, f"nothing releases {names}: run `coordq queue audit --repair`"
     )
 
 
-def restart_loop(view: FlowView, step: StepView, times: int) -> Blocker:
+def restart_loop(view: FlowView, node: NodeView, times: int) -> Blocker:
     """The reason for a flow in which a task restarts again and again, and none ends."""
-    last = f"; its last error: {_error(step)}" if step.error else ""
+    last = f"; its last error: {_error(node)}" if node.error else ""
     words = (
-        f"{step.key} restarted {times} times since a task of the flow ended last, at "
+        f"{node.key} restarted {times} times since a task of the flow ended last, at "
         f"{_moment(view.progressed_ms)}{last}"
     )
-    return _blocker("round", [step], words)
+    return _blocker("round", [node], words)
 
 
-def _error(step: StepView) -> str:
-    error = step.error or {}
+def _error(node: NodeView) -> str:
+    error = node.error or {}
     return " ".join(f"{error.get('type', 'error')}: {error.get('message', '')}".split())
 
 
-def _blocker(kind: str, steps: Sequence[StepView], words: str) -> Blocker:
-    # a step that restarts is in another state each time
-    parts = (step.id + (step.state if kind == "held" else "") for step in steps)
+def _blocker(kind: str, nodes: Sequence[NodeView], words: str) -> Blocker:
+    # a node that restarts is in another state each time
+    parts = (node.id + (node.state if kind == "held" else "") for node in nodes)
     text = kind + "".join(sorted(parts))
     sign = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     return Blocker(sign, words if len(words) <= WORDS_MAX else f"{words[: WORDS_MAX - 3]}...")
@@ -131,7 +131,7 @@ def mark_stuck(
 ) -> Call[bool]:
     """Record why a flow is stuck, with an event `flow-stuck`.
 
-    False if that was done already, or if a step has ended since. progressed_ms:
+    False if that was done already, or if a node has ended since. progressed_ms:
     `FlowView.progressed_ms`.
     epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
     """
@@ -146,8 +146,8 @@ def mark_stuck(
     return Call("flows/mark_stuck", shard_of(flow_id), args, lambda reply: reply == 1)
 
 
-def causing_steps(view: FlowView) -> list[StepView]:
-    """Steps that failed, and cancelled ones that no step ran after. Handled failures come last."""
+def causing_nodes(view: FlowView) -> list[NodeView]:
+    """Nodes that failed, and cancelled ones that no node ran after. Handled failures come last."""
     needed: set[str] = set()
     handled: set[str] = set()
     for edge in view.edges:
@@ -155,41 +155,41 @@ def causing_steps(view: FlowView) -> list[StepView]:
         child = view.by_id.get(edge.child)
         if parent is not None and child is not None and not child.is_callback:
             never_ran = child.state == SKIPPED or child.reason == "parent-failed"
-            (needed if never_ran else handled).add(view.effective_step(parent).id)
-    cancelled = [step for step in view.steps if _was_cancelled(step)]
+            (needed if never_ran else handled).add(view.effective_node(parent).id)
+    cancelled = [node for node in view.nodes if _was_cancelled(node)]
     last = [
-        step for step in cancelled if step.id not in handled and view.outcome == TaskState.FAILED
+        node for node in cancelled if node.id not in handled and view.outcome == TaskState.FAILED
     ]
-    cancelled = [step for step in cancelled if step.id in needed] or last
-    gone = (step for step in view.steps if step.state == GONE)
-    found = [step for step in (*view.failures(), *cancelled, *gone) if not step.is_callback]
-    return sorted(found, key=lambda step: step.id in handled and step.id not in needed)
+    cancelled = [node for node in cancelled if node.id in needed] or last
+    gone = (node for node in view.nodes if node.state == GONE)
+    found = [node for node in (*view.failures(), *cancelled, *gone) if not node.is_callback]
+    return sorted(found, key=lambda node: node.id in handled and node.id not in needed)
 
 
 def describe_cause(view: FlowView) -> str | None:
     """Why a flow failed or was cancelled; None if it did neither."""
     if view.outcome not in (TaskState.FAILED, TaskState.CANCELLED):
         return None
-    steps = causing_steps(view)
-    reasons = [f"{step.key}: {_why(step)}" for step in steps[:CAUSES_NAMED_MAX]]
-    if len(steps) > CAUSES_NAMED_MAX:
-        reasons.append(f"and {len(steps) - CAUSES_NAMED_MAX} more")
+    nodes = causing_nodes(view)
+    reasons = [f"{node.key}: {_why(node)}" for node in nodes[:CAUSES_NAMED_MAX]]
+    if len(nodes) > CAUSES_NAMED_MAX:
+        reasons.append(f"and {len(nodes) - CAUSES_NAMED_MAX} more")
     if view.outcome == TaskState.CANCELLED:
-        last = max(filter(_was_cancelled, view.steps), key=lambda one: one.since_ms, default=None)
+        last = max(filter(_was_cancelled, view.nodes), key=lambda one: one.since_ms, default=None)
         return "; ".join([_message(last), *reasons] if last else reasons) or None
-    unmet = (f"{step.key}: {_why(step)}" for step in view.steps if step.reason == "parent-failed")
-    return "; ".join(reasons) or next(unmet, "the step that failed has been requeued since")
+    unmet = (f"{node.key}: {_why(node)}" for node in view.nodes if node.reason == "parent-failed")
+    return "; ".join(reasons) or next(unmet, "the node that failed has been requeued since")
 
 
-def _was_cancelled(step: StepView) -> bool:
-    return step.state == TaskState.CANCELLED and step.reason != "parent-failed"
+def _was_cancelled(node: NodeView) -> bool:
+    return node.state == TaskState.CANCELLED and node.reason != "parent-failed"
 
 
-def _message(step: StepView) -> str:
-    return str((step.error or {}).get("message", "no reason was recorded"))
+def _message(node: NodeView) -> str:
+    return str((node.error or {}).get("message", "no reason was recorded"))
 
 
-def _why(step: StepView) -> str:
-    if step.state == GONE:
+def _why(node: NodeView) -> str:
+    if node.state == GONE:
         return "its record was deleted"
-    return f"{(step.error or {}).get('type', 'error')}: {_message(step)}"
+    return f"{(node.error or {}).get('type', 'error')}: {_message(node)}"

@@ -115,11 +115,11 @@ def compute_forecast(
     since_ms: Mapping[str, float] | None = None,
     given_ms: Mapping[str, float] | None = None,
 ) -> Forecast:
-    """Forecast the course of a flow. For a plan, with now_ms=0, `finish_ms` is its duration.
+    """Forecasts the course of a flow. Before its start, with now_ms=0, `finish_ms` is its duration.
 
     durations_ms: mean durations in ms by task name. since_ms: when each task entered its state, by
     id.
-    given_ms: durations of single steps, such as their estimates, by key.
+    given_ms: durations of single nodes, such as their estimates, by key.
     """
     return _Forecaster(graph, durations_ms, now_ms, since_ms or {}, given_ms or {}).forecast()
 

@@ -10,7 +10,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.work.flows.milestones import Milestone, milestones
 from coordq.work.flows.render.graph import graph_of_view
 from coordq.work.flows.status.critical_path import Forecast, compute_forecast
-from coordq.work.flows.status.view import FlowView, StepView
+from coordq.work.flows.status.view import FlowView, NodeView
 from coordq.work.tasks.progress import Progress
 
 ACTIVE_STATES: Final = frozenset({"running", "suspended"})
@@ -20,7 +20,7 @@ ACTIVE_STATES: Final = frozenset({"running", "suspended"})
 class ActiveTask:
     """A task of a flow that runs or is suspended."""
 
-    step: StepView
+    node: NodeView
     progress: Progress | None = None
     """The progress that its handler reported."""
     left_s: float | None = None
@@ -29,11 +29,11 @@ class ActiveTask:
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""
         return {
-            "key": self.step.key,
-            "id": self.step.id,
-            "name": self.step.name,
-            "state": self.step.state,
-            "worker": self.step.worker,
+            "key": self.node.key,
+            "id": self.node.id,
+            "name": self.node.name,
+            "state": self.node.state,
+            "worker": self.node.worker,
             "progress": self.progress.to_json() if self.progress else None,
             "left_s": self.left_s,
         }
@@ -57,13 +57,13 @@ class FlowProgress(JSONFields):
     def left_s(self) -> float | None:
         """Seconds until the flow ends at its present speed; None if that is unknown.
 
-        While steps with an `estimate` are left, it is at least the length of the critical path.
+        While nodes with an `estimate` are left, it is at least the length of the critical path.
         """
         forecast = self.forecast
         if self.flow.ended or forecast.waits_for:
             return None
         by_speed = None if self.tasks_per_s is None else self.flow.left / self.tasks_per_s
-        if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.steps):
+        if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.nodes):
             path_ms = sum(forecast.timings[key].duration_ms for key in forecast.path)
             return max(path_ms / 1000, by_speed or 0)
         return by_speed
@@ -71,7 +71,7 @@ class FlowProgress(JSONFields):
     def to_json(self) -> dict[str, Any]:
         """As plain JSON. It has only the active tasks, and no edges."""
         values = self.flow.to_json()
-        del values["steps"], values["edges"]
+        del values["nodes"], values["edges"]
         return {**values, "fraction": self.flow.fraction, **JSONFields.to_json(self)}
 
 
@@ -82,24 +82,24 @@ def compute_progress(
     progress: Mapping[str, Progress | None],
     now_ms: int,
 ) -> FlowProgress:
-    """The progress of a flow that was read with its steps and edges.
+    """The progress of a flow that was read with its nodes and edges.
 
     durations_ms: mean durations in ms by task name. progress: what active tasks reported, by id.
     """
-    since_ms = {step.id: float(step.since_ms) for step in view.steps if step.since_ms}
+    since_ms = {node.id: float(node.since_ms) for node in view.nodes if node.since_ms}
     estimates_ms = {
-        step.key: step.estimate_ms
-        for step in view.steps
-        if step.estimate_ms and step.name not in durations_ms
+        node.key: node.estimate_ms
+        for node in view.nodes
+        if node.estimate_ms and node.name not in durations_ms
     }
     forecast = compute_forecast(
         graph_of_view(view), durations_ms, now_ms=now_ms, since_ms=since_ms, given_ms=estimates_ms
     )
-    states = {step.key: view.effective_step(step).state for step in view.steps}
+    states = {node.key: view.effective_node(node).state for node in view.nodes}
     busy = tuple(
-        _active_task(step, progress.get(step.id), forecast, now_ms)
-        for step in view.steps
-        if step.state in ACTIVE_STATES
+        _active_task(node, progress.get(node.id), forecast, now_ms)
+        for node in view.nodes
+        if node.state in ACTIVE_STATES
     )
     elapsed_s = ((view.ended_ms or now_ms) - view.started_ms) / 1000 if view.started_ms else 0.0
     ended = view.total - view.left
@@ -113,13 +113,13 @@ def compute_progress(
 
 
 def _active_task(
-    step: StepView, progress: Progress | None, forecast: Forecast, now_ms: int
+    node: NodeView, progress: Progress | None, forecast: Forecast, now_ms: int
 ) -> ActiveTask:
-    if step.state != "running":
-        return ActiveTask(step)
-    left_s = progress.left_s((now_ms - step.since_ms) / 1000) if progress else None
-    timing = forecast.timings.get(step.key)
-    is_known = step.estimate_ms or step.name not in forecast.estimated
+    if node.state != "running":
+        return ActiveTask(node)
+    left_s = progress.left_s((now_ms - node.since_ms) / 1000) if progress else None
+    timing = forecast.timings.get(node.key)
+    is_known = node.estimate_ms or node.name not in forecast.estimated
     if left_s is None and timing is not None and is_known:
         left_s = timing.duration_ms / 1000
-    return ActiveTask(step, progress, left_s)
+    return ActiveTask(node, progress, left_s)

@@ -1,6 +1,6 @@
-"""A snapshot of a flow that was submitted: its counters, its steps and their edges.
+"""A snapshot of a flow that was submitted: its counters, its nodes and their edges.
 
-The counters cost the same for ten steps and ten thousand. Steps and edges are read page by page,
+The counters cost the same for ten nodes and ten thousand. Nodes and edges are read page by page,
 and only on request.
 """
 
@@ -20,10 +20,10 @@ from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.model import BY_LETTER, TaskState
 
 SKIPPED: Final = "skipped"
-"""State of a step that did not run because of a condition or the outcome of its parents. Its task
+"""State of a node that did not run because of a condition or the outcome of its parents. Its task
 is cancelled, with this reason."""
 GONE: Final = "gone"
-"""State of a step whose task has expired."""
+"""State of a node whose task has expired."""
 _FULL_LENGTH: Final = 8
 """Words in the first line of a task that has started, see coordq/work/tasks/model.py."""
 ENDED: Final = frozenset({*(state.value for state in TaskState if state.ended), SKIPPED})
@@ -36,7 +36,7 @@ class EdgeView(JSONFields):
     """An edge from a parent to its child."""
 
     parent: str
-    """The id of a step; that of the flow for a child without parents."""
+    """The id of a node; that of the flow for a child without parents."""
     child: str
     on: str = "success"
     policy: str = "fail"
@@ -44,8 +44,8 @@ class EdgeView(JSONFields):
 
 
 @dataclass(frozen=True, slots=True)
-class StepView(JSONFields):
-    """A step of a flow, with the state of its task."""
+class NodeView(JSONFields):
+    """A node of a flow, with the state of its task."""
 
     JSON_HIDDEN: ClassVar = ("result",)
 
@@ -65,7 +65,7 @@ class StepView(JSONFields):
     result: Any = None
     error: dict[str, Any] | None = None
     fallback: str | None = None
-    """The id of the step that runs in its place when it fails with no retries left."""
+    """The id of the node that runs in its place when it fails with no retries left."""
     is_callback: bool = False
     """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
     callback_on: str = ""
@@ -75,7 +75,7 @@ class StepView(JSONFields):
 
     @property
     def ended(self) -> bool:
-        """Whether the step has ended."""
+        """Whether the node has ended."""
         return self.state in ENDED
 
     @property
@@ -102,31 +102,31 @@ class FlowView(JSONFields):
     ended_ms: int
     """0 if it has not ended."""
     total: int
-    """Number of steps."""
+    """Number of nodes."""
     left: int
-    """Number of steps that have not ended."""
+    """Number of nodes that have not ended."""
     succeeded: int
     failed: int
     handled: int
-    """Failures that a fallback, or a step after a failure, has handled."""
+    """Failures that a fallback, or a node after a failure, has handled."""
     cancelled: int
     skipped: int
     progressed_ms: int
-    """When a step ended last."""
+    """When a node ended last."""
     ttl_s: int
     """How long it is kept after its end."""
     about: dict[str, Any] = field(default_factory=dict)
-    """As in `FlowPlan.about`."""
+    """As in `CompiledFlow.about`."""
     stuck_reason: str | None = None
-    """Why it has been stuck since a step ended last, if a supervisor has noticed that."""
+    """Why it has been stuck since a node ended last, if a supervisor has noticed that."""
     outcome: str | None = None
     """The state in which it ends. It is known when its callbacks start; before that it is None."""
     cause: str | None = None
-    """Why it failed or was cancelled, for people. Read together with the steps."""
+    """Why it failed or was cancelled, for people. Read together with the nodes."""
     result: Any = None
-    """The result of the step that it returns, if it has succeeded. Read together with the steps."""
-    steps: tuple[StepView, ...] = ()
-    """Its steps in order, if they were requested."""
+    """The result of the node that it returns, if it has succeeded. Read together with the nodes."""
+    nodes: tuple[NodeView, ...] = ()
+    """Its nodes in order, if they were requested."""
     edges: tuple[EdgeView, ...] = ()
 
     @property
@@ -136,63 +136,63 @@ class FlowView(JSONFields):
 
     @property
     def fraction(self) -> float:
-        """The share of steps that have ended, from 0 to 1."""
+        """The share of nodes that have ended, from 0 to 1."""
         return 1.0 if not self.total else (self.total - self.left) / self.total
 
-    def step(self, key: str) -> StepView:
-        """The step with this key. Raises KeyError."""
-        return {step.key: step for step in self.steps}[key]
+    def node(self, key: str) -> NodeView:
+        """The node with this key. Raises KeyError."""
+        return {node.key: node for node in self.nodes}[key]
 
     @cached_property
-    def by_id(self) -> Mapping[str, StepView]:
-        """The steps by id."""
-        return {step.id: step for step in self.steps}
+    def by_id(self) -> Mapping[str, NodeView]:
+        """The nodes by id."""
+        return {node.id: node for node in self.nodes}
 
     @property
     def returns(self) -> str:
-        """The key of the step whose result the flow returns; "" if it returns results by key."""
+        """The key of the node whose result the flow returns; "" if it returns results by key."""
         return str(self.about.get("returns", ""))
 
-    def returned_step(self) -> StepView | None:
-        """The step whose result the flow returns, or its fallback; None if there is none."""
-        found = (step for step in self.steps if step.key == self.returns)
-        return next((self.effective_step(step) for step in found), None)
+    def returned_node(self) -> NodeView | None:
+        """The node whose result the flow returns, or its fallback; None if there is none."""
+        found = (node for node in self.nodes if node.key == self.returns)
+        return next((self.effective_node(node) for node in found), None)
 
-    def failures(self) -> tuple[StepView, ...]:
-        """The steps that failed with no retries left, and were not replaced by a fallback."""
-        failed = (step for step in self.steps if step.state == TaskState.FAILED)
-        return tuple(step for step in failed if self.effective_step(step) is step)
+    def failures(self) -> tuple[NodeView, ...]:
+        """The nodes that failed with no retries left, and were not replaced by a fallback."""
+        failed = (node for node in self.nodes if node.state == TaskState.FAILED)
+        return tuple(node for node in failed if self.effective_node(node) is node)
 
-    def parents_of(self, task_id: str) -> tuple[StepView, ...]:
-        """The parents of a step, or their fallbacks."""
+    def parents_of(self, task_id: str) -> tuple[NodeView, ...]:
+        """The parents of a node, or their fallbacks."""
         parents = (self.by_id.get(edge.parent) for edge in self.edges if edge.child == task_id)
-        return tuple(self.effective_step(step) for step in parents if step is not None)
+        return tuple(self.effective_node(node) for node in parents if node is not None)
 
-    def last_steps(self) -> dict[str, StepView]:
-        """The last steps of the flow, after which no other one runs on success, by key.
+    def last_nodes(self) -> dict[str, NodeView]:
+        """The last nodes of the flow, after which no other one runs on success, by key.
 
-        A step that was replaced by its fallback keeps its key. Callbacks and maps over a result are
+        A node that was replaced by its fallback keeps its key. Callbacks and maps over a result are
         left out.
         """
-        excluded = {step.id for step in self.steps if step.is_callback}
+        excluded = {node.id for node in self.nodes if node.is_callback}
         before = {
             edge.parent
             for edge in self.edges
             if edge.on != "failure" and edge.child not in excluded
         }
-        excluded |= {step.id for step in self.steps if step.name == EXPAND}
-        excluded |= {step.fallback for step in self.steps if step.fallback is not None}
-        ends = (step for step in self.steps if step.id not in excluded)
-        return {step.key: self.effective_step(step) for step in ends if step.id not in before}
+        excluded |= {node.id for node in self.nodes if node.name == EXPAND}
+        excluded |= {node.fallback for node in self.nodes if node.fallback is not None}
+        ends = (node for node in self.nodes if node.id not in excluded)
+        return {node.key: self.effective_node(node) for node in ends if node.id not in before}
 
-    def effective_step(self, step: StepView) -> StepView:
-        """The step itself, or the fallback that replaced it."""
-        while step.state == TaskState.FAILED and step.fallback is not None:
-            other = self.by_id.get(step.fallback)
+    def effective_node(self, node: NodeView) -> NodeView:
+        """The node itself, or the fallback that replaced it."""
+        while node.state == TaskState.FAILED and node.fallback is not None:
+            other = self.by_id.get(node.fallback)
             if other is None:
                 break
-            step = other
-        return step
+            node = other
+        return node
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON. Times that have not come are null."""
@@ -204,13 +204,13 @@ def _null_times(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _count_succeeded(texts: Mapping[str, bytes]) -> int:
-    """Steps that ended in no other way. Redis does not count them, since they are the most."""
+    """Nodes that ended in no other way. Redis does not count them, since they are the most."""
     ended = read_int(texts.get("total", 0)) - read_int(texts.get("left", 0))
     return ended - sum(read_int(texts.get(how, 0)) for how in ("failed", "cancelled", "skipped"))
 
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
-    """Why the flow is stuck, unless a step ended since. See lua/flows/mark_stuck.lua."""
+    """Why the flow is stuck, unless a node ended since. See lua/flows/mark_stuck.lua."""
     moved, _, rest = texts.get("stuck", b"").decode().partition(" ")
     stuck = moved and moved == texts.get("moved", b"").decode()
     return rest.partition(" ")[2] if stuck else None
@@ -248,15 +248,15 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
         ) from error
 
 
-def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -> StepView:
-    """Read a step from its row of the graph and the lines of its task record.
+def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -> NodeView:
+    """Read a node from its row of the graph and the lines of its task record.
 
     Raises UnrecognizedData if coordq did not write them.
     """
     task_id, key, name, queue, kind = row
-    step = StepView(task_id, key, name, queue, kind)
+    node = NodeView(task_id, key, name, queue, kind)
     if not life:
-        return replace(step, state=GONE)
+        return replace(node, state=GONE)
     try:
         fields = life.decode().split(" ")
         state = BY_LETTER[fields[0][0]]
@@ -264,7 +264,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         flags = fields[7] if started else ""
         value = read_json(inline_part(outcome or b"") or b"null")
         return replace(
-            step,
+            node,
             state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,
             attempt=int(fields[2]) if started else 0,
             since_ms=read_ms(fields[4]) if started else 0,

@@ -520,7 +520,7 @@ class TasksAPI(APIBase):
     def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now.
 
-        A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+        A failed flow goes on with its node. A logged warning says if a flow does not go on at once.
 
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
@@ -544,7 +544,7 @@ class TasksAPI(APIBase):
             with suppress(FlowNotFound):
                 with features.loading:
                     from coordq.work.flows._sync.lookup import get_flow_view
-                flow = get_flow_view(self._engine, task_id, steps=False)
+                flow = get_flow_view(self._engine, task_id, nodes=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -654,7 +654,7 @@ class TasksAPI(APIBase):
     def approve(
         self,
         task_id: str,
-        step: str = "",
+        node: str = "",
         *,
         by: str = "",
         note: str = "",
@@ -665,7 +665,7 @@ class TasksAPI(APIBase):
         """Approves what a task waits for, so that it goes on.
 
         Args:
-            task_id: The task; or a flow, whose step is named by `step`.
+            task_id: The task; or a flow, whose node is named by `node`.
             value: What the task receives.
             key: Which approval of a handler; "deploy#2" is only the second one with the key
                 "deploy". By default the one that it waits for now.
@@ -679,26 +679,26 @@ class TasksAPI(APIBase):
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
-        answer_approval(self._engine, task_id, step, approved=True, **answer)
+        answer_approval(self._engine, task_id, node, approved=True, **answer)
 
     def reject(
         self,
         task_id: str,
-        step: str = "",
+        node: str = "",
         *,
         by: str = "",
         note: str = "",
         key: str = "",
         request: str = "",
     ) -> None:
-        """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
+        """Rejects what a task waits for: a node fails, a handler gets ApprovalRejected.
 
         Arguments and errors are those of `approve`.
         """
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
         answer_approval(
-            self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
+            self._engine, task_id, node, approved=False, by=by, note=note, key=key, request=request
         )
 
     def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:

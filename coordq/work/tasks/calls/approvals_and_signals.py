@@ -34,9 +34,9 @@ class ApprovalRequest(JSONFields):
     task_id: str
     task_name: str
     key: str
-    """Empty for a step of a flow."""
+    """Empty for a node of a flow."""
     proposal: Any
-    """What is to be approved, as plain JSON; for a step of a flow, its message."""
+    """What is to be approved, as plain JSON; for a node of a flow, its message."""
     tenant: str
     flow_id: str
     since_ms: int
@@ -84,10 +84,10 @@ def resolve_approval(
     request: str = "",
     nonce: str = "",
 ) -> Call[None]:
-    """Approve or reject a task that waits for it: in its handler, or as a step of a flow.
+    """Approve or reject a task that waits for it: in its handler, or as a node of a flow.
 
     by: who decides. note: what they say about it.
-    value: JSON; the wait of the handler returns it, or the step succeeds with it.
+    value: JSON; the wait of the handler returns it, or the node succeeds with it.
     key: which approval of a handler is meant; "": the one that it waits for now.
     request: the id of the ApprovalRequest that is meant; "": the present one.
     nonce: equal for repetitions of one call; "" for a new one.

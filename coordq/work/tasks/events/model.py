@@ -41,7 +41,7 @@ EVENTS = {
     "flow-started": "A flow was submitted.",
     "flow-tasks-added": "Tasks were added to a running flow.",
     "flow-ended": "A flow ended. The detail is its state.",
-    "flow-retried": "A flow runs again, except for the steps that succeeded.",
+    "flow-retried": "A flow runs again, except for the nodes that succeeded.",
     "flow-stuck": "A flow cannot go on. The detail says why.",
     "leader-elected": "A supervisor became the leader.",
     "leader-resigned": "The leader stepped down.",

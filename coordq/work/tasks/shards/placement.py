@@ -33,7 +33,7 @@ def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
 
 
 def shard_of_flow(shards: int) -> int:
-    """The shard for a new flow and all its steps, which have no unique keys."""
+    """The shard for a new flow and all its nodes, which have no unique keys."""
     return next(_flow_turns) % shards
 
 

@@ -35,13 +35,13 @@ def builtin() -> Agent:
         from coordq.work.flows.dynamic_map import expand
 
         made = expand(ctx.task_id, args)
-        await run_control.add_tasks(ctx, made.steps, made.edges)
+        await run_control.add_tasks(ctx, made.nodes, made.edges)
         return made.result
 
     @agent.task(name=SYNTHESIZE, no_retry_on=(InvalidInput, TooFewAnswers))
     async def synthesize(**args: Any) -> dict[str, Any]:
-        """Group equal answers, as JSON. See work/flows/synthesis_step.py."""
-        from coordq.work.flows.synthesis_step import run_synthesis
+        """Group equal answers, as JSON. See work/flows/synthesis_node.py."""
+        from coordq.work.flows.synthesis_node import run_synthesis
 
         return run_synthesis(args)
 

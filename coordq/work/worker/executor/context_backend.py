@@ -50,7 +50,7 @@ from coordq.work.worker.executor.run_threads import RunThreads
 from coordq.work.worker.executor.spending import SpendingRecorder
 
 if TYPE_CHECKING:
-    from coordq.work.flows.model import Edge, PlannedStep
+    from coordq.work.flows.model import CompiledNode, Edge
 
 T = TypeVar("T")
 GrownEdge = tuple[str, "Edge"]
@@ -154,9 +154,9 @@ class ContextBackend:
 
     async def _spawn(self, claim: Any, child: SpawnRequest, task_id: str) -> str:
         if claim.spec.flow and not child.detached:
-            from coordq.work.worker.executor.flow_calls import add_step
+            from coordq.work.worker.executor.flow_calls import add_node
 
-            call = await add_step(self._engine, claim, child, task_id)
+            call = await add_node(self._engine, claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
@@ -203,14 +203,14 @@ class ContextBackend:
             await flush_outbox(self._engine, shard_of(sender), shard)
 
     async def add_tasks(
-        self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
+        self, claim: Any, nodes: Sequence[CompiledNode], edges: Sequence[GrownEdge], /
     ) -> None:
-        """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
+        """Add compiled nodes and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
 
-        steps = await blobs.store_flow_args(self._engine, steps)
+        nodes = await blobs.store_flow_args(self._engine, nodes)
         try:
-            for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
+            for call in add_tasks(claim.spec.flow, nodes, edges, added_by=claim.key):
                 await self._engine.run(call)
         except StaleClaim:
             await self._lost(claim)

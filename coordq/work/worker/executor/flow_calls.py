@@ -11,17 +11,17 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption
 from coordq.work.flows.calls import add_dependent_task, add_tasks
-from coordq.work.flows.model import Edge, PlannedStep
+from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import TaskRequest
 
 
-async def add_step(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
+async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
     """The call that adds a child to the claim's flow. Raises the InvalidInput errors."""
-    steps = await blobs.store_flow_args(engine, [_flow_step(claim, child, task_id)])
-    (call,) = add_tasks(claim.spec.flow, steps)
+    nodes = await blobs.store_flow_args(engine, [_flow_node(claim, child, task_id)])
+    (call,) = add_tasks(claim.spec.flow, nodes)
     return call
 
 
@@ -36,15 +36,17 @@ def add_waiting_task(order: TaskRequest, child: SpawnRequest, *, delay_ms: int) 
     return add_dependent_task(order, _edges(child), delay_ms=delay_ms)
 
 
-def _flow_step(claim: Any, child: SpawnRequest, task_id: str) -> PlannedStep:
-    """The task as a step of the claim's flow. Raises the InvalidInput errors."""
+def _flow_node(claim: Any, child: SpawnRequest, task_id: str) -> CompiledNode:
+    """The task as a node of the claim's flow. Raises the InvalidInput errors."""
     asked = CheckedTaskBuilder(claim.spec.flow, {}).check(
         child.key, child.task, child.args, child.options
     )
     key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
     parents = _edges(child)
     template = asked.template.for_child_of(claim.id, claim.spec)
-    return PlannedStep(task_id, key, template, asked.args, delay_ms=asked.delay_ms, parents=parents)
+    return CompiledNode(
+        task_id, key, template, asked.args, delay_ms=asked.delay_ms, parents=parents
+    )
 
 
 def _edges(child: SpawnRequest) -> tuple[Edge, ...]:

@@ -20,8 +20,8 @@ from tests.work.handlers.waits.wait_helpers import (
 from tests.work.shard_client import ShardClient
 
 
-def waiting_step(shard: ShardClient, waits: str = "a", **options: Any) -> str:
-    """A flow step without a handler, as a flow makes it."""
+def waiting_node(shard: ShardClient, waits: str = "a", **options: Any) -> str:
+    """A flow node without a handler, as a flow makes it."""
     task_id = new_id()
     spec = "".join(f" {letter}={value}" for letter, value in options.items())
     record = f"p2 0 0 0 {shard.now_ms()} - - -\ndefault coordq.approval w={waits}{spec}\n{{}}"
@@ -48,9 +48,9 @@ def test_a_rejection_raises_in_the_handler(shard: ShardClient) -> None:
     assert shard.event_kinds(held.id)[-2:] == ["rejected", "resumed"]
 
 
-def test_an_approved_step_succeeds_with_the_value(shard: ShardClient) -> None:
+def test_an_approved_node_succeeds_with_the_value(shard: ShardClient) -> None:
     """Its log and the event name the person."""
-    task_id = waiting_step(shard)
+    task_id = waiting_node(shard)
 
     resolve(shard, task_id, value={"ticket": 7}, note="go")
 
@@ -61,9 +61,9 @@ def test_an_approved_step_succeeds_with_the_value(shard: ShardClient) -> None:
     assert (said.subject, said.detail) == (task_id, "ann: go")
 
 
-def test_a_rejected_step_fails(shard: ShardClient) -> None:
+def test_a_rejected_node_fails(shard: ShardClient) -> None:
     """Its error names the person and the reason, for readers and for its fallback."""
-    task_id = waiting_step(shard)
+    task_id = waiting_node(shard)
 
     resolve(shard, task_id, approved=False, note="no")
 
@@ -102,7 +102,7 @@ def test_a_task_that_waits_for_no_approval_is_a_conflict(shard: ShardClient, kin
     """Whether it waits for something else or not at all."""
     held = suspended_task(shard, wait(kind, name="go"), timeout_ms=9_000)
 
-    for task_id in (held.id, waiting_step(shard, "s:go"), shard.enqueue()):
+    for task_id in (held.id, waiting_node(shard, "s:go"), shard.enqueue()):
         with pytest.raises(Conflict, match="does not wait for an approval"):
             resolve(shard, task_id)
 

@@ -13,7 +13,7 @@ from coordq.work.tasks.calls.approvals_and_signals import SignalResult, send_sig
 from coordq.work.tasks.calls.claim import Claim
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient
-from tests.work.handlers.waits.test_approvals import waiting_step
+from tests.work.handlers.waits.test_approvals import waiting_node
 from tests.work.handlers.waits.wait_helpers import send_signal_page, suspend, wait, wait_result
 from tests.work.handlers.waits.wait_helpers import suspended_task as waiter
 from tests.work.shard_client import ShardClient
@@ -25,9 +25,9 @@ def suspended_task(shard: ShardClient, name: str = "go") -> Claim:
 
 
 def test_all_waiting_tasks_receive_it(shard: ShardClient) -> None:
-    """Handlers run again, and steps succeed; tasks that wait for another signal stay suspended."""
+    """Handlers run again, and nodes succeed; tasks that wait for another signal stay suspended."""
     held = [suspended_task(shard) for _ in range(3)]
-    task_id = waiting_step(shard, "s:go")
+    task_id = waiting_node(shard, "s:go")
     other = suspended_task(shard, "stop")
 
     assert send_signal_page(shard, "go", [1, 2]).woken == 4
@@ -58,7 +58,7 @@ def test_a_kept_signal_reaches_later_tasks(shard: ShardClient) -> None:
 
 def test_many_tasks_are_woken_page_by_page(shard: ShardClient) -> None:
     """A call must not block Redis; the nonce makes the pages one signal."""
-    ids = {waiting_step(shard, "s:go") for _ in range(100)}
+    ids = {waiting_node(shard, "s:go") for _ in range(100)}
 
     pages: list[SignalResult] = []
     while not pages or pages[-1].more:
@@ -139,7 +139,7 @@ def test_kept_signals_are_a_queue_for_each_task(shard: ShardClient) -> None:
 def test_a_kept_signal_does_not_overtake_an_older_one(shard: ShardClient) -> None:
     """The first sender is slow, or was killed, after its first page."""
     for _ in range(40):
-        waiting_step(shard, "s:go")
+        waiting_node(shard, "s:go")
     last = suspended_task(shard).id
 
     assert send_signal_page(shard, "go", 1, ttl=60, nonce="a").more
@@ -163,16 +163,16 @@ def test_too_many_kept_signals_are_refused_until_one_expires(shard: ShardClient)
     assert receive(shard, shard.enqueue("waiter"), "x") == 2
 
 
-def test_steps_after_each_other_need_a_signal_each(shard: ShardClient) -> None:
-    """A step beside them shares the first one."""
+def test_nodes_after_each_other_need_a_signal_each(shard: ShardClient) -> None:
+    """A node beside them shares the first one."""
     flow = Flow("f")
     flow.chain(*(flow.signal("go", key=key) for key in "abc"))
     flow.signal("go", key="beside")
-    steps = flow.plan().steps
+    nodes = flow.compile().nodes
     send_signal_page(shard, "go", 1, ttl=60, nonce="a")
     send_signal_page(shard, "go", 2, ttl=60, nonce="b")
 
-    FlowClient(shard).start(*steps)
+    FlowClient(shard).start(*nodes)
 
-    results = {one.key: shard.task(one.id).result for one in steps}
+    results = {one.key: shard.task(one.id).result for one in nodes}
     assert results == {"a": 1, "b": 2, "c": None, "beside": 1}

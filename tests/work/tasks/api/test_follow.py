@@ -82,8 +82,8 @@ def test_the_next_wait_is_a_change(sharded: Client) -> None:
     assert first.state == second.state == "suspended"
 
 
-def test_a_flow_shows_progress_inside_a_step(sharded: Client) -> None:
-    """A long step would otherwise look like a flow that stands still."""
+def test_a_flow_shows_progress_inside_a_node(sharded: Client) -> None:
+    """A long node would otherwise look like a flow that stands still."""
     stream = sharded.flows.run(counting_flow()).follow(60)
     with InProcessWorker(sharded, agent):
         next(now for now in stream if now.active_tasks)

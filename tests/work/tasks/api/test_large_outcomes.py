@@ -123,14 +123,14 @@ def test_a_flow_passes_on_large_results(client: Client, shard: ShardClient) -> N
 
 
 def test_a_flow_shows_large_errors_until_its_retry(client: Client, shard: ShardClient) -> None:
-    """Steps have their tracebacks, and the result of the flow is loaded."""
+    """Nodes have their tracebacks, and the result of the flow is loaded."""
     flow = Flow("one")
     flow.returns(flow.task("job", key="only"))
     handle = client.flows.run(flow)
     held = claim_task(client)
     shard.finish_one(held, "failed", ERROR_BODY)
 
-    assert handle.get().steps[0].error == ERROR
+    assert handle.get().nodes[0].error == ERROR
     with pytest.raises(FlowFailed):
         handle.result(60)
     client.flows.retry(handle.id)

@@ -33,7 +33,7 @@ def id_by_state(client: Client) -> dict[str, str]:
     ids["waiting"] = client.tasks.enqueue("job", depends_on=ids["scheduled"]).id
     flow = coordq.Flow("asks")
     flow.approval("ok")
-    ids["suspended"] = client.flows.run(flow).get().steps[0].id
+    ids["suspended"] = client.flows.run(flow).get().nodes[0].id
     return ids
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from coordq.base.ids import new_id
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.audit.calls import AuditReport
-from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 
@@ -52,7 +52,7 @@ def fill_shard(shard: ShardClient) -> dict[str, str]:
     ids["for a yes"] = suspended_task(shard, wait("approval")).id
     ids["for a signal"] = suspended_task(shard, wait("signal", name="go")).id
     ids["for a moment"] = suspended_task(shard, wait("time"), timeout_ms=90_000).id
-    first, other, last = step("first"), step("other"), step("last")
+    first, other, last = node("first"), node("other"), node("last")
     first, other = (replace(one, delay_ms=60_000) for one in (first, other))
     made = FlowClient(shard).start(
         first, other, replace(last, parents=(after(first), after(other)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, edit_record, planted_error
@@ -136,9 +136,9 @@ def wrong_counter_of_a_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[st
 @planted_error
 def flow_that_did_not_notice_its_end(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """All its tasks have ended, and clients still wait."""
-    made = FlowClient(shard).start(step("only"))
+    made = FlowClient(shard).start(node("only"))
     shard.execute("HINCRBY", shard.key(f"flow:{made.id}"), "left", 1)
-    shard.finish_one(shard.claim_by_id(made.steps[0].id))
+    shard.finish_one(shard.claim_by_id(made.nodes[0].id))
     return made.id, "left was stored as 1, but is 0"
 
 
@@ -159,8 +159,8 @@ def unlisted_open_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[str, st
 @planted_error
 def ended_flow_without_an_expiry(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """It would take memory for ever."""
-    made = FlowClient(shard).start(step("only"))
-    shard.finish_one(shard.claim_by_id(made.steps[0].id))
+    made = FlowClient(shard).start(node("only"))
+    shard.finish_one(shard.claim_by_id(made.nodes[0].id))
     shard.execute("ZREM", shard.key("flows:ended"), made.id)
     return made.id, "a finished flow had no expiry"
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from coordq.base.ids import new_id
-from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.model import CompiledFlow
 from coordq.work.tasks.audit import calls
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import found_errors, run_audit
 
@@ -22,9 +22,9 @@ def flows(shard: ShardClient) -> FlowClient:
     return FlowClient(shard)
 
 
-def large(flows: FlowClient) -> FlowPlan:
+def large(flows: FlowClient) -> CompiledFlow:
     """A flow with one task more than are counted at once."""
-    first = step("first")
+    first = node("first")
     rest = [replace(first, id=new_id()) for _ in range(calls.COUNTED_MAX)]
     return flows.start(first, *rest)
 
@@ -40,7 +40,7 @@ def test_a_wrong_counter_of_a_large_flow_is_corrected(
 
     found = run_audit(shard)
 
-    total = len(made.steps)
+    total = len(made.nodes)
     assert found_errors(found) == [(made.id, f"left was stored as {total + 3}, but is {total}")]
     assert flows.fields(made)["left"] == str(total)
     assert run_audit(shard).findings == []
@@ -50,7 +50,7 @@ def test_pages_of_a_flow_that_changed_are_not_added_up(
     shard: ShardClient, flows: FlowClient
 ) -> None:
     """The first pages are no longer right, so nothing is corrected."""
-    made = flows.start(step("a"), step("b"))
+    made = flows.start(node("a"), node("b"))
     page = shard.run(calls.count_unfinished_page(0, made.id, "0"))
     assert (page.unfinished, page.after) == (2, "")
     held = flows.take()

@@ -8,8 +8,8 @@ import pytest
 
 from coordq.base.ids import new_id
 from coordq.work.flows import calls
-from coordq.work.flows.model import PlannedStep
-from tests.work.flows.flow_client import STEP_TASK_NAMES, FlowClient, after, step
+from coordq.work.flows.model import CompiledNode
+from tests.work.flows.flow_client import NODE_TASK_NAMES, FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page, suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
@@ -20,23 +20,23 @@ pytestmark = pytest.mark.integration
 ONES = (("success", "fail"), ("success", "skip"), ("success", "continue"), ("always", "fail"))
 
 
-def random_flow(dice: random.Random, amount: int) -> list[PlannedStep]:
+def random_flow(dice: random.Random, amount: int) -> list[CompiledNode]:
     """Tasks with up to three parents each; some wait for a person or a signal."""
-    made: list[PlannedStep] = []
+    made: list[CompiledNode] = []
     for number in range(amount):
         parents = dice.sample(made, min(len(made), dice.randint(0, 3)))
         edges = [after(parent, *dice.choice(ONES)) for parent in parents]
         kind = dice.choice(("task", "task", "task", "approval", "signal"))
         name = {"task": "job"}.get(kind, f"coordq.{kind}")
         signal = "go" if kind == "signal" else ""
-        made.append(step(f"n{number}", *edges, name=name, kind=kind, signal=signal))
+        made.append(node(f"n{number}", *edges, name=name, kind=kind, signal=signal))
     return made
 
 
 def random_action(flows: FlowClient, dice: random.Random) -> bool:
     """Change a flow in some way. Returns False when nothing is left to do."""
     shard = flows.shard
-    held = shard.claim(dice.randint(1, 4), served=STEP_TASK_NAMES).claims
+    held = shard.claim(dice.randint(1, 4), served=NODE_TASK_NAMES).claims
     for claim in held:
         how = dice.choice(("succeeded", "succeeded", "failed", "cancelled", "retry", "wait"))
         if how == "wait":

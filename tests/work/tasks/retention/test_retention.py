@@ -16,7 +16,7 @@ from coordq.work.handlers.spawn import keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
 from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.audit.planted_errors import run_audit
 from tests.work.tasks.retention.spawn_helpers import let_results_expire, spawn, task_keys
@@ -64,9 +64,9 @@ def test_a_dead_letter_stays_until_its_parent_has_ended(shard: ShardClient, dele
 def test_a_flow_can_be_retried_after_its_dead_letter_was_deleted(
     shard: ShardClient, delete: Delete
 ) -> None:
-    """Without the record, the next step would wait for ever."""
-    flows, first = FlowClient(shard), step("first")
-    flow = flows.start(first, step("second", first))
+    """Without the record, the next node would wait for ever."""
+    flows, first = FlowClient(shard), node("first")
+    flow = flows.start(first, node("second", first))
     flows.end("first", how="failed")
 
     delete(shard, first.id)
@@ -81,17 +81,17 @@ def test_a_purge_says_what_it_has_kept(
     shard: ShardClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It names the flow, and does not count the dead letter as deleted."""
-    flows, first = FlowClient(shard), step("first")
-    flow = flows.start(first, step("other"))
+    flows, first = FlowClient(shard), node("first")
+    flow = flows.start(first, node("other"))
     shard.finish_one(shard.claim_by_id(first.id), "failed")
 
     assert DeadLettersAPI(shard.engine).purge(first.id) == 0
     assert f"kept 1 dead letter for unfinished work (flow {flow.id})" in caplog.text
 
 
-def test_a_step_outlives_its_flow_for_a_task_that_waited_for_it(shard: ShardClient) -> None:
+def test_a_node_outlives_its_flow_for_a_task_that_waited_for_it(shard: ShardClient) -> None:
     """That task asks for the result again in each run."""
-    flows, only = FlowClient(shard), step("only")
+    flows, only = FlowClient(shard), node("only")
     flow = flows.start(only)
     flows.end("only")
     waiter = shard.claim_by_id(shard.enqueue())

@@ -17,7 +17,7 @@ from coordq.work.handlers.spawn import keep_tasks, spawn_digest
 from coordq.work.tasks.calls.claim import Claim
 from tests.raising import raises_code
 from tests.waiting import wait_until
-from tests.work.flows.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.retention.spawn_helpers import let_results_expire, run_due, spawn, task_keys
 
@@ -184,7 +184,7 @@ def test_a_retried_parent_starts_its_cancelled_children_again(
 def test_the_cancel_of_a_flow_goes_on_without_its_caller(shard: ShardClient) -> None:
     """The caller dies after the first page."""
     flows = FlowClient(shard)
-    flow = flows.start(*(step(f"n{number}") for number in range(7)))
+    flow = flows.start(*(node(f"n{number}") for number in range(7)))
 
     shard.run(calls.cancel(flow.id, limit=2))
     shard.execute("ZADD", shard.key("due"), "XX", 1, f"f{flow.id}")

@@ -59,7 +59,7 @@ def test_flow_survives_the_crash_of_every_worker_and_of_the_supervisor(
     seen = handle.get()
     assert (seen.state, seen.succeeded, seen.failed, seen.cancelled) == ("succeeded", 17, 0, 0)
     ended = [event.subject for event in client.events() if event.kind == "succeeded"]
-    assert sorted(ended) == sorted(step.id for step in seen.steps), "each was committed once"
+    assert sorted(ended) == sorted(node.id for node in seen.nodes), "each was committed once"
     for first, second in zip(range(3), range(1, 4), strict=True):
-        last = max(ended.index(seen.step(f"s{first}.{n}").id) for n in range(width))
-        assert last < min(ended.index(seen.step(f"s{second}.{n}").id) for n in range(width))
+        last = max(ended.index(seen.node(f"s{first}.{n}").id) for n in range(width))
+        assert last < min(ended.index(seen.node(f"s{second}.{n}").id) for n in range(width))

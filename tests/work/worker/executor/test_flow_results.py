@@ -27,7 +27,7 @@ AGENT = """
 
     @agent.task
     async def linger(ctx: Context, value: Any = None) -> Any:
-        while not (await ctx.client.flows.get(ctx.flow_id)).step("end").ended:
+        while not (await ctx.client.flows.get(ctx.flow_id)).node("end").ended:
             await asyncio.sleep(0.02)
         return value
 
@@ -53,7 +53,7 @@ def policies(flow: Flow) -> None:
 
 
 def unmet(flow: Flow) -> None:
-    """A failure that one step handles and another does not."""
+    """A failure that one node handles and another does not."""
     bad = flow.task("fail", key="bad")
     flow.task("give", {"value": bad.error["type"]}, key="told")
     flow.task("give", after=bad, key="ended")
@@ -61,7 +61,7 @@ def unmet(flow: Flow) -> None:
 
 
 def branched(flow: Flow) -> None:
-    """A branch, and a step that joins it."""
+    """A branch, and a node that joins it."""
     assessed = flow.task("give", {"value": {"score": 0.5, "tags": ["x"]}}, key="assessed")
     ways = flow.branch(
         assessed,
@@ -74,7 +74,7 @@ def branched(flow: Flow) -> None:
 
 
 def mapped(flow: Flow) -> None:
-    """A map over a result, of which some steps fail."""
+    """A map over a result, of which some nodes fail."""
     numbers = flow.task("give", {"value": {"all": [1, 2, 3, 4]}}, key="numbers")
     found = flow.map("odd", numbers["all"], into="value", max_attempts=1)
     found.reduce("give", into="value", if_failed="continue", key="all")
@@ -108,7 +108,7 @@ def rescued(flow: Flow) -> None:
 
 
 def hurried(flow: Flow) -> None:
-    """The first result of two is used; the other step continues."""
+    """The first result of two is used; the other node continues."""
     slow = flow.task("linger", {"value": 2}, key="slow")
     quick = flow.task("give", {"value": 1}, key="quick")
     flow.join("give", [quick, slow], into="value", first=1, key="first")
@@ -204,8 +204,8 @@ def test_flows_end_with_the_expected_states_and_results(
     views = {build: ended(client, handle.id) for build, handle in handles.items()}
 
     for build, (state, states, results) in FLOWS.items():
-        steps = {step.key: step for step in views[build].steps}
-        found = {key: client.tasks.get(steps[key].id).result for key in results}
-        assert {key: steps[key].state for key in states} == states, build
+        nodes = {node.key: node for node in views[build].nodes}
+        found = {key: client.tasks.get(nodes[key].id).result for key in results}
+        assert {key: nodes[key].state for key in states} == states, build
         assert (views[build].state, found) == (state, results), build
         assert views[build].left == 0

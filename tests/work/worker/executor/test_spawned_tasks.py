@@ -101,7 +101,7 @@ def test_repeated_run_spawns_its_tasks_only_once(
         flow = Flow("growing")
         flow.task("grow", {"path": str(gate)}, key="grow")
         handle = client.flows.run(flow)
-        maker = handle.get().step("grow").id
+        maker = handle.get().node("grow").id
     else:
         maker = client.tasks.enqueue("grow", {"path": str(gate)}).id
     wait_until(lambda: started(gate), what="the start")
@@ -135,7 +135,7 @@ def test_spawned_tasks_belong_to_the_flow(
     seen = handle.get()
     assert results["grow"] == [handle.id, "a", "b"]
     assert (seen.state, seen.total, seen.succeeded) == ("succeeded", 3, 3)
-    assert "first" in {step.key for step in seen.steps}
+    assert "first" in {node.key for node in seen.nodes}
 
 
 def test_spawned_tasks_run_in_the_order_of_their_dependencies(
@@ -152,7 +152,7 @@ def test_spawned_tasks_run_in_the_order_of_their_dependencies(
 def test_every_worker_can_expand_a_map(
     new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
-    """A built-in task creates the steps when the list is known."""
+    """A built-in task creates the nodes when the list is known."""
     start_worker(new_thread_worker, tmp_path)
     flow = Flow("audits")
     files = flow.task("listing", {"n": 30}, key="listing")
@@ -173,7 +173,7 @@ def test_waiting_for_a_failed_task_returns_the_result_of_its_fallback(
     gate = tmp_path / "gate"
     flow = Flow("fallbacks")
     flow.task("risky", {"path": str(gate)}, key="risky", fallback=[("echo", {"text": "instead"})])
-    risky = client.flows.run(flow).get().step("risky").id
+    risky = client.flows.run(flow).get().node("risky").id
     before = client.tasks.enqueue("watch", {"task": risky})
     wait_until(lambda: before.get().state == "suspended", what="the suspension")
 

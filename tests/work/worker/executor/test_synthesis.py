@@ -58,7 +58,7 @@ def run(client: Client, flow: Flow) -> Any:
 
 @pytest.mark.usefixtures("panel")
 def test_equal_answers_are_grouped(client: Client) -> None:
-    """Failed and cancelled steps are silent, skipped ones were not asked, and null is an answer."""
+    """Failed and cancelled nodes are silent, skipped ones were not asked, and null is an answer."""
     flow = Flow("question")
     first = flow.task("say", {"value": 0}, key="first")
     ada = flow.task("claim", {"value": "yes", "evidence": ["p. 3"], "score": 0.1}, key="ada")
@@ -86,8 +86,8 @@ def test_equal_answers_are_grouped(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("panel")
-def test_steps_of_a_map_may_be_compared(client: Client) -> None:
-    """So may a step that succeeds through its fallback."""
+def test_nodes_of_a_map_may_be_compared(client: Client) -> None:
+    """So may a node that succeeds through its fallback."""
     flow = Flow("crowd")
     listed = flow.task("say", {"value": [1, 1.0, 2]}, key="listed")
     flow.synthesize("crowd", flow.map("say", over=listed, into="value", key="ask"))
@@ -117,7 +117,7 @@ def test_map_that_cannot_be_expanded_counts_as_silent(client: Client) -> None:
 
 @pytest.mark.usefixtures("panel")
 def test_group_offers_all_outcomes_and_the_first_result(client: Client, tmp_path: Path) -> None:
-    """The first result is available while another step still runs."""
+    """The first result is available while another node still runs."""
     flow = Flow("race")
     gate = tmp_path / "gate"
     slow = flow.task("wait", {"path": str(gate)}, key="slow")
@@ -126,8 +126,8 @@ def test_group_offers_all_outcomes_and_the_first_result(client: Client, tmp_path
     flow.task("say", {"value": quick.settled}, key="settled")
     handle = client.flows.run(flow)
 
-    wait_until(lambda: handle.get().step("winner").state == "succeeded", what="the winner")
-    wait_until(lambda: handle.get().step("slow").state == "running", what="the other one")
+    wait_until(lambda: handle.get().node("winner").state == "succeeded", what="the winner")
+    wait_until(lambda: handle.get().node("slow").state == "running", what="the other one")
     gate.touch()
 
     results = handle.result(timeout=60)
@@ -147,7 +147,7 @@ def test_invalid_answer_fails_the_task_at_once(client: Client) -> None:
 
     wait_until(lambda: handle.summary().ended, what="the end")
 
-    verdict = handle.get().step("verdict")
+    verdict = handle.get().node("verdict")
     assert (verdict.state, verdict.attempt) == ("failed", 1)
     assert "'ada' cannot be read" in str(client.tasks.get(verdict.id).error)
 
@@ -167,5 +167,5 @@ def test_flow_fails_if_no_agent_answers(client: Client) -> None:
 
     assert list(caught.value.failed) == ["verdict", "ada", "bob"]  # the cause comes first
     assert ".. " not in caught.value.message
-    assert handle.get().step("verdict").attempt == 1
+    assert handle.get().node("verdict").attempt == 1
     assert run(client, loose)["verdict"]["silent"] == ["ada"]

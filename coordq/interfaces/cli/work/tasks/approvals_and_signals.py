@@ -20,7 +20,7 @@ from coordq.interfaces.cli.views.tasks import print_approval
 
 _answer_options = option_group(
     click.argument("task_id", metavar="ID"),
-    click.argument("step", metavar="[STEP]", default=""),
+    click.argument("node", metavar="[NODE]", default=""),
     option(
         "--by NAME",
         "Who decided. Default: your user name.",
@@ -56,33 +56,33 @@ def approvals_command(cli: GlobalOptions, *, task_id: str) -> None:
 @_answer_options
 @option("--value VALUE", "A value for the task, as in `coordq signal`.")
 def approve_command(
-    cli: GlobalOptions, *, task_id: str, step: str, value: str | None, **options: Any
+    cli: GlobalOptions, *, task_id: str, node: str, value: str | None, **options: Any
 ) -> None:
     """Approve a task that waits for an approval.
 
-    ID is the id of the task, or the id of a flow whose STEP waits.
+    ID is the id of the task, or the id of a flow whose NODE waits.
     """
     answer = None if value is None else parse_value(value)
-    cli.client.tasks.approve(task_id, step, value=answer, **options)
+    cli.client.tasks.approve(task_id, node, value=answer, **options)
     note_number_as_text(cli, value)
-    _print_answer(cli, task_id, step, "approved", options["by"])
+    _print_answer(cli, task_id, node, "approved", options["by"])
 
 
 @click.command("reject", cls=CLICommand)
 @_answer_options
-def reject_command(cli: GlobalOptions, *, task_id: str, step: str, **options: Any) -> None:
+def reject_command(cli: GlobalOptions, *, task_id: str, node: str, **options: Any) -> None:
     """Reject a task that waits for an approval.
 
-    ID is the id of the task, or the id of a flow whose STEP waits. The task fails, unless its
+    ID is the id of the task, or the id of a flow whose NODE waits. The task fails, unless its
     handler catches the rejection.
     """
-    cli.client.tasks.reject(task_id, step, **options)
-    _print_answer(cli, task_id, step, "rejected", options["by"])
+    cli.client.tasks.reject(task_id, node, **options)
+    _print_answer(cli, task_id, node, "rejected", options["by"])
 
 
-def _print_answer(cli: GlobalOptions, task_id: str, step: str, answer: str, by: str) -> None:
-    subject = f"{printable(step)} of flow {task_id}" if step else task_id
-    fields = {"id": task_id, **({"step": step} if step else {}), "answer": answer, "by": by or None}
+def _print_answer(cli: GlobalOptions, task_id: str, node: str, answer: str, by: str) -> None:
+    subject = f"{printable(node)} of flow {task_id}" if node else task_id
+    fields = {"id": task_id, **({"node": node} if node else {}), "answer": answer, "by": by or None}
     cli.print(fields, f"{subject} is {answer}")
 
 

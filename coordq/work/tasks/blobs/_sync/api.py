@@ -34,7 +34,7 @@ from coordq.work.tasks.model import Task, task_not_found
 
 if TYPE_CHECKING:
     from coordq.engine.redis_url import RedisURL
-    from coordq.work.flows.model import PlannedStep
+    from coordq.work.flows.model import CompiledNode
     from coordq.work.tasks.blobs.stores import FolderStore, S3Store
     from coordq.work.tasks.calls.enqueue import TaskRequest
 
@@ -96,13 +96,13 @@ def store_args(engine: Engine, request: TaskRequest) -> TaskRequest:
     return request._replace(args=args)
 
 
-def store_flow_args(engine: Engine, steps: Sequence[PlannedStep]) -> tuple[PlannedStep, ...]:
-    """Returns steps of a flow whose arguments fit into Redis. Raises the errors of `store`."""
-    stored = list(steps)
-    for at, step in enumerate(steps):
-        if len(step.args) > INLINE_MAX:
-            what = f"The arguments of step {step.key!r}"
-            stored[at] = replace(step, args=store(engine, step.id, step.args, what))
+def store_flow_args(engine: Engine, nodes: Sequence[CompiledNode]) -> tuple[CompiledNode, ...]:
+    """Returns nodes of a flow whose arguments fit into Redis. Raises the errors of `store`."""
+    stored = list(nodes)
+    for at, node in enumerate(nodes):
+        if len(node.args) > INLINE_MAX:
+            what = f"The arguments of node {node.key!r}"
+            stored[at] = replace(node, args=store(engine, node.id, node.args, what))
     return tuple(stored)
 
 

@@ -82,7 +82,7 @@ class DeadLettersAPI(APIBase):
     ) -> int:
         """Makes dead letters ready again. Returns their number.
 
-        A step continues its failed flow. A warning is logged if a flow does not go on at once.
+        A node continues its failed flow. A warning is logged if a flow does not go on at once.
         Selects by ids, by the filters of `list`, or takes `everything`; with `limit`, only that
         many of the newest. Raises InvalidOption without any selection, or with ids and filters.
         """
@@ -149,8 +149,8 @@ def requeue_and_warn(engine: Engine, ids: Sequence[str], states: frozenset[TaskS
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
             with features.loading:
                 from coordq.work.flows._sync.lookup import get_flow_view
-            flow = get_flow_view(engine, flow_id, steps=False)
-            _log.warning("A step of flow %r runs again by itself. %s", flow.name, _advice(flow))
+            flow = get_flow_view(engine, flow_id, nodes=False)
+            _log.warning("A node of flow %r runs again by itself. %s", flow.name, _advice(flow))
     return [answer for answer, _ in answers]
 
 
@@ -160,4 +160,4 @@ def _advice(flow: FlowView) -> str:
         return f"The flow {flow.id} has succeeded without it, and does not use its result."
     if flow.ended:
         return f"The flow stays {flow.state} until you run {command}."
-    return f"Steps that its failure stopped follow when the rest of flow {flow.id} has ended."
+    return f"Nodes that its failure stopped follow when the rest of flow {flow.id} has ended."

@@ -62,9 +62,9 @@ async def approve_refund(flow_id: str, client: Client) -> None:
 
 @app.get("/refunds/{flow_id}/events")
 async def follow_refund(flow_id: str, client: Client) -> StreamingResponse:
-    await client.flows.get(flow_id, steps=False)
+    await client.flows.get(flow_id, nodes=False)
     return server_sent_events(
-        {"state": now.flow.state, "steps": {step.key: step.state for step in now.flow.steps}}
+        {"state": now.flow.state, "nodes": {node.key: node.state for node in now.flow.nodes}}
         async for now in client.flows.follow(flow_id)
     )
 

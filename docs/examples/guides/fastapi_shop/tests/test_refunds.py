@@ -40,7 +40,7 @@ def test_nothing_is_paid_before_the_approval(client: coordq.Client) -> None:
     """`run_burst` returns when no task is ready any more."""
     refund = client.flows.run(refund_flow(ORDER))
     run_burst(client, agent)
-    assert refund.get().step("pay").state == "waiting"
+    assert refund.get().node("pay").state == "waiting"
 
     client.tasks.approve(refund.id, "review")
     run_burst(client, agent)

@@ -1,4 +1,4 @@
-"""Flow.synthesize: several steps answer one question."""
+"""Flow.synthesize: several nodes answer one question."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from hypothesis import strategies as st
 from coordq.errors import InvalidArguments, InvalidFlow, TooFewAnswers
 from coordq.work.flows.file.parser import parse_file
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.model import FlowPlan, PlannedStep
-from coordq.work.flows.render.graph import graph_of_plan
+from coordq.work.flows.model import CompiledFlow, CompiledNode
+from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.render.text import text as text_of
-from coordq.work.flows.synthesis_step import run_synthesis
+from coordq.work.flows.synthesis_node import run_synthesis
 from coordq.work.tasks.result_refs import ParentOutcome, fill
 
 SKIPPED = {"error": {"reason": "skipped", "message": "no edge held"}}
 FAILED = {"error": {"reason": "exception", "message": "no"}}
 
 
-def step(plan: FlowPlan, key: str) -> PlannedStep:
-    """The step with a key."""
-    return next(one for one in plan.steps if one.key == key)
+def node(plan: CompiledFlow, key: str) -> CompiledNode:
+    """The node with a key."""
+    return next(one for one in plan.nodes if one.key == key)
 
 
-def parents(plan: FlowPlan, key: str) -> list[tuple[str, str, str]]:
-    """Parent, outcome and policy of the edges into a step."""
-    keys = {one.id: one.key for one in plan.steps}
-    return [(keys[edge.parent], edge.on, edge.policy) for edge in step(plan, key).parents]
+def parents(plan: CompiledFlow, key: str) -> list[tuple[str, str, str]]:
+    """Parent, outcome and policy of the edges into a node."""
+    keys = {one.id: one.key for one in plan.nodes}
+    return [(keys[edge.parent], edge.on, edge.policy) for edge in node(plan, key).parents]
 
 
 def synthesize(asked: Any, *answers: Any, same: str = "json", **terms: Any) -> dict[str, Any]:
@@ -42,19 +42,19 @@ def synthesize(asked: Any, *answers: Any, same: str = "json", **terms: Any) -> d
 # -- how it is said --------------------------------------------------------------------------------
 
 
-def test_synthesize_waits_for_all_steps() -> None:
-    """After any outcome: a step that fails is silent."""
+def test_synthesize_waits_for_all_nodes() -> None:
+    """After any outcome: a node that fails is silent."""
     flow = Flow("f", queue="audits")
     ada, crew = flow.task("ada"), flow.group("bob", "eve")
     flow.synthesize("verdict", [ada, crew, ada], same="casefold", priority="high")
-    plan = flow.plan()
-    args = json.loads(step(plan, "verdict").args)
-    spec = step(plan, "verdict").template.spec
+    plan = flow.compile()
+    args = json.loads(node(plan, "verdict").args)
+    spec = node(plan, "verdict").template.spec
 
     assert parents(plan, "verdict") == [(one, "always", "fail") for one in ("ada", "bob", "eve")]
     assert (args["asked"], args["same"]) == (["ada", "bob", "eve"], "casefold")
     assert (spec.name, spec.queue, spec.priority) == ("coordq.synthesize", "audits", "high")
-    filled = fill({}, args["$from"], {plan.steps[0].id: ParentOutcome("succeeded", "yes")})
+    filled = fill({}, args["$from"], {plan.nodes[0].id: ParentOutcome("succeeded", "yes")})
     assert filled["answers"][0] == {"ok": "yes"}
 
 
@@ -62,13 +62,13 @@ def test_the_tasks_of_a_dynamic_map_can_be_asked() -> None:
     """They are named after the map."""
     flow = Flow("f")
     flow.synthesize("verdict", flow.map("ask", over=flow.task("list"), into="who"))
-    plan = flow.plan()
-    args = json.loads(step(plan, "verdict").args)
+    plan = flow.compile()
+    args = json.loads(node(plan, "verdict").args)
 
     assert args["asked"] == "ask"
-    assert args["$from"]["answers"] == f"{step(plan, 'ask').id}*="
-    assert json.loads(step(plan, "ask").args)["then"] == [
-        [step(plan, "verdict").id, "always", "fail"]
+    assert args["$from"]["answers"] == f"{node(plan, 'ask').id}*="
+    assert json.loads(node(plan, "ask").args)["then"] == [
+        [node(plan, "verdict").id, "always", "fail"]
     ]
 
 
@@ -79,29 +79,29 @@ def test_a_group_has_three_kinds_of_inputs() -> None:
     crew.reduce("order", key="order")
     crew.settled.reduce("settle", key="settle")
     flow.task("first", {"x": crew.first_result}, first=1)
-    plan = flow.plan()
-    ids = [one.id for one in plan.steps[:2]]
-    sources = {one.key: json.loads(one.args).get("$from") for one in plan.steps}
+    plan = flow.compile()
+    ids = [one.id for one in plan.nodes[:2]]
+    sources = {one.key: json.loads(one.args).get("$from") for one in plan.nodes}
 
     assert sources["order"] == {"parts": ids}
     assert sources["settle"] == {"parts": [f"{one}=" for one in ids]}
     assert sources["first"] == {"x": "|".join(f"{one}?" for one in ids)}
     assert parents(plan, "settle") == [("a", "always", "fail"), ("b", "always", "fail")]
     assert parents(plan, "first") == [("a", "success", "ignore"), ("b", "success", "ignore")]
-    assert (step(plan, "first").need, step(plan, "first").early) == (1, True)
+    assert (node(plan, "first").need, node(plan, "first").early) == (1, True)
 
 
-def test_the_outcome_of_a_step_is_an_input() -> None:
+def test_the_outcome_of_a_node_is_an_input() -> None:
     """A part that does not exist is null."""
     flow = Flow("f")
     one = flow.task("a")
     flow.task("b", {"all": one.settled, "why": one.settled["error"]["message"]})
-    plan = flow.plan()
+    plan = flow.compile()
 
     assert parents(plan, "b") == [("a", "always", "fail")]
-    assert json.loads(step(plan, "b").args)["$from"] == {
-        "all": f"{plan.steps[0].id}=",
-        "why": f"{plan.steps[0].id}=/error/message",
+    assert json.loads(node(plan, "b").args)["$from"] == {
+        "all": f"{plan.nodes[0].id}=",
+        "why": f"{plan.nodes[0].id}=/error/message",
     }
 
 
@@ -110,24 +110,24 @@ def test_the_outcome_of_a_step_is_an_input() -> None:
     [
         ([], {}, "there is nobody to ask"),
         (["ada"], {}, "'ada' cannot be asked"),
-        ("step", {"same": "roughly"}, "same='roughly': use one of json, casefold"),
-        ("map in a list", {}, "cannot be asked: give steps, or one map over a result"),
+        ("node", {"same": "roughly"}, "same='roughly': use one of json, casefold"),
+        ("map in a list", {}, "cannot be asked: give nodes, or one map over a result"),
         ("part", {}, "cannot be asked"),
         ("foreign", {}, "belongs to flow 'other'"),
-        ("step", {"fallback": "x"}, "fallback"),
-        ("step", {"at_least": -1}, "at_least=-1: give a number of answers"),
-        ("step", {"at_least": True}, "at_least=True"),
-        ("step", {"at_least": 2}, "at_least=2: only 1 are asked"),
+        ("node", {"fallback": "x"}, "fallback"),
+        ("node", {"at_least": -1}, "at_least=-1: give a number of answers"),
+        ("node", {"at_least": True}, "at_least=True"),
+        ("node", {"at_least": 2}, "at_least=2: only 1 are asked"),
     ],
 )
 def test_invalid_questions_are_refused(of: Any, options: dict[str, Any], words: str) -> None:
-    """The error names the step."""
+    """The error names the node."""
     flow = Flow("f")
-    step = flow.task("a")
+    node = flow.task("a")
     stands = {
-        "step": step,
-        "part": step["x"],
-        "map in a list": [step, flow.map("m", over=step, into="x")],
+        "node": node,
+        "part": node["x"],
+        "map in a list": [node, flow.map("m", over=node, into="x")],
         "foreign": Flow("other").task("b"),
     }
     with pytest.raises(Exception, match=words) as caught:
@@ -149,9 +149,9 @@ def test_agents_keep_their_names_in_included_flows() -> None:
     inner, outer = Flow("inner"), Flow("outer")
     inner.synthesize("verdict", [inner.task("ada"), inner.task("bob")])
     outer.include(inner)
-    plan = outer.plan()
+    plan = outer.compile()
 
-    assert json.loads(step(plan, "inner.verdict").args)["asked"] == ["ada", "bob"]
+    assert json.loads(node(plan, "inner.verdict").args)["asked"] == ["ada", "bob"]
     assert parents(plan, "inner.verdict")[0][0] == "inner.ada"
 
 
@@ -162,12 +162,12 @@ def test_outcomes_stay_outcomes_in_included_flows() -> None:
     inner.synthesize("crowd", inner.map("ask", over=start, into="who"))
     inner.group("a", "b").settled.reduce("report")
     outer.include(inner)
-    plan = outer.plan()
+    plan = outer.compile()
 
-    crowd = json.loads(step(plan, "inner.crowd").args)["$from"]
-    report = json.loads(step(plan, "inner.report").args)["$from"]
-    assert crowd == {"answers": f"{step(plan, 'inner.ask').id}*="}
-    assert report == {"parts": [f"{step(plan, f'inner.{one}').id}=" for one in "ab"]}
+    crowd = json.loads(node(plan, "inner.crowd").args)["$from"]
+    report = json.loads(node(plan, "inner.report").args)["$from"]
+    assert crowd == {"answers": f"{node(plan, 'inner.ask').id}*="}
+    assert report == {"parts": [f"{node(plan, f'inner.{one}').id}=" for one in "ab"]}
 
 
 FILE = """
@@ -184,17 +184,17 @@ tasks:
 
 def test_flow_files_can_synthesize() -> None:
     """As flows in Python."""
-    plan = parse_file(FILE, Path("f.yaml")).plan()
+    plan = parse_file(FILE, Path("f.yaml")).compile()
 
-    assert json.loads(step(plan, "verdict").args)["asked"] == ["ada", "bob"]
-    assert json.loads(step(plan, "many").args)["same"] == "casefold"
-    assert json.loads(step(plan, "many").args)["at_least"] == 2
-    assert step(plan, "many").template.spec.priority == "high"
-    assert json.loads(step(plan, "told").args)["$from"] == {
-        "one": f"{step(plan, 'ada').id}=",
-        "all": f"{step(plan, 'ask').id}*=",
+    assert json.loads(node(plan, "verdict").args)["asked"] == ["ada", "bob"]
+    assert json.loads(node(plan, "many").args)["same"] == "casefold"
+    assert json.loads(node(plan, "many").args)["at_least"] == 2
+    assert node(plan, "many").template.spec.priority == "high"
+    assert json.loads(node(plan, "told").args)["$from"] == {
+        "one": f"{node(plan, 'ada').id}=",
+        "all": f"{node(plan, 'ask').id}*=",
     }
-    assert "verdict (synthesis)" in text_of(graph_of_plan(plan))
+    assert "verdict (synthesis)" in text_of(graph_of_compiled(plan))
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,7 @@ def test_null_is_an_answer() -> None:
     assert values["opinions"][0]["value"] is None
 
 
-def test_skipped_steps_were_not_asked() -> None:
+def test_skipped_nodes_were_not_asked() -> None:
     """So they do not affect the majority."""
     values = synthesize(["ada", "bob", "eve"], {"ok": 1}, SKIPPED, SKIPPED)
 

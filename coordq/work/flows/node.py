@@ -1,8 +1,8 @@
-"""Steps of a flow that is being built, their results, and groups of steps.
+"""Nodes of a flow that is being built, their results, and groups of nodes.
 
-A Step is a task that has not run yet. As an argument of a later task it stands for its result;
-`step["files"][0]` for a part of the result, `step.error` for the reason why it failed,
-`step.or_none` for the result or null, and `fast | deep` for the first result that exists.
+A Node is a task that has not run yet. As an argument of a later task it stands for its result;
+`node["files"][0]` for a part of the result, `node.error` for the reason why it failed,
+`node.or_none` for the result or null, and `fast | deep` for the first result that exists.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from coordq.work.tasks.options import TaskTemplate
 
 
 class FlowProtocol(Protocol):
-    """The methods of a flow that its steps call."""
+    """The methods of a flow that its nodes call."""
 
     name: str
 
@@ -32,37 +32,37 @@ class FlowProtocol(Protocol):
         *,
         into: str | None = None,
         **options: Unpack[JoinNodeOptionsDict],
-    ) -> Step: ...
-    def is_dynamic_map(self, step: Step) -> bool: ...
+    ) -> Node: ...
+    def is_dynamic_map(self, node: Node) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
-class StepResult:
-    """The result of a step, its error, or a part of either."""
+class NodeResult:
+    """The result of a node, its error, or a part of either."""
 
-    step: Step
+    node: Node
     mark: str = ""
     """Which of them, as in `work/tasks/result_refs.py`."""
     path: tuple[str, ...] = ()
 
-    def __getitem__(self, part: str | int) -> StepResult:
+    def __getitem__(self, part: str | int) -> NodeResult:
         """A field, or an item of a list by its index from 0."""
         if isinstance(part, bool) or not isinstance(part, str | int):
             refuse(
-                self.step.flow.name, self.step.key, f"[{part!r}] is neither a field nor an index"
+                self.node.flow.name, self.node.key, f"[{part!r}] is neither a field nor an index"
             )
         if isinstance(part, int) and part < 0:
-            refuse(self.step.flow.name, self.step.key, f"[{part}]: count from the start, from 0")
-        return StepResult(self.step, self.mark, (*self.path, str(part)))
+            refuse(self.node.flow.name, self.node.key, f"[{part}]: count from the start, from 0")
+        return NodeResult(self.node, self.mark, (*self.path, str(part)))
 
     __iter__ = None
     """Not iterable, since the result does not exist yet; `flow.map` iterates over it later."""
 
     def __bool__(self) -> NoReturn:  # noqa: PLE0304 - it always raises
         why = "its result does not exist yet, so `if` cannot test it: give the next task `when=`"
-        refuse(self.step.flow.name, self.step.key, why)
+        refuse(self.node.flow.name, self.node.key, why)
 
-    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+    def __or__(self, other: Node | NodeResult | FirstResult) -> FirstResult:
         return FirstResult((self, *_results_of(other)))
 
 
@@ -70,26 +70,26 @@ class StepResult:
 class FirstResult:
     """The first of several results that exists, for a task after a branch."""
 
-    inputs: tuple[StepResult, ...]
+    inputs: tuple[NodeResult, ...]
 
-    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+    def __or__(self, other: Node | NodeResult | FirstResult) -> FirstResult:
         return FirstResult((*self.inputs, *_results_of(other)))
 
 
-def _results_of(value: Any) -> tuple[StepResult, ...]:
+def _results_of(value: Any) -> tuple[NodeResult, ...]:
     if isinstance(value, FirstResult):
         return value.inputs
-    if isinstance(value, Step):
+    if isinstance(value, Node):
         return (value.result,)
-    if isinstance(value, StepResult):
+    if isinstance(value, NodeResult):
         return (value,)
     raise InvalidFlow(
-        f"{value!r:.60} cannot be combined with the result of a step: write step | step."
+        f"{value!r:.60} cannot be combined with the result of a node: write node | node."
     )
 
 
 @dataclass(frozen=True, slots=True)
-class StepFailure:
+class NodeFailure:
     """In the arguments of a fallback: the error of the task that failed, or a part of it.
 
     `Flow.ERROR` is an object with reason, type and message; `Flow.ERROR["message"]` is a text.
@@ -97,26 +97,26 @@ class StepFailure:
 
     path: tuple[str, ...] = ()
 
-    def __getitem__(self, part: str) -> StepFailure:
-        return StepFailure((*self.path, str(part)))
+    def __getitem__(self, part: str) -> NodeFailure:
+        return NodeFailure((*self.path, str(part)))
 
     __iter__ = None
 
 
-ERROR = StepFailure()
+ERROR = NodeFailure()
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A parent with conditions of its own, made by `step.link(...)`."""
+    """A parent with conditions of its own, made by `node.link(...)`."""
 
-    step: Step
+    node: Node
     on: str | None = None
     if_failed: str | None = None
     when: Condition | str | None = None
 
 
-class Step:
+class Node:
     """A task of a flow that is being built."""
 
     __slots__ = ("flow", "key", "kind", "name")
@@ -131,33 +131,33 @@ class Step:
         """task, approval, signal or timer."""
 
     @property
-    def result(self) -> StepResult:
-        """The result, which the step itself stands for as well."""
-        return StepResult(self)
+    def result(self) -> NodeResult:
+        """The result, which the node itself stands for as well."""
+        return NodeResult(self)
 
     @property
-    def error(self) -> StepResult:
+    def error(self) -> NodeResult:
         """Why it failed, an object with reason, type and message; null if it did not fail."""
-        return StepResult(self, "!")
+        return NodeResult(self, "!")
 
     @property
-    def or_none(self) -> StepResult:
+    def or_none(self) -> NodeResult:
         """The result, or null if there is none."""
-        return StepResult(self, "?")
+        return NodeResult(self, "?")
 
-    def __getitem__(self, part: str | int) -> StepResult:
+    def __getitem__(self, part: str | int) -> NodeResult:
         """A part of the result."""
         return self.result[part]
 
     __iter__ = None
 
-    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+    def __or__(self, other: Node | NodeResult | FirstResult) -> FirstResult:
         return self.result | other
 
     @property
-    def settled(self) -> StepResult:
+    def settled(self) -> NodeResult:
         """How it ended, {"ok": <result>} or {"error": ...}. The child runs after either."""
-        return StepResult(self, "=")
+        return NodeResult(self, "=")
 
     def link(
         self,
@@ -166,42 +166,42 @@ class Step:
         if_failed: str | None = None,
         when: Condition | str | None = None,
     ) -> Link:
-        """A parent with conditions of its own, for the `after` of another step."""
+        """A parent with conditions of its own, for the `after` of another node."""
         return Link(self, on, if_failed, when)
 
     def __repr__(self) -> str:
         named = "" if self.key == self.name else f" ({self.name})"
-        return f"<Step {self.key}{named} of flow {self.flow.name}>"
+        return f"<Node {self.key}{named} of flow {self.flow.name}>"
 
 
-class StepGroup(Sequence[Step]):
-    """Steps in order. As an argument it stands for the list of their results, in this order."""
+class NodeGroup(Sequence[Node]):
+    """Nodes in order. As an argument it stands for the list of their results, in this order."""
 
     def __init__(
-        self, flow: FlowProtocol, steps: Sequence[Step], *, over: Step | None = None, mark: str = ""
+        self, flow: FlowProtocol, nodes: Sequence[Node], *, over: Node | None = None, mark: str = ""
     ) -> None:
         self.flow = flow
-        self._steps = tuple(steps)
+        self._nodes = tuple(nodes)
         self.over = over
-        """For a map over a result: the step that creates its tasks. The group has no steps then."""
+        """For a map over a result: the node that creates its tasks. The group has no nodes then."""
         self.mark = mark
-        """What each step contributes to an argument, as in `work/tasks/result_refs.py`."""
+        """What each node contributes to an argument, as in `work/tasks/result_refs.py`."""
 
     @property
-    def awaited_steps(self) -> tuple[Step, ...]:
-        """The steps that must end before the group has ended."""
-        return self._steps if self.over is None else (self.over,)
+    def awaited_nodes(self) -> tuple[Node, ...]:
+        """The nodes that must end before the group has ended."""
+        return self._nodes if self.over is None else (self.over,)
 
     @property
-    def settled(self) -> StepGroup:
-        """As an argument: how each step ended, {"ok": <result>} or {"error": ...}, in order."""
-        return StepGroup(self.flow, self._steps, over=self.over, mark="=")
+    def settled(self) -> NodeGroup:
+        """As an argument: how each node ended, {"ok": <result>} or {"error": ...}, in order."""
+        return NodeGroup(self.flow, self._nodes, over=self.over, mark="=")
 
     @property
     def first_result(self) -> FirstResult:
         """As an argument: the first of their results that exists, in order.
 
-        For a task with `first=1` it is the result of the step that succeeded first.
+        For a task with `first=1` it is the result of the node that succeeded first.
         """
         if not self:
             raise InvalidFlow(f"flow {self.flow.name!r}: an empty group has no result.")
@@ -215,26 +215,26 @@ class StepGroup(Sequence[Step]):
         *,
         into: str = "parts",
         **options: Unpack[JoinNodeOptionsDict],
-    ) -> Step:
+    ) -> Node:
         """Add a task that gets all results as the list `into`. Options as for `Flow.task`."""
         return self.flow.join(task, self, args, into=into, **options)
 
     def __len__(self) -> int:
         self._check_known()
-        return len(self._steps)
+        return len(self._nodes)
 
-    def __iter__(self) -> Iterator[Step]:
+    def __iter__(self) -> Iterator[Node]:
         self._check_known()
-        return iter(self._steps)
+        return iter(self._nodes)
 
     def __getitem__(self, which: Any) -> Any:
-        """A step by its index or its key."""
+        """A node by its index or its key."""
         self._check_known()
         if not isinstance(which, str):
-            return self._steps[which]
-        found = [one for one in self._steps if one.key == which or one.key.endswith(f".{which}")]
+            return self._nodes[which]
+        found = [one for one in self._nodes if one.key == which or one.key.endswith(f".{which}")]
         if len(found) != 1:
-            refuse(self.flow.name, which, "the group has no such step, or several")
+            refuse(self.flow.name, which, "the group has no such node, or several")
         return found[0]
 
     def _check_known(self) -> None:
@@ -246,28 +246,28 @@ class StepGroup(Sequence[Step]):
             )
 
     def __repr__(self) -> str:
-        tasks = f"over {self.over.key}" if self.over is not None else f"of {len(self._steps)}"
+        tasks = f"over {self.over.key}" if self.over is not None else f"of {len(self._nodes)}"
         return f"<Group {tasks} in flow {self.flow.name}>"
 
 
-Value = StepResult | FirstResult | StepGroup | list[StepResult | FirstResult]
+Value = NodeResult | FirstResult | NodeGroup | list[NodeResult | FirstResult]
 """The value of a parameter that is filled in when the task runs."""
 
 
-def inputs_of(value: Value) -> tuple[StepResult, ...]:
+def inputs_of(value: Value) -> tuple[NodeResult, ...]:
     """The results that a value consists of."""
-    if isinstance(value, StepResult):
+    if isinstance(value, NodeResult):
         return (value,)
     if isinstance(value, FirstResult):
         return value.inputs
-    if isinstance(value, StepGroup):
-        return tuple(StepResult(one, value.mark) for one in value.awaited_steps)
+    if isinstance(value, NodeGroup):
+        return tuple(NodeResult(one, value.mark) for one in value.awaited_nodes)
     return tuple(inner for one in value for inner in inputs_of(one))
 
 
 @dataclass(slots=True)
 class EdgeSpec:
-    """An edge of a flow that is being built, see `plan.Edge`."""
+    """An edge of a flow that is being built, see `model.Edge`."""
 
     on: str = "success"
     policy: str = "fail"
@@ -275,21 +275,21 @@ class EdgeSpec:
 
 
 @dataclass(slots=True, eq=False)
-class StepSpec:
-    """Everything about a step of a flow that is being built."""
+class NodeSpec:
+    """Everything about a node of a flow that is being built."""
 
-    step: Step
+    node: Node
     template: TaskTemplate
     args: bytes
     """Arguments as JSON, without inputs."""
     inputs: dict[str, Value] = field(default_factory=dict)
     delay_ms: int = 0
-    edges: dict[Step, EdgeSpec] = field(default_factory=dict)
+    edges: dict[Node, EdgeSpec] = field(default_factory=dict)
     need: int = 0
     early: bool = False
     cancel_losers: bool = False
-    fallback: Step | None = None
-    fallback_of: Step | None = None
+    fallback: Node | None = None
+    fallback_of: Node | None = None
     signal: str = ""
     callback_on: str = ""
     """success or failure: it is a callback, which runs after the whole flow has ended so."""

@@ -1,17 +1,17 @@
-"""The built-in task `coordq.synthesize`: compares the answers of several steps to one question.
+"""The built-in task `coordq.synthesize`: compares the answers of several nodes to one question.
 
 Every worker can run it. Its arguments are filled in like those of other tasks
 (`result_refs.fill`):
 
-    asked     the keys of the steps, in order, as names of the agents. For a map over a result: its
+    asked     the keys of the nodes, in order, as names of the agents. For a map over a result: its
               key; the tasks are "<key>.0", "<key>.1", ...
     same      when two answers are equal: json or casefold, see `synthesis.COMPARISON_KEYS`
     at_least  how many agents must answer; by default one, unless none was asked
-    answers   how each step ended, {"ok": <result>} or {"error": ...}; filled in
+    answers   how each node ended, {"ok": <result>} or {"error": ...}; filled in
 
 If a result is an object with `value`, and perhaps `evidence`, `about`, `role`, `owner` and `model`,
-these are the fields of the answer; any other result is the answer itself. A step that failed or was
-cancelled counts as asked, and as silent. A step that was skipped was not asked.
+these are the fields of the answer; any other result is the answer itself. A node that failed or was
+cancelled counts as asked, and as silent. A node that was skipped was not asked.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from typing import Any, NoReturn
 from coordq.base.number_validation import is_whole
 from coordq.errors import InvalidArguments, TooFewAnswers
 from coordq.work.flows.model import refuse
+from coordq.work.flows.node import Node, NodeGroup, NodeResult, Value
 from coordq.work.flows.similar_agents import TRAITS
-from coordq.work.flows.step import Step, StepGroup, StepResult, Value
 from coordq.work.flows.synthesis import COMPARISON_KEYS, AgentAnswer, synthesize
 
 _ANSWER_FIELDS = frozenset({"value", "evidence", "about", *TRAITS})
@@ -35,23 +35,23 @@ def synthesis_args(
 ) -> tuple[dict[str, Any], dict[str, Value]]:
     """Arguments and inputs of a `coordq.synthesize` task. Raises InvalidFlow."""
     options = _options(flow, key, same, at_least)
-    if isinstance(of, StepGroup) and of.over is not None:
+    if isinstance(of, NodeGroup) and of.over is not None:
         return {"asked": of.over.key, **options}, {"answers": of.settled}
-    steps: list[Step] = []
-    for one in of if isinstance(of, list | tuple | StepGroup) else (of,):
-        if isinstance(one, StepGroup) and one.over is None:
-            steps += one
-        elif isinstance(one, Step):
-            steps.append(one)
+    nodes: list[Node] = []
+    for one in of if isinstance(of, list | tuple | NodeGroup) else (of,):
+        if isinstance(one, NodeGroup) and one.over is None:
+            nodes += one
+        elif isinstance(one, Node):
+            nodes.append(one)
         else:
-            refuse(flow, key, f"{one!r:.60} cannot be asked: give steps, or one map over a result")
-    if not steps:
-        refuse(flow, key, "there is nobody to ask: give steps, or a group")
-    steps = list(dict.fromkeys(steps))
-    if at_least is not None and at_least > len(steps):
-        refuse(flow, key, f"at_least={at_least}: only {len(steps)} are asked")
-    inputs: list[Any] = [StepResult(one, "=") for one in steps]
-    return {"asked": [one.key for one in steps], **options}, {"answers": inputs}
+            refuse(flow, key, f"{one!r:.60} cannot be asked: give nodes, or one map over a result")
+    if not nodes:
+        refuse(flow, key, "there is nobody to ask: give nodes, or a group")
+    nodes = list(dict.fromkeys(nodes))
+    if at_least is not None and at_least > len(nodes):
+        refuse(flow, key, f"at_least={at_least}: only {len(nodes)} are asked")
+    inputs: list[Any] = [NodeResult(one, "=") for one in nodes]
+    return {"asked": [one.key for one in nodes], **options}, {"answers": inputs}
 
 
 def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
