@@ -175,6 +175,7 @@ def test_events_are_filtered(shell: Shell, client: Client, dead_letter: Callable
     assert found("--queue", "mail") == found("--name", "echo") == ["ready"]
     assert found("-n", "1") == ["failed"]
     assert found("--since", "1h") == found()
+    assert found("--since", "1d") == found()
     assert found("-n", "0") == []
 
 
