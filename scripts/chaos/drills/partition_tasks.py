@@ -24,7 +24,6 @@ from coordq.base import clock, settings
 from coordq.errors import CoordqError
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.events.model import Event
-from coordq.work.tasks.typed_options import Durability
 
 FOLDER: Final = "PARTITION_FOLDER"
 MARGIN_MS: Final = 200
@@ -75,7 +74,7 @@ def block(ctx: Context, seconds: float) -> None:
 # ---------------------------------------------------------------- who enqueues
 
 
-def produce(url: str, side: str, durability: Durability, rate: float, seed: int) -> None:
+def produce(url: str, side: str, durability: Any, rate: float, seed: int) -> None:
     """Enqueues for ever, and records what was tried, acknowledged and rejected."""
     rng = random.Random(seed)
     name = f"producer-{side}-{durability}"
