@@ -22,7 +22,7 @@ from tests.forms import by_form
 
 pytestmark = [pytest.mark.integration, pytest.mark.has_long_form]
 
-SMALL: Final = Sizes(tasks=1000, queues=300, groups=100, workers=3, steps=8, batch=8, readers=20)
+SMALL: Final = Sizes(tasks=1000, queues=300, groups=100, workers=3, nodes=8, batch=8, readers=20)
 LARGE: Final = SMALL._replace(tasks=4000, queues=1200, groups=400)
 LEFT_OUT: Final = by_form(short="whole_audit", long="")
 """It takes as long as all others together, and `repairs` calls the same scripts."""
