@@ -91,7 +91,7 @@ end
 
 -- Stores the chunk. If it `replaces` earlier ones, an item that drops them comes first.
 local function write_output(output, replaces)
-  local chunks_of_step = has_chunk and index + 1 or index
+  local chunks_of_step = string.format('%d', has_chunk and index + 1 or index)
   local fields = { 'call', fence .. ' ' .. ARG.serial, 'n:' .. ARG.step, chunks_of_step }
   local function append(item)
     output.last = output.last + 1
@@ -110,11 +110,11 @@ local function write_output(output, replaces)
     'HSET',
     key,
     'last',
-    output.last,
+    string.format('%d', output.last),
     'deleted',
-    output.deleted,
+    string.format('%d', output.deleted),
     'bytes',
-    output.bytes,
+    string.format('%d', output.bytes),
     unpack(fields)
   )
 end

@@ -33,12 +33,14 @@ ZREM, which Redis allows at maxmemory, and then it allows all that follows in th
 --- @include lib/event
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
+--- @include tasks/lib/lease
 --- @include tasks/lib/plain_finish
 local plain_statuses = finish_plain(ARGV, ARG_INDEX.outcomes)
 local plain_reply
 if plain_statuses and ARG.want == '0' then
   plain_reply = { {}, -1, 0, -1, -1 } -- nothing is claimed, and nothing was looked up
 elseif plain_statuses then
+  --- @include tasks/lib/plain_claim
   local claim_request = {
     claimant = ARG.claimant,
     nonce = ARG.nonce,

@@ -241,7 +241,7 @@ def test_outcome_and_next_claim_are_one_call(client: Client, worker: SimulatedWo
 
     first, second = (shard.finish(outcome, then=then) for _ in range(2))
 
-    assert (first.verdicts, second.verdicts) == (("ok",), ("duplicate",))
+    assert (first.statuses, second.statuses) == (("ok",), ("duplicate",))
     assert len(first.claimed.claims) == 1
     assert first.claimed.claims == second.claimed.claims
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.engine import scripts
+from coordq.engine import codes, scripts
 from tests.project.lua_bytecode import globals_of
 
 LUA = Path(__file__).resolve().parents[2] / "lua"
@@ -21,6 +21,11 @@ DIALECT = {
     *("type", "unpack"),
 }
 NOT_EVERYWHERE = r"redis\.(sha1hex|setresp|breakpoint|debug|acl_check_cmd|register_function)"
+
+FILES = sorted(LUA.glob("**/*.lua"))
+# Exceptions as (file, variable). Each needs a measurement, and a comment in that file.
+MAY_ASSIGN: set[tuple[str, str]] = set()
+MAY_READ: set[tuple[str, str]] = set()
 
 every_script = pytest.mark.parametrize("name", scripts.names())
 
@@ -92,6 +97,43 @@ def test_a_library_has_a_header(path: Path) -> None:
 
     assert first == "--[["
     assert second.startswith(f"{path.relative_to(LUA).with_suffix('')}: ")
+
+
+def foreign_names(paths: list[Path], *, sets: bool) -> set[tuple[str, str]]:
+    """Returns (file, variable) for the variables that files assign or read without declaring them.
+
+    Each file is compiled without its includes, which makes these variables globals.
+    """
+    return {
+        (path.relative_to(LUA).as_posix(), access.name)
+        for path in paths
+        for access in globals_of(without_comments(path.read_text()))
+        if access.sets == sets
+    }
+
+
+def test_no_file_assigns_to_a_variable_of_another() -> None:
+    """Shared state is changed through the functions of its owner."""
+    assert foreign_names(FILES, sets=True) == MAY_ASSIGN
+
+
+def test_libraries_take_parameters() -> None:
+    """A library reads neither ARGV, nor a local of the script or function that includes it."""
+    known = (DIALECT - {"ARGV"}) | set(vars(codes))
+    for path in LIBRARY:
+        for names in re.findall(r"^local (?:function )?([\w, ]+)", path.read_text(), re.MULTILINE):
+            known.update(re.findall(r"\w+", names))
+
+    reads = foreign_names(LIBRARY, sets=False)
+
+    assert {(file, name) for file, name in reads if name not in known} == MAY_READ
+
+
+def test_arguments_are_read_by_name() -> None:
+    """A script writes ARG.queue or ARG_INDEX.ids, so that only its header has positions."""
+    by_position = re.compile(r"ARGV\[\d+\]|\(ARGV, \d|= [2-9]\d*, #ARGV")
+
+    assert [path for path in FILES if by_position.search(without_comments(path.read_text()))] == []
 
 
 def test_the_reader_of_bytecode_sees_globals() -> None:

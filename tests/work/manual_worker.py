@@ -49,13 +49,13 @@ def finish_task(
 
 def succeed(client: Client, held: Claim, result: Any = None) -> None:
     """Finishes the task with `result`."""
-    assert finish_task(client, held, "succeeded", result).verdicts == ("ok",)
+    assert finish_task(client, held, "succeeded", result).statuses == ("ok",)
 
 
 def fail(client: Client, held: Claim, message: str = "broken", reason: str = "exception") -> None:
     """Fails the task permanently, which makes it a dead letter."""
     error = {"type": "ValueError", "message": message, "traceback": "", "reason": reason}
-    assert finish_task(client, held, "failed", error).verdicts == ("ok",)
+    assert finish_task(client, held, "failed", error).statuses == ("ok",)
 
 
 def report_output(

@@ -153,12 +153,12 @@ class ShardClient:
     def finish_one(
         self, held: Claim, kind: str = "succeeded", body: bytes | None = None, delay_ms: int = 0
     ) -> str:
-        """Commit the outcome of one claim. Returns the verdict."""
+        """Commit the outcome of one claim. Returns the status."""
         if body is None:
             body = _BODIES.get(kind, ERROR)
         outcome = TaskOutcome(kind, held.id, held.fence, body, delay_ms)
-        (verdict,) = self.finish(outcome).verdicts
-        return verdict
+        (status,) = self.finish(outcome).statuses
+        return status
 
     def heartbeat(
         self, *held: Claim, worker: str = WORKER, lease_ms: int = 60_000, info: bytes = b"{}"

@@ -14,7 +14,7 @@ from zlib import crc32
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import NAME
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.engine.codes import STATE
 from coordq.work.tasks.calls.claim import Claim, read_claim
 from coordq.work.tasks.spec import TaskSpec, write_spec
@@ -137,8 +137,15 @@ def claim_job(
         return RQClaimResult(claim, suspended == 1, *map(_decode_all, lists))
 
     words = (word for queue in queues for word in queue)
-    args: tuple[Argument, ...] = (claimant, task_id, lease_ms, job_prefix, suspended_key, *words)
-    return Call("rq/claim", 0, args, read)
+    args: NamedArguments = {
+        "claimant": claimant,
+        "id": task_id,
+        "lease_ms": lease_ms,
+        "jobs": job_prefix,
+        "suspended": suspended_key,
+        "queues": words,
+    }
+    return named_call("rq/claim", 0, args, read)
 
 
 def _decode_all(texts: list[bytes]) -> tuple[str, ...]:

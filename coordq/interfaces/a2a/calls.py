@@ -10,7 +10,7 @@ from a2a import types as a2a
 from coordq.base.content_hash import digest
 from coordq.base.ids import child_id, created_ms, is_id, new_id
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.interfaces.a2a.model import INPUT_SIGNAL, state_of
 from coordq.work.tasks.calls.approvals_and_signals import dump_value
 from coordq.work.tasks.model import BY_LETTER
@@ -54,15 +54,27 @@ def reserve_task(
     dedup_key = digest(owner, message.message_id, message.context_id, skill, arguments)
     # Ordinary ids of one millisecond differ only in a counter, so a caller could guess others'.
     random_id = child_id(new_id(owner.shard), secrets.token_hex(16))
-    args = (digest(owner), dedup_key, random_id, message.context_id, KEEP_S * 1000)
-    return Call("a2a/reserve_task", owner.shard, args, read)
+    args: NamedArguments = {
+        "owner": digest(owner),
+        "message": dedup_key,
+        "id": random_id,
+        "context": message.context_id,
+        "keep_ms": KEEP_S * 1000,
+    }
+    return named_call("a2a/reserve_task", owner.shard, args, read)
 
 
 def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:
     """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
     dedup_key = digest(owner, message.message_id, message.task_id, value)
-    args = (message.task_id, dedup_key, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
-    return Call("a2a/send_input", owner.shard, args, bool)
+    args: NamedArguments = {
+        "id": message.task_id,
+        "message": dedup_key,
+        "signal": INPUT_SIGNAL,
+        "value": dump_value(value),
+        "keep_ms": KEEP_S * 1000,
+    }
+    return named_call("a2a/send_input", owner.shard, args, bool)
 
 
 def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:

@@ -247,12 +247,12 @@ class AsyncClaimedTask(AsyncAPIBase):
         """Returns False if the claim had an outcome before."""
         shard = shard_of(outcome.id)
         done = await self._engine.run(finish(shard, [outcome]))
-        if done.verdicts[0] == "stale":
+        if done.statuses[0] == "stale":
             raise claim_lost(outcome.id)
         if self._shards > 1:
             with suppress(RedisUnreachable):  # the next claim tries again
                 await flush_outboxes(self._engine, shard)
-        return done.verdicts[0] == "ok"
+        return done.statuses[0] == "ok"
 
     async def _count(self, outcome: TaskOutcome, ran_ms: int) -> None:
         if outcome.kind not in {"succeeded", "failed", "retry"}:

@@ -20,7 +20,7 @@ async def store_result(engine: AsyncEngine, claim: Claim, outcome: TaskOutcome) 
     """Returns the outcome to commit. Raises as `store`, and PayloadTooLarge for a condition."""
     body = outcome.body
     if DECODED_MAX < len(body) <= PAYLOAD_MAX and claim.spec.conditions:
-        return replace(outcome, verdicts=verdicts_for(claim.spec.conditions, body))
+        return replace(outcome, condition_values=verdicts_for(claim.spec.conditions, body))
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
         flow = await get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}

@@ -13,6 +13,7 @@ from pydantic_core import to_json
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call
+from coordq.engine.codes import SPAWN_MODE
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 
@@ -32,7 +33,9 @@ def as_spawn(
     does not count as the child. The reply also raises InvalidInput (spawn-key-reused), StaleClaim,
     and TaskCancelled when the parent is being cancelled.
     """
-    mode = ("d" if child.detached else "a") + ("!" if strict else "")
+    mode = SPAWN_MODE.DETACHED if child.detached else SPAWN_MODE.ATTACHED
+    if strict:
+        mode += "!"
     request = f"{claim_key} {task_id} {mode} {spawn_digest(child)} {child.key}"
     parent = claim_key.partition("|")[0]
 

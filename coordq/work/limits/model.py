@@ -21,12 +21,18 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.base.wording import did_you_mean, format_decimal
+from coordq.engine.codes import LIMIT_POLICY, LIMIT_WINDOW
 from coordq.errors import InvalidInput
 
 LIMITS_SHARD: Final = 0
 """The shard that keeps the state of limits."""
-ON_CONFLICT: Final = {"queue": "q", "cancel-oldest": "o", "cancel-newest": "n", "skip": "s"}
-WINDOWS: Final = {"bucket": "b", "sliding": "s"}
+ON_CONFLICT: Final = {
+    "queue": LIMIT_POLICY.QUEUE,
+    "cancel-oldest": LIMIT_POLICY.CANCEL_OLDEST,
+    "cancel-newest": LIMIT_POLICY.CANCEL_NEWEST,
+    "skip": LIMIT_POLICY.SKIP,
+}
+WINDOWS: Final = {"bucket": LIMIT_WINDOW.BUCKET, "sliding": LIMIT_WINDOW.SLIDING}
 IMPLICIT_LIMITS: Final = ("queue", "task", "tenant")
 """Limits that tasks count against without naming them, each with a key."""
 UNIQUE_KEY_LIMIT: Final = "once"

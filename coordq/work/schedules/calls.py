@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, read_ms
-from coordq.engine.call import Argument, Call
+from coordq.engine import scripts
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.errors import CoordqError
 from coordq.work.schedules.model import Schedule, read_schedule
 from coordq.work.schedules.occurrences import KeptOccurrences, due_occurrences
@@ -141,17 +142,19 @@ def set_schedule(
 
     The reply is its new version; None: another client was faster.
     """
-    args: tuple[Argument, ...] = (
-        schedule.name,
-        expected_version,
-        schedule.to_text(),
-        anchor_ms,
-        _ms_or_inf(next_ms),
-        int(paused),
-        _ms_or_inf(expected_next_ms),
-        " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
+    args: NamedArguments = {
+        "name": schedule.name,
+        "seen": expected_version,
+        "what": schedule.to_text(),
+        "anchor": anchor_ms,
+        "next": _ms_or_inf(next_ms),
+        "paused": int(paused),
+        "seen_next": _ms_or_inf(expected_next_ms),
+        "kept": " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
+    }
+    return named_call(
+        "schedules/set", shard, args, lambda reply: reply[1] if reply[0] == b"ok" else None
     )
-    return Call("schedules/set", shard, args, lambda reply: reply[1] if reply[0] == b"ok" else None)
 
 
 def delete_schedule(shard: int, name: str) -> Call[bool]:
@@ -188,20 +191,29 @@ def fire_schedule(
     request = (
         None if occurrence_ms is None else view.schedule.task_request(occurrence_ms, shard=shard)
     )
-    schedule_args = ("" if epoch is None else epoch, view.name, view.version, view.next_ms or 0)
-    return _fire_call(
-        shard,
-        (*schedule_args, shown_ms, _ms_or_inf(next_ms), description, skipped),
-        view.schedule,
-        request,
-    )
+    occurrence: NamedArguments = {
+        "epoch": "" if epoch is None else epoch,
+        "due_ms": view.next_ms or 0,
+        "slot_ms": shown_ms,
+        "next_ms": _ms_or_inf(next_ms),
+        "words": description,
+        "missed": skipped,
+    }
+    return _fire_call(shard, occurrence, view, request)
 
 
 def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
     """Enqueue the task of a schedule now. The reply raises QueueFull, ReadOnly."""
     request = view.schedule.task_request(0, shard=shard)
-    schedule_args = ("", view.name, view.version, "", 0, "", "by hand", 0)
-    call = _fire_call(shard, schedule_args, view.schedule, request)
+    occurrence: NamedArguments = {
+        "epoch": "",
+        "due_ms": "",
+        "slot_ms": 0,
+        "next_ms": "",
+        "words": "by hand",
+        "missed": 0,
+    }
+    call = _fire_call(shard, occurrence, view, request)
 
     def read(reply: Any) -> FireResult:
         if reply[0] == b"full":
@@ -213,22 +225,26 @@ def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
 
 def with_full_queue(call: Call[FireResult]) -> Call[FireResult]:
     """A call of `fire_schedule` for a caller who knows that no shard has room."""
-    at = 10  # on_full
+    at = scripts.load(call.script).args.index("on_full")
     return replace(call, args=(*call.args[:at], f"{call.args[at]!s}-now", *call.args[at + 1 :]))
 
 
 def _fire_call(
-    shard: int, schedule_args: tuple[Argument, ...], schedule: Schedule, request: TaskRequest | None
+    shard: int, occurrence: NamedArguments, view: ScheduleView, request: TaskRequest | None
 ) -> Call[FireResult]:
-    args = (
-        *schedule_args,
-        schedule.overlap,
-        schedule.missed,
-        schedule.options.get("on_full", "wait"),
-    )
+    group: tuple[Argument, ...] = ()
     if request is not None:
-        args = (*args, *request.template.group_args, request.mailbox, 1, request.id, request.args)
-    return Call("schedules/fire", shard, args, _read_fire_result)
+        group = (*request.template.group_args, request.mailbox, 1, request.id, request.args)
+    args = {
+        **occurrence,
+        "name": view.name,
+        "version": view.version,
+        "overlap": view.schedule.overlap,
+        "policy": view.schedule.missed,
+        "on_full": view.schedule.options.get("on_full", "wait"),
+        "groups": group,
+    }
+    return named_call("schedules/fire", shard, args, _read_fire_result)
 
 
 def _read_fire_result(reply: Any) -> FireResult:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
+from coordq.engine.codes import FLAG, STATE
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
@@ -42,14 +43,14 @@ class TaskState(StrEnum):
 
 
 _LETTERS: Final = {
-    TaskState.WAITING: "w",
-    TaskState.SCHEDULED: "d",
-    TaskState.READY: "q",
-    TaskState.RUNNING: "r",
-    TaskState.SUSPENDED: "p",
-    TaskState.SUCCEEDED: "s",
-    TaskState.FAILED: "f",
-    TaskState.CANCELLED: "c",
+    TaskState.WAITING: STATE.WAITING,
+    TaskState.SCHEDULED: STATE.SCHEDULED,
+    TaskState.READY: STATE.READY,
+    TaskState.RUNNING: STATE.RUNNING,
+    TaskState.SUSPENDED: STATE.SUSPENDED,
+    TaskState.SUCCEEDED: STATE.SUCCEEDED,
+    TaskState.FAILED: STATE.FAILED,
+    TaskState.CANCELLED: STATE.CANCELLED,
 }
 BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
 TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
@@ -190,7 +191,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         created_ms=created_ms(task_id),
         since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),
         worker=None if worker == "-" else worker,
-        cancel_requested="x" in _text_at(fields, 7),
+        cancel_requested=FLAG.CANCEL_REQUESTED in _text_at(fields, 7),
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,
         error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),

@@ -15,6 +15,7 @@ from coordq.base.ids import is_id
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
+from coordq.engine.codes import OPTION, UNIQUE_MODE
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name
 from coordq.work.tasks.spec import PRIORITIES, TaskSpec, write_headers, write_spec
@@ -32,9 +33,9 @@ ON_DUPLICATE: Final = {
     "return": "",
     "reject": "",
     "throttle": "",
-    "replace": "r",
-    "debounce": "d",
-    "keep-last": "k",
+    "replace": UNIQUE_MODE.REPLACE,
+    "debounce": UNIQUE_MODE.DEBOUNCE,
+    "keep-last": UNIQUE_MODE.KEEP_LAST,
 }
 """Values of on_duplicate, as tasks/enqueue takes them."""
 DEBOUNCE_DELAYS_MAX: Final = 10
@@ -341,8 +342,8 @@ class TaskTemplate:
         tenant = self.spec.tenant or inherits.tenant
         owners = inherits.budget_owners(parent)
         spec = replace(self.spec, parent=parent, tenant=tenant, inherited_budgets=owners)
-        line = self.spec_line + ("" if tenant == self.spec.tenant else f" T={tenant}")
-        line += f" N={','.join(owners)}" if owners else ""
+        line = self.spec_line + ("" if tenant == self.spec.tenant else f" {OPTION.TENANT}={tenant}")
+        line += f" {OPTION.INHERITED_BUDGETS}={','.join(owners)}" if owners else ""
         return replace(self, spec=spec, spec_line=f"{line} S={parent}")
 
     def line_with_trace(self) -> str:

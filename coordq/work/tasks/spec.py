@@ -1,27 +1,7 @@
 """The second line of a record: the options that a task was enqueued with. It never changes.
 
-`<queue> <name>`, then one `<letter>=<value>` for each option that is not the default:
-
-    p priority 0-3        r role+capability+...     m attempts       t result TTL, s
-    x queue timeout, ms   d total timeout, ms       b backoff
-    y timeout of a run, or of the wait of a node without a handler, ms
-    u digest of the unique key                      U how long the unique key is held, ms
-    h headers, percent-encoded JSON                 g estimate of a run, ms
-    c schedule@occurrence in ms; the occurrence is 0 for a run by hand
-    K crashes after which it is a dead letter
-    T tenant              l limit[:key],...         C cost in units
-    M its budget in units                           N ancestors whose budgets it counts against
-    f flow                e edges, see lua/flows/lib/edge_rules.lua
-    k its fallback task   a the task whose fallback it is
-    Q conditions on its result, as percent-encoded lines; see flows/condition_eval.py
-    D delay after its parents, ms
-    w what it waits for, having no handler: a (approval), s:<signal>, t (time)
-    E it is a callback, see lua/flows/lib/propagate_completion.lua
-    O its number among nodes that wait for one signal after each other; only scripts read it
-    P the plan that started it for an item; only scripts read it
-    I digest of name and arguments, if the caller chose its id; only scripts read it
-    S the task that spawned it
-    B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
+`<queue> <name>`, then one `<letter>=<value>` for each option that is not the default.
+`coordq.engine.codes.OPTION` names and explains the letters.
 """
 
 from __future__ import annotations
@@ -42,6 +22,7 @@ from coordq.engine.codes import OPTION
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
 
+_FLOW_OPTION: Final = f" {OPTION.FLOW}=".encode()
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 NORMAL: Final = PRIORITIES.index("normal")
 MAX_ATTEMPTS: Final = 9
@@ -183,7 +164,7 @@ def write_headers(headers: Mapping[str, str]) -> str:
 def read_spec(line: bytes) -> TaskSpec:
     """Read a line. Raises one of READ_ERRORS when coordq did not write it."""
     # only lines without a flow are cached: the others name ids, so no two are equal
-    return _parse(line) if b" f=" in line else _parse_cached(line)
+    return _parse(line) if _FLOW_OPTION in line else _parse_cached(line)
 
 
 def _parse(line: bytes) -> TaskSpec:

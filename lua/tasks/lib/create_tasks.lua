@@ -308,7 +308,7 @@ end
 local function set_timers(group)
   local due = {}
   local function add_timer(ms, member)
-    due[#due + 1] = now + ms
+    due[#due + 1] = string.format('%d', now + ms)
     due[#due + 1] = member
   end
   for _, id in ipairs(group.ids) do
@@ -319,9 +319,10 @@ local function set_timers(group)
     if group.total_ms > 0 then add_timer(group.total_ms, DUE.TOTAL_TIMEOUT .. id) end
   end
   redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
+  if group.delay_ms <= 0 then return end
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
-  if group.delay_ms > 0 and string.sub(first, -LENGTH.ID) == group.ids[1] then
+  if string.sub(first, -LENGTH.ID) == group.ids[1] then
     wake_workers(group.queue, group.list, 1, true)
   end
 end

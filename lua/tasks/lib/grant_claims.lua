@@ -28,7 +28,7 @@ local function with_time_left(task, text)
   -- must not fail, like next_fence
   local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)
   ends = type(ends) ~= 'table' and ends and tonumber(ends)
-  return text .. '\n' .. (ends and string.format('%.0f', math.max(0, ends - now)) or total_ms)
+  return text .. '\n' .. (ends and string.format('%d', math.max(0, ends - now)) or total_ms)
 end
 
 -- Removes the queue timeout of a task that starts, and counts it for its tenant.
@@ -120,7 +120,7 @@ end
 local function pop_entries(queue, list, amount)
   if string.sub(list, -1) == '~' then return get_fairness().take_turns(queue, list, amount) end
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  local entries = redis.call('LPOP', key, amount) or {}
+  local entries = redis.call('LPOP', key, string.format('%d', amount)) or {}
   rank_list(queue, list, #entries == amount and redis.call('LINDEX', key, '0'))
   return entries
 end

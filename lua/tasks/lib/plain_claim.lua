@@ -7,27 +7,7 @@ This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua
 --- @include lib/event
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/lease
--- Returns queue, name and options of a spec line, unless it has an option that a claim or a success
--- has to act on.
-local function read_plain_spec(spec)
-  local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
-  local OTHER_OPTION = ' [^'
-    .. OPTION.BACKOFF
-    .. OPTION.COST
-    .. OPTION.ESTIMATE
-    .. OPTION.HEADERS
-    .. OPTION.MAX_CRASHES
-    .. OPTION.MAX_ATTEMPTS
-    .. OPTION.PRIORITY
-    .. OPTION.REQUIREMENT
-    .. OPTION.RESULT_TTL
-    .. OPTION.RUN_TIMEOUT
-    .. ']'
-  if queue and (options == '' or not string.find(options, OTHER_OPTION)) then
-    return queue, name, options
-  end
-end
-
+--- @include tasks/lib/plain_spec
 -- Returns the only list that the claimant may take from, and its queue; false if there is none, nil
 -- if there may be more.
 local function find_only_list(queues, served)

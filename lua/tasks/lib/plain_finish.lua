@@ -7,7 +7,7 @@ The record of such a task is "r2 <fence>", its head, and the rest of its argumen
 from the attempt to the "{" of the arguments, see tasks/lib/record. Tasks that were claimed together
 mostly have the same head. Neighbours with the same head form a group, which is parsed only once.
 ]]
---- @include tasks/lib/plain_claim
+--- @include tasks/lib/plain_spec
 --- @include tasks/lib/ended
 -- Returns the claims ("id|fence"), ids, record keys and results of the outcomes; or nil unless all
 -- are successes of different tasks, with results that fit into their records.

@@ -165,9 +165,9 @@ end
 
 -- Handles what is due. Returns when the next member is due, or nil, and how many were handled.
 local function promote()
-  local next_due = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0, 'WITHSCORES')
+  local next_due = redis.call('ZRANGE', KEYS[1] .. 'due', '0', '0', 'WITHSCORES')
   if not next_due[2] or tonumber(next_due[2]) > now then return tonumber(next_due[2]), 0 end
   local taken = run_due()
-  next_due = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0, 'WITHSCORES')
+  next_due = redis.call('ZRANGE', KEYS[1] .. 'due', '0', '0', 'WITHSCORES')
   return tonumber(next_due[2]), taken
 end

@@ -191,7 +191,9 @@ local function make_waits()
     task.since = now
     task.worker = '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
-    if not option(task, OPTION.FLOW) then redis.call('ZADD', KEYS[1] .. 'waiting', now, task.id) end
+    if not option(task, OPTION.FLOW) then
+      redis.call('ZADD', KEYS[1] .. 'waiting', now_text, task.id)
+    end
     if wait.kind == 'approval' then redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id) end
     local what = string.gsub(wait.kind == 'signal' and wait.name or wait.key, '%c', ' ')
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))

@@ -154,7 +154,7 @@ def test_partition_is_detected_and_healed(
     forced = client.tasks.enqueue("echo", {"text": "forced"}, force=True)
     assert "The fleet is read-only: its leader" in client.tasks.why(forced.id)
     outcome = TaskOutcome("succeeded", claim.id, claim.fence, b"null")
-    assert client.engine.run(finish(0, [outcome])).verdicts == ("stale",)
+    assert client.engine.run(finish(0, [outcome])).statuses == ("stale",)
 
     proxy.accept()
 

@@ -110,7 +110,7 @@ def test_text_from_a_worker_of_another_make(client: Client, tab: Tab, kind: str)
         task_id = client.tasks.enqueue("job").id
         fence = client.tasks.claim(task_id, me="hand").fence
         call = finish(0, [TaskOutcome(outcome, task_id, fence, json.dumps(body).encode())])
-        assert client.engine.run(call).verdicts == ("ok",)
+        assert client.engine.run(call).statuses == ("ok",)
         paths += [f"/tasks/show?id={task_id}"]
         assert tab.page.request.get(f"/tasks/json?id={task_id}").json()["id"] == task_id
 

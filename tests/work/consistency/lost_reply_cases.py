@@ -126,7 +126,7 @@ def finish_and_claim(shard: ShardClient) -> tuple[Call[Any], Check]:
     held = shard.claim_only()
 
     def check(done: Any) -> None:
-        assert done.verdicts == ("duplicate",)
+        assert done.statuses == ("duplicate",)
         assert len(done.claimed.claims) == 1
         assert (shard.queue().succeeded, shard.queue().running) == (1, 1)
 
@@ -144,7 +144,7 @@ def finishing(kind: str) -> Case:
         before = shard.task(held.id).version
 
         def check(done: Any) -> None:
-            assert done.verdicts == ("duplicate",)
+            assert done.statuses == ("duplicate",)
             assert shard.task(held.id).version == before + 1
 
         body = b'{"kind":"time","key":"k"}' if kind == "suspend" else ERROR

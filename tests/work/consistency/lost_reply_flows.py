@@ -60,7 +60,7 @@ def flow_finish(shard: ShardClient) -> tuple[Call[Any], Check]:
     flows.finish(held["one"])
 
     def check(done: Any) -> None:
-        assert done.verdicts == ("duplicate",)
+        assert done.statuses == ("duplicate",)
         assert [each.id for each in done.claimed.claims] == [join.id]
 
     outcome = TaskOutcome("succeeded", two.id, held["two"].fence, b"1")

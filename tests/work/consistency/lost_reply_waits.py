@@ -103,7 +103,7 @@ def wait_for_a_task(shard: ShardClient) -> tuple[Call[Any], Check]:
     held = shard.claim_by_id(shard.enqueue("waiter"))
 
     def check(done: Any) -> None:
-        assert done.verdicts == ("duplicate",)
+        assert done.statuses == ("duplicate",)
         assert shard.execute("LLEN", shard.key(f"children:{task_id}")) == 1
         shard.finish_one(shard.claim_only())
         assert shard.event_kinds(held.id).count("resumed") == 1

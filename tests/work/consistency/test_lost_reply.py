@@ -62,7 +62,7 @@ def test_a_lost_request_is_sent_again(
     if name != "finish_and_claim":
         check(answer)
     else:
-        assert answer.verdicts == ("ok",)
+        assert answer.statuses == ("ok",)
 
 
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:

@@ -150,19 +150,19 @@ class QueueMachine(ModelMachine):
         outcome = TaskOutcome(kind, claim.id, claim.fence, BODIES.get(kind, error_body()), 600_000)
         then = claim_request(want, queues="a b") if want else None
         done = self.shard.finish(outcome, then=then)
-        (verdict,) = done.verdicts
+        (status,) = done.statuses
         if model is None:
-            assert verdict == "stale"
+            assert status == "stale"
         elif model.state is TaskState.RUNNING and model.fence == claim.fence:
-            assert verdict == "ok"
+            assert status == "ok"
             assert claim.key not in self.committed
             self.committed.add(claim.key)
             self.ended(model, kind)
         elif model.fence == claim.fence:
-            assert verdict == "duplicate"
+            assert status == "duplicate"
             assert claim.key in self.committed
         else:
-            assert verdict == "stale"
+            assert status == "stale"
         self.started(done.claimed.claims)
 
     def ended(self, model: TaskModel, kind: str) -> None:

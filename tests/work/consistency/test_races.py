@@ -81,7 +81,7 @@ def claim_all(shard: ShardClient, number: int) -> Report:
         taken += claims
         outcomes = [TaskOutcome("succeeded", each.id, each.fence, b"1") for each in claims]
         done = shard.finish(*outcomes, then=claim_request(20, claimant=f"w{number}/1:b"))
-        assert set(done.verdicts) == {"ok"}
+        assert set(done.statuses) == {"ok"}
         taken += done.claimed.claims
     return {"claims": [(each.id, each.fence) for each in taken]}
 
@@ -120,8 +120,8 @@ def work_badly(shard: ShardClient, number: int) -> Report:
             shard.heartbeat(worker=f"w{number}")
         if old and dice.random() < 0.5:
             late = dice.choice(old)
-            verdict = shard.finish_one(late, dice.choice(("succeeded", "retry", "failed")))
-            if verdict == "ok":
+            status = shard.finish_one(late, dice.choice(("succeeded", "retry", "failed")))
+            if status == "ok":
                 committed.append((late.id, late.fence, "late"))
     return {"committed": committed}
 
@@ -147,8 +147,8 @@ def _mistreat(
     if fate == "beat":
         shard.heartbeat(held, worker=held.key[-3:])
     kind = "retry" if fate == "retry" and held.attempt < 3 else "succeeded"
-    verdict = shard.finish_one(held, kind)
-    if verdict == "ok":
+    status = shard.finish_one(held, kind)
+    if status == "ok":
         committed.append((held.id, held.fence, kind))
     if fate == "twice":
         assert shard.finish_one(held, "failed") != "ok"

@@ -146,7 +146,7 @@ def test_an_outcome_twice_in_one_call_is_committed_once(shard: ShardClient) -> N
         TaskOutcome("failed", claim.id, claim.fence, ERROR),
     ]
 
-    assert shard.finish(*twice).verdicts == ("ok", "duplicate")
+    assert shard.finish(*twice).statuses == ("ok", "duplicate")
     assert shard.task(claim.id).result == 1
 
 
@@ -213,7 +213,7 @@ def test_an_unrecognized_record_does_not_affect_other_outcomes(shard: ShardClien
         TaskOutcome("succeeded", fine.id, fine.fence, b"1"),
     )
 
-    assert done.verdicts == ("stale", "ok")
+    assert done.statuses == ("stale", "ok")
 
 
 def test_an_outcome_of_a_requeued_task_is_stale(shard: ShardClient) -> None:
@@ -235,7 +235,7 @@ def test_two_hundred_outcomes_and_claims_are_one_call(shard: ShardClient) -> Non
 
     done = shard.finish(*outcomes, then=claim_request(200))
 
-    assert done.verdicts == ("ok",) * 200
+    assert done.statuses == ("ok",) * 200
     assert len(done.claimed.claims) == 100
     assert (shard.queue().succeeded, shard.queue().running, shard.queue().ready) == (200, 100, 0)
 
@@ -250,7 +250,7 @@ def test_a_repeated_finish_returns_the_same_claims(shard: ShardClient) -> None:
     first = shard.finish(outcome, then=then)
     second = shard.finish(outcome, then=then)
 
-    assert (first.verdicts, second.verdicts) == (("ok",), ("duplicate",))
+    assert (first.statuses, second.statuses) == (("ok",), ("duplicate",))
     assert first.claimed.claims == second.claimed.claims
     assert shard.queue().running == 1
 

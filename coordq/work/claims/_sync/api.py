@@ -244,12 +244,12 @@ class ClaimedTask(APIBase):
         """Returns False if the claim had an outcome before."""
         shard = shard_of(outcome.id)
         done = self._engine.run(finish(shard, [outcome]))
-        if done.verdicts[0] == "stale":
+        if done.statuses[0] == "stale":
             raise claim_lost(outcome.id)
         if self._shards > 1:
             with suppress(RedisUnreachable):  # the next claim tries again
                 flush_outboxes(self._engine, shard)
-        return done.verdicts[0] == "ok"
+        return done.statuses[0] == "ok"
 
     def _count(self, outcome: TaskOutcome, ran_ms: int) -> None:
         if outcome.kind not in {"succeeded", "failed", "retry"}:

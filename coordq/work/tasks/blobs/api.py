@@ -21,6 +21,7 @@ from coordq.engine import keys
 from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
+from coordq.engine.codes import STATE
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
 from coordq.work.tasks.blobs.model import (
     INLINE_MAX,
@@ -128,7 +129,7 @@ async def load_value(engine: AsyncEngine, value: Any, *, from_store: bool = True
     """
     if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = await _read_outcomes(engine, [task_id])
-        if not record or not result or record[:1] != b"s":
+        if not record or not result or record[:1] != STATE.SUCCEEDED.encode():
             raise task_not_found(task_id)
         return read_json(result)
     if not from_store or not isinstance(value, BlobReference):

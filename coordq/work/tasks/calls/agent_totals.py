@@ -20,7 +20,7 @@ class AgentTotals(NamedTuple):
     worked_ms: int = 0
 
     def text(self) -> str:
-        """The form that is stored."""
+        """Returns the form that is stored."""
         return f"{self.succeeded} {self.failed} {self.worked_ms}"
 
 
@@ -34,24 +34,24 @@ def add_agent_totals(
     *,
     keep_ms: int,
 ) -> Call[bool]:
-    """Add what `source` has counted since its last call. See lua/agents/add_totals.lua."""
+    """Adds what `source` has counted since its last call. See lua/agents/add_totals.lua."""
     args = [
         text
-        for name, one in counts.items()
-        for text in (name, one.text(), saved.get(name, NO_RUNS).text())
+        for name, totals in counts.items()
+        for text in (name, totals.text(), saved.get(name, NO_RUNS).text())
     ]
     return Call("agents/add_totals", 0, (source, keep_ms, *args), bool)
 
 
 def read_totals(flat: Sequence[bytes]) -> dict[str, AgentTotals]:
-    """Parse HASH agent-totals; unreadable entries are left out."""
+    """Parses HASH agent-totals; unreadable entries are left out."""
     return {
-        name.decode(errors="replace"): AgentTotals(*map(int, found.groups()))
+        name.decode(errors="replace"): AgentTotals(*map(int, match.groups()))
         for name, text in zip(flat[::2], flat[1::2], strict=True)
-        if (found := _TEXT.fullmatch(text))
+        if (match := _TEXT.fullmatch(text))
     }
 
 
 def most_runs(stored: AgentTotals, live: AgentTotals) -> AgentTotals:
-    """The stored totals, unless the heartbeats of running workers are ahead of them."""
-    return max(stored, live, key=lambda one: one.succeeded + one.failed)
+    """Returns the stored totals, unless the heartbeats of running workers are ahead of them."""
+    return max(stored, live, key=lambda totals: totals.succeeded + totals.failed)

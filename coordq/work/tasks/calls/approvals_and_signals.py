@@ -12,7 +12,7 @@ from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import Conflict, InvalidInput
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
@@ -45,16 +45,18 @@ class ApprovalRequest(JSONFields):
 
 
 def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[ApprovalRequest]]]:
-    """Read the id after which the next page begins, "" for none, and a page of requests.
+    """Reads a page of requests, between bounds on task ids as ZRANGEBYLEX takes them.
 
-    first, last: bounds on the ids of tasks, as ZRANGEBYLEX takes them.
+    The reply is the id after which the next page begins ("" at the end), and the requests.
     """
 
     def read(reply: Any) -> tuple[str, list[ApprovalRequest]]:
-        found = []
+        requests = []
         for task, line, since_ms, until_ms, text in reply[1:]:
             with suppress(*READ_ERRORS):  # the audit reports a damaged record
-                task_id, spec, wait = task.decode(), read_spec(line), parse_object(text)
+                task_id = task.decode()
+                spec = read_spec(line)
+                wait = parse_object(text)
                 proposal = read_json(wait.get("proposal", "null").encode())
                 request = ApprovalRequest(
                     id=wait.get("request", task_id),
@@ -67,8 +69,8 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
                     since_ms=since_ms,
                     deadline_ms=until_ms or None,
                 )
-                found.append(request)
-        return reply[0].decode(errors="replace"), found
+                requests.append(request)
+        return reply[0].decode(errors="replace"), requests
 
     return Call("tasks/list_approvals", shard, (first, last), read)
 
@@ -84,28 +86,37 @@ def resolve_approval(
     request: str = "",
     nonce: str = "",
 ) -> Call[None]:
-    """Approve or reject a task that waits for it: in its handler, or as a node of a flow.
+    """Approves or rejects a task that waits for that, in its handler or as a node of a flow.
 
-    by: who decides. note: what they say about it.
-    value: JSON; the wait of the handler returns it, or the node succeeds with it.
-    key: which approval of a handler is meant; "": the one that it waits for now.
-    request: the id of the ApprovalRequest that is meant; "": the present one.
-    nonce: equal for repetitions of one call; "" for a new one.
+    The reply raises TaskNotFound, UnrecognizedData, or Conflict if the task does not wait for this
+    approval.
 
-    Raises TaskNotFound, InvalidInput, PayloadTooLarge. The reply raises TaskNotFound,
-    UnrecognizedData, and Conflict when the task does not wait for this approval.
+    Args:
+        task_id: The task that waits.
+        approved: False to reject.
+        by: Who decides.
+        note: Their comment.
+        value: What the wait of a handler returns, or the result of a node.
+        key: Which approval of a handler is meant. Defaults to the present one.
+        request: The id of the ApprovalRequest that is meant. Defaults to the present one.
+        nonce: Equal for repetitions of one call. Defaults to a new one.
+
+    Raises:
+        TaskNotFound: If `task_id` is not an id.
+        InvalidInput: If a text is too long, or the value is not JSON.
+        PayloadTooLarge: If the value exceeds `VALUE_MAX`.
     """
     check_task_id(task_id)
-    args = (
-        task_id,
-        "approve" if approved else "reject",
-        _text("key", key, 2 * NAME_MAX),
-        _text("by", by, NAME_MAX) or "somebody",
-        _text("note", note, NOTE_MAX),
-        dump_value(value),
-        nonce or new_id(),
-        _text("request", request, NAME_MAX),
-    )
+    args: NamedArguments = {
+        "id": task_id,
+        "decision": "approve" if approved else "reject",
+        "key": _text("key", key, 2 * NAME_MAX),
+        "by": _text("by", by, NAME_MAX) or "somebody",
+        "note": _text("note", note, NOTE_MAX),
+        "value": dump_value(value),
+        "nonce": nonce or new_id(),
+        "request": _text("request", request, NAME_MAX),
+    }
 
     def read(reply: Any) -> None:
         match reply[0]:
@@ -132,7 +143,7 @@ def resolve_approval(
             case _:
                 raise task_not_found(task_id)
 
-    return Call("tasks/resolve_approval", shard_of(task_id), args, read)
+    return named_call("tasks/resolve_approval", shard_of(task_id), args, read)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,12 +159,20 @@ class SignalResult:
 def send_signal(
     shard: int, name: str, value: Any = None, *, ttl: float | timedelta = 0, nonce: str
 ) -> Call[SignalResult]:
-    """Send a signal to up to 40 tasks of a shard that wait for `name`.
+    """Sends a signal to up to 40 tasks of a shard that wait for it.
 
-    value: JSON that they receive. ttl: seconds (or a timedelta) during which tasks that wait later
-        receive it too. nonce: the same for all pages and shards of one signal.
+    The reply raises Conflict if too many signals of this name are kept.
 
-    Raises InvalidInput, PayloadTooLarge. The reply raises Conflict if too many are kept.
+    Args:
+        shard: The number of the shard.
+        name: The name of the signal.
+        value: What the tasks receive.
+        ttl: For how many seconds tasks that wait later receive it too.
+        nonce: The same for all pages and shards of one signal.
+
+    Raises:
+        InvalidInput: If the name, value or ttl is invalid.
+        PayloadTooLarge: If the value exceeds `VALUE_MAX`.
     """
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds, 0, KEEP_MAX_S):
@@ -167,20 +186,21 @@ def send_signal(
                 "some have expired, and use a shorter ttl or more names.",
                 name=name,
             )
-        return SignalResult(reply[0], reply[1] == 1)
+        woken, more = reply
+        return SignalResult(woken, more == 1)
 
     return Call("tasks/send_signal", shard, args, read)
 
 
 def dump_value(value: Any) -> bytes:
-    """The value of an approval or signal as JSON. Raises InvalidInput, PayloadTooLarge."""
+    """Returns the value of an approval or signal as JSON. Raises InvalidInput, PayloadTooLarge."""
     from coordq.work.tasks.type_codec import dump_json
 
     return dump_json("The value", value, VALUE_MAX)
 
 
 def _text(name: str, text: object, most: int) -> str:
-    """`text` as one line. Raises InvalidInput."""
+    """Returns `text` as one line. Raises InvalidInput."""
     if not isinstance(text, str) or len(text) > most:
         raise InvalidInput(f"{name}={text!r:.80}: use text of at most {most:,} characters.")
     try:

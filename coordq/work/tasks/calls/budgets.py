@@ -21,14 +21,17 @@ class Budget(JSONFields):
 
 
 def spend(claim_key: str, total: float) -> Call[bool]:
-    """Book what a run has spent so far against the limits of its task."""
+    """Books what a run has spent so far against the limits of its task."""
     return Call("limits/spend", shard_of(claim_key), (claim_key, total), bool)
 
 
 def update_budget(task_id: str, field: str = "", units: float = 0) -> Call[Budget | None]:
-    """Read the budget of a task; None if there is none.
+    """Reads the budget of a task, after an optional change. The reply is None without a budget.
 
-    field: "cap" to set that first, or the key of a claim to book what its run has spent so far.
+    Args:
+        task_id: The task that was given the budget.
+        field: "cap" to set the cap, or the key of a claim to book its spending.
+        units: The new cap, or all that the run has spent so far.
     """
 
     def read(reply: Any) -> Budget | None:

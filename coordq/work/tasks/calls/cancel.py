@@ -27,7 +27,7 @@ class Cancellation:
 
 
 def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[Cancellation]:
-    """Cancel a waiting task, or ask its worker to stop it. The reply raises TaskNotFound."""
+    """Cancels a waiting task, or asks its worker to stop it. The reply raises TaskNotFound."""
 
     def read(reply: Any) -> Cancellation:
         match reply[0]:
@@ -48,10 +48,12 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
 def cancel_first_page(
     task_id: str, *, reason: str, state: TaskState | None = None
 ) -> Call[tuple[Cancellation, bool]]:
-    """Like `cancel_task`; the reply also says whether descendants are left for `promote_due`.
+    """Cancels a task, and also replies whether descendants are left for `promote_due`.
 
-    state: an unfinished task that is in another state is not found.
+    If `state` is given, an unfinished task in another state counts as not found.
     """
     call = cancel_task(task_id, reason=reason)
     args = (*call.args[:-1], state.letter) if state else call.args
-    return Call(call.script, call.shard, args, lambda got: (call.read(got), got[-1] == b"more"))
+    return Call(
+        call.script, call.shard, args, lambda reply: (call.read(reply), reply[-1] == b"more")
+    )

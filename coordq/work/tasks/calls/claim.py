@@ -9,7 +9,8 @@ from urllib.parse import unquote
 
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.codes import FLAG
 from coordq.errors import Conflict
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
 from coordq.work.tasks.spec import TaskSpec, read_spec
@@ -80,7 +81,7 @@ class ClaimRequest:
 
     @property
     def args(self) -> tuple[Argument, ...]:
-        """The arguments in the order of tasks/claim and tasks/finish."""
+        """The arguments of tasks/claim and tasks/finish, in order, since names would cost time."""
         return (self.claimant, self.nonce, self.limit, self.lease_ms, self.queues, self.served)
 
 
@@ -107,7 +108,7 @@ class ClaimResult:
 
 
 def join_routes(routes: Iterable[str]) -> str:
-    """Join routes for `ClaimRequest.served`."""
+    """Joins routes for `ClaimRequest.served`."""
     return f" {' '.join(sorted(routes))} "
 
 
@@ -121,11 +122,12 @@ def can_serve(route: str, names: Collection[str], role: str, capabilities: Colle
 
 
 def read_claim(task_id: bytes, record: bytes) -> Claim:
-    """Read the record of a task that was just claimed; for a bad one see `Claim.unreadable`."""
+    """Reads the record of a task that was just claimed; for a bad one see `Claim.unreadable`."""
     try:
         return _read_claim(task_id, record)
     except READ_ERRORS as error:
-        text_id, fence = task_id.decode(), int(record.split(b" ", 2)[1])  # the script wrote it
+        text_id = task_id.decode()
+        fence = int(record.split(b" ", 2)[1])  # the script wrote it
         key = f"{text_id}|{fence}"
         why = f"{error!r:.200}"
         return Claim(text_id, fence, 0, 1, 0, TaskSpec("?", "?"), b"{}", key, unreadable=why)
@@ -138,7 +140,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
     version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
     token = fence.decode()
-    flags = b"" if rest.endswith(b" -") else rest.rpartition(b" ")[2]
+    flags = "" if rest.endswith(b" -") else rest.rpartition(b" ")[2].decode(errors="replace")
     return Claim(
         text_id,
         int(token),
@@ -148,15 +150,15 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         read_spec(spec),
         args,
         f"{text_id}|{token}",
-        b"s" in flags,
+        FLAG.HAS_CHECKPOINT in flags,
         total_left_ms=_total_left_ms(more[0]) if more else None,
         size=len(record),
-        holds_slots=b"h" in flags,
+        holds_slots=FLAG.HOLDS_SLOTS in flags,
     )
 
 
 def _total_left_ms(lines: bytes) -> int | None:
-    """Read the last line of a claimed record, unless that is the error of an earlier attempt."""
+    """Reads the last line of a claimed record, unless that is the error of an earlier attempt."""
     last = lines.rpartition(b"\n")[2]
     return int(last) if last.isdigit() else None
 
@@ -169,27 +171,27 @@ def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
     waited_ms: int,
     requests: Sequence[bytes] = (),
 ) -> ClaimResult:
-    """Read what tasks/claim and tasks/finish return about claims."""
+    """Reads what tasks/claim and tasks/finish return about claims."""
     return ClaimResult(
         tuple(read_claim(granted[at], granted[at + 1]) for at in range(0, len(granted), 2)),
         None if wait_ms < 0 else wait_ms,
-        more == 1,
-        routes,
-        waited_ms,
-        requests or (),
-        more < 0,
+        more=more == 1,
+        routes_version=routes,
+        waited_ms=waited_ms,
+        permit_requests=requests or (),
+        is_held_back=more < 0,
     )
 
 
 def claim(shard: int, request: ClaimRequest) -> Call[ClaimResult]:
-    """Claim the most urgent ready tasks of a shard that `request` may have."""
+    """Claims the most urgent ready tasks of a shard that `request` may have."""
     return Call("tasks/claim", shard, request.args, lambda reply: read_claim_result(*reply))
 
 
 def claim_one(
     task_id: str, *, version: int = -1, claimant: str, nonce: str, lease_ms: int = LEASE_MS
 ) -> Call[Claim]:
-    """Claim one task, if its version is still the given one (-1: any).
+    """Claims one task, if its version is still the given one (-1: any).
 
     The reply raises TaskNotFound, and Conflict with the task's state and version, or with the limit
     that has no room for it.
@@ -223,10 +225,16 @@ def claim_one(
             case _:
                 raise task_not_found(task_id)
 
-    args = (claimant, nonce, lease_ms, task_id, version)
-    return Call("tasks/claim_one", shard_of(task_id), args, read)
+    args: NamedArguments = {
+        "claimant": claimant,
+        "nonce": nonce,
+        "lease_ms": lease_ms,
+        "id": task_id,
+        "version": version,
+    }
+    return named_call("tasks/claim_one", shard_of(task_id), args, read)
 
 
 def read_route(key: bytes) -> str:
-    """The route in an entry of that set, without its queue."""
+    """Returns the route in a member of SET `routes`, which is "<queue> <route>"."""
     return key.decode(errors="replace").partition(" ")[2]

@@ -21,14 +21,14 @@ RENEW_S: Final = 60
 def register_code_version(
     version: str, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]
 ) -> Call[int]:
-    """Record that a worker runs this version. agents: as in the info of a worker."""
+    """Records that a worker runs this version, with the queues and agents from its info."""
     info = json.dumps({"code_version": version, "queues": queues, "agents": agents})
     keep_ms = (RESTART_S + 2 * RENEW_S) * 1000  # the last renewal may have been late
     return Call("tasks/register_code_version", 0, (info, keep_ms), int)
 
 
 def list_code_versions() -> Call[list[WorkerView]]:
-    """The recent versions, each described as a worker that runs it."""
+    """Reads the recent versions, each described as a worker that runs it."""
     return Call("tasks/list_code_versions", 0, (), _read_versions)
 
 

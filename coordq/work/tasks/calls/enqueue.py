@@ -7,12 +7,14 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call
+from coordq.engine.codes import ENQUEUED
 from coordq.engine.replication import WAIT_S, replicated
 from coordq.errors import CoordqError, DuplicateTask, InvalidInput, NotReplicated, QueueFull
 from coordq.work.tasks.options import TaskTemplate
 
 BULK_MAX: Final = 500
 RETRY_AFTER_S: Final = 1.0
+_CREATED: Final = ENQUEUED.CREATED.encode()
 
 
 class TaskRequest(NamedTuple):
@@ -43,7 +45,7 @@ class EnqueueResult(NamedTuple):
 
 
 def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[EnqueueResult]:
-    """Enqueue one task. The reply raises QueueFull when the request asks for that."""
+    """Enqueues one task. The reply raises QueueFull when the request asks for that."""
     template = request.template
     mode = on_full or template.on_full
     args: tuple[Argument, ...] = (
@@ -56,7 +58,7 @@ def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[Enqueue
     )
 
     def read(reply: Any) -> EnqueueResult:
-        if reply[1] == b"+":
+        if reply[1] == _CREATED:
             return EnqueueResult(request.id)
         return _read_all(reply, [request])[0]
 
@@ -69,7 +71,7 @@ def _confirm(result: EnqueueResult, replica: bool) -> EnqueueResult:  # noqa: FB
 
 
 def _mode(on_full: str, template: TaskTemplate) -> str:
-    """As tasks/enqueue takes it: with a "!" it also enqueues while the fleet is read-only."""
+    """Returns the argument `on_full`. With a "!", it enqueues while the fleet is read-only."""
     return f"{on_full}!" if template.force else on_full
 
 
@@ -78,12 +80,15 @@ def _script(on_full: str) -> str:
 
 
 def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[EnqueueResult]]:
-    """Enqueue up to 500 tasks of one shard, with equal `TaskTemplate.batch_key`, in one call.
+    """Enqueues several tasks in one call.
 
-    on_full: "reject" enqueues all or none, and the reply raises QueueFull; "wait" enqueues as many
-        as fit and marks the rest `no_room`.
+    Args:
+        requests: Up to 500 tasks of one shard, with equal `TaskTemplate.batch_key`.
+        on_full: With "reject", all are enqueued or the reply raises QueueFull. With "wait", as many
+            as fit are enqueued, and the others are marked `no_room`.
     """
     args: list[Argument] = [_mode(on_full, requests[0].template)]
+    # Neighbours with the same template and mailbox form a group, which begins with its size.
     template = None
     mailbox = ""
     count = 0
@@ -107,24 +112,23 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
     )
     if not requests[0].template.durable:
         return call
-    return replicated(call, lambda results, replica: [_confirm(one, replica) for one in results])
+    return replicated(
+        call, lambda results, replica: [_confirm(result, replica) for result in results]
+    )
 
 
 def _read_all(reply: Any, requests: Sequence[TaskRequest]) -> list[EnqueueResult]:
     if reply[0] == b"full":
         raise queue_full_error(reply)
-    if reply.count(b"+") == len(requests):
+    if reply.count(_CREATED) == len(requests):
         return [EnqueueResult(request.id) for request in requests]
     return [_read_one(request, answer) for request, answer in zip(requests, reply[1:], strict=True)]
 
 
 def queue_full_error(reply: Any) -> QueueFull:
-    """The error for a refusal by tasks/enqueue."""
+    """Returns the error for a refusal by tasks/enqueue."""
     name = reply[1].decode()
-    depth = int(reply[2])
-    max_backlog = int(reply[3])
-    size = int(reply[4])
-    max_bytes = int(reply[5])
+    depth, max_backlog, size, max_bytes = map(int, reply[2:])
     limits = [f"{depth} of {max_backlog} tasks"] if max_backlog else []
     limits += [f"{size:,} of {max_bytes:,} bytes"] if max_bytes else []
     limit = " and ".join(limits)
@@ -143,15 +147,15 @@ def queue_full_error(reply: Any) -> QueueFull:
 
 
 def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
-    if reply == b"+":
+    if reply == _CREATED:
         return EnqueueResult(request.id)
-    if reply == b"-":
+    if reply == ENQUEUED.NO_ROOM.encode():
         return EnqueueResult(request.id, created=False, no_room=True)
-    if reply == b"!":
+    if reply == ENQUEUED.SHED.encode():
         return EnqueueResult(request.id, shed=True)
-    if reply == b"?":
+    if reply == ENQUEUED.ID_CONFLICT.encode():
         return EnqueueResult(request.id, created=False, id_conflict=True)
-    if reply[:1] != b"=":
+    if reply[:1] != ENQUEUED.DUPLICATE.encode():
         raise CoordqError(
             f"tasks/enqueue answered {reply!r}, which this version does not know.",
             code="script-error",
@@ -160,7 +164,7 @@ def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
 
 
 def check_replicated(results: Sequence[EnqueueResult]) -> None:
-    """Raise NotReplicated for tasks that no replica has confirmed."""
+    """Raises NotReplicated for tasks that no replica has confirmed."""
     ids = [result.id for result in results if result.unconfirmed and not result.no_room]
     if not ids:
         return
@@ -174,7 +178,7 @@ def check_replicated(results: Sequence[EnqueueResult]) -> None:
 
 
 def id_conflict_error(task_id: str) -> InvalidInput:
-    """The error for an id that belongs to another request."""
+    """Returns the error for an id that belongs to another request."""
     return InvalidInput(
         f"The id {task_id} was already enqueued with another task name or other arguments, so this "
         "task was not enqueued. Repeat the first call unchanged, or use a new id.",
@@ -184,7 +188,7 @@ def id_conflict_error(task_id: str) -> InvalidInput:
 
 
 def check_duplicate(request: TaskRequest, result: EnqueueResult) -> None:
-    """Raise InvalidInput (id-conflict), or DuplicateTask if the request asks for that."""
+    """Raises InvalidInput (id-conflict), or DuplicateTask if the request asks for that."""
     if result.id_conflict:
         raise id_conflict_error(result.id)
     if result.created or result.no_room or not request.template.reject_duplicate:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from coordq.base.wording import format_decimal
 from coordq.engine.call import Argument, Call
+from coordq.engine.codes import OUTCOME
 from coordq.work.tasks.calls.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
 
 OUTCOMES_MAX: Final = 64
@@ -15,15 +16,15 @@ OUTCOMES_MAX: Final = 64
 DECODED_MAX: Final = 16 * 1024
 """Bytes of a result that Redis decodes for conditions. The worker evaluates larger results."""
 LETTERS: Final = {
-    "succeeded": "s",
-    "retry": "t",
-    "failed": "f",
-    "snooze": "z",
-    "release": "l",
-    "cancelled": "c",
-    "suspend": "p",
-    "rate-limited": "k",
-    "reroute": "h",
+    "succeeded": OUTCOME.SUCCEEDED,
+    "retry": OUTCOME.RETRY,
+    "failed": OUTCOME.FAILED,
+    "snooze": OUTCOME.SNOOZE,
+    "release": OUTCOME.RELEASE,
+    "cancelled": OUTCOME.CANCELLED,
+    "suspend": OUTCOME.SUSPEND,
+    "rate-limited": OUTCOME.RATE_LIMITED,
+    "reroute": OUTCOME.REROUTE,
 }
 
 
@@ -48,7 +49,7 @@ class TaskOutcome:
     long a wait for a time takes."""
     units: float | None = None
     """What the run cost, in units of quotas; None: the cost that the task declared."""
-    verdicts: str = ""
+    condition_values: str = ""
     """For succeeded: which conditions hold for the result, if the worker has evaluated them."""
 
 
@@ -56,7 +57,7 @@ class TaskOutcome:
 class FinishResult:
     """The answers to the outcomes, and the tasks that were claimed."""
 
-    verdicts: tuple[str, ...]
+    statuses: tuple[str, ...]
     """One per outcome. "ok"; "duplicate": the same claim committed one before; "stale": refused,
     since the claim is lost; "dependency-cycle" or "senseless-wait": the task is a dead letter
     instead of suspended."""
@@ -66,7 +67,7 @@ class FinishResult:
 def finish(
     shard: int, outcomes: Sequence[TaskOutcome], request: ClaimRequest | None = None
 ) -> Call[FinishResult]:
-    """Commit outcomes, and claim what `request` asks for.
+    """Commits outcomes, and claims what `request` asks for.
 
     Repeating the call has no second effect.
     """
@@ -76,15 +77,15 @@ def finish(
         args += (
             letter if outcome.units is None else f"{letter} {format_decimal(outcome.units)}",
             f"{outcome.id}|{outcome.fence}",
-            outcome.verdicts or outcome.delay_ms,
+            outcome.condition_values or outcome.delay_ms,
             outcome.body,
         )
     return Call("tasks/finish", shard, tuple(args), _read)
 
 
 def _read(reply: Any) -> FinishResult:
-    verdicts, *claimed = reply
+    statuses, *claimed = reply
     return FinishResult(
-        tuple(verdict.decode() for verdict in verdicts),
+        tuple(status.decode() for status in statuses),
         read_claim_result(*claimed),
     )

@@ -67,7 +67,7 @@ class ReclaimResult:
 
 
 def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
-    """Send one heartbeat. It extends the leases of all claims that are still held."""
+    """Sends one heartbeat. It extends the leases of all claims that are still held."""
 
     def read(reply: Any) -> HeartbeatReply:
         known, expires_in_ms, lost, cancelled, now_ms = reply
@@ -109,14 +109,17 @@ class BriefHeartbeatReply:
 def brief_heartbeat(
     root: str, request: HeartbeatRequest, now_ms: int, *, detailed: bool = False
 ) -> list[tuple[Argument, ...]]:
-    """A heartbeat as plain commands instead of a script, with only what is needed every time.
+    """Returns a heartbeat as plain commands, whose replies `read_brief_reply` reads.
 
-    XX: a worker that was declared dead, and a lost claim, do not come back by it. GT: an older time
-    replaces no later one.
+    XX keeps a worker that was declared dead, or a lost claim, from coming back. GT keeps an older
+    time from replacing a later one.
 
-    detailed: also renew the info, and ask for the next lease that expires, for cancelled tasks and
-        for the time.
-    now_ms: Redis's time, or a little less, never more. Read the replies with `read_brief_reply`.
+    Args:
+        root: The prefix of the shard's keys.
+        request: The worker and its claims.
+        now_ms: Redis's time, or a little less, but never more.
+        detailed: Whether to also renew the info, and to ask for the next lease that expires, for
+            cancelled tasks and for the time.
     """
     worker_renewal: tuple[Argument, ...] = (
         *("ZADD", keys.workers(root), "XX", "GT", "CH"),
@@ -140,34 +143,39 @@ def brief_heartbeat(
 def read_brief_reply(
     request: HeartbeatRequest, replies: Sequence[Any] | None
 ) -> BriefHeartbeatReply:
-    """Read the replies to `brief_heartbeat`; None: they were refused, or never came."""
+    """Reads the replies to `brief_heartbeat`; None: they were refused, or never came."""
     if replies is None or replies[0] != 1:
         return BriefHeartbeatReply(ok=False)
-    count = len(request.members)
-    short = bool(count) and replies[1] < count
-    status = replies[2 if count else 1 :]
+    status = list(replies[1:])
+    claims_missing = False
+    if request.members:
+        leases_renewed = status.pop(0)
+        claims_missing = leases_renewed < len(request.members)
     if not status:
-        return BriefHeartbeatReply(ok=True, claims_missing=short)
+        return BriefHeartbeatReply(ok=True, claims_missing=claims_missing)
     info_renewed, oldest, cancels, redis_time = status
     now_ms = read_time(redis_time)
     expires_in_ms = math.ceil(float(oldest[1]) - now_ms) if oldest else None
     ok = bool(info_renewed) and not cancels and (expires_in_ms is None or expires_in_ms > 0)
     return BriefHeartbeatReply(
-        ok, short, detailed=True, lease_expires_in_ms=expires_in_ms, now_ms=now_ms
+        ok, claims_missing, detailed=True, lease_expires_in_ms=expires_in_ms, now_ms=now_ms
     )
 
 
 def unregister_worker(shard: int, worker: str) -> Call[bool]:
-    """Unregister a worker that ends as planned. The reply is whether it was registered."""
+    """Unregisters a worker that ends as planned. The reply is whether it was registered."""
     return Call("tasks/unregister_worker", shard, (worker,), lambda reply: reply == 1)
 
 
 def reclaim_expired(
     shard: int, *, limit: int = SMALL_PAGE, epoch: int | None = None
 ) -> Call[ReclaimResult]:
-    """Take back claims whose lease has expired.
+    """Takes back claims whose lease has expired.
 
-    epoch: the leader's; None for workers. Raises StaleEpoch when it is over.
+    Args:
+        shard: The number of the shard.
+        limit: How many at most.
+        epoch: The leader's epoch, or None. The reply raises StaleEpoch if that epoch is over.
     """
     args: tuple[Argument, ...] = ("" if epoch is None else epoch, limit)
     return Call("tasks/reclaim_expired", shard, args, lambda reply: ReclaimResult(*reply))
@@ -176,10 +184,13 @@ def reclaim_expired(
 def release_worker_claims(
     shard: int, worker: str, *, reason: str = "crash", epoch: int | None = None
 ) -> Call[int]:
-    """Release all claims of a dead worker. The reply is how many.
+    """Releases all claims of a dead worker. The reply is how many.
 
-    reason: as for `release`. epoch: the leader's; None for others. Raises StaleEpoch when it is
-    over.
+    Args:
+        shard: The number of the shard.
+        worker: The name of the worker.
+        reason: As for `release`.
+        epoch: The leader's epoch, or None. The reply raises StaleEpoch if that epoch is over.
     """
     args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, reason)
     return paged("tasks/release_worker_claims", shard, args, sum_of_pages)
@@ -192,10 +203,13 @@ def release(
     claimants: Sequence[str] = (),
     reason: str = "shutdown",
 ) -> Call[tuple[str, ...]]:
-    """Release claims before their lease ends. The reply names those that were still held.
+    """Releases claims before their lease ends. The reply names those that were still held.
 
-    claimants: also release what these were granted last, whether or not they received it.
-    reason: "shutdown", or "crash", which counts as a crash of the task.
+    Args:
+        shard: The number of the shard.
+        claim_keys: The claims, each as `id|fence`.
+        claimants: What these were granted last is released too, even if they never received it.
+        reason: "shutdown", or "crash", which counts as a crash of each task.
     """
     args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
     return paged("tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])))

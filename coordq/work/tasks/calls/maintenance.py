@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.engine.call import SMALL_PAGE, Argument, Call
+from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,31 +47,36 @@ def cleanup(
     limit: int = SMALL_PAGE,
     epoch: int | None = None,
 ) -> Call[TaskCleanupPage]:
-    """Delete what is too old, at most `limit` of each kind.
+    """Deletes a page of what is too old.
 
-    dead_ms, events_ms: the age from which dead letters and events are deleted; 0: never.
-    epoch: the leader's; None for others. Raises StaleEpoch when it is over.
+    Args:
+        shard: The number of the shard.
+        cursor: Where the last page ended.
+        dead_ms: The age at which dead letters are deleted, or 0 for never.
+        events_ms: The age at which events are deleted, or 0 for never.
+        limit: How many dead letters and ended tasks to look at.
+        epoch: The leader's epoch, or None. The reply raises StaleEpoch if that epoch is over.
     """
 
     def read(reply: Any) -> TaskCleanupPage:
-        dead, events, done, heads, done_at, queues_at = reply
-        return TaskCleanupPage(dead, events, done, heads, ScanCursor(done_at, queues_at))
+        dead, events, ended, lists, ended_at, queues_at = reply
+        return TaskCleanupPage(dead, events, ended, lists, ScanCursor(ended_at, queues_at))
 
-    args: tuple[Argument, ...] = (
-        "" if epoch is None else epoch,
-        dead_ms,
-        events_ms,
-        cursor.ended_offset,
-        cursor.queues_cursor,
-        limit,
-    )
-    return Call("tasks/cleanup", shard, args, read)
+    args: NamedArguments = {
+        "epoch": "" if epoch is None else epoch,
+        "dead_ms": dead_ms,
+        "events_ms": events_ms,
+        "ended_at": cursor.ended_offset,
+        "queues_at": cursor.queues_cursor,
+        "limit": limit,
+    }
+    return named_call("tasks/cleanup", shard, args, read)
 
 
 def remove_unused_queues(
     shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
 ) -> Call[set[str]]:
-    """Find or remove those of up to 100 queues that are unused; see the script for the actions."""
+    """Finds or removes the unused ones of up to 100 queues; see the script for the actions."""
     script = "tasks/remove_unused_queues"
     args = (epoch, action, unused_ms, " ".join(names))
     return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)
@@ -88,7 +93,7 @@ class PromoteResult:
 
 
 def promote_due(shard: int, *, epoch: int | None = None) -> Call[PromoteResult]:
-    """Process what is due. Raises StaleEpoch when `epoch`, the leader's, is over."""
+    """Processes what is due. Raises StaleEpoch when `epoch`, the leader's, is over."""
 
     def read(reply: Any) -> PromoteResult:
         amount, due_in_ms = reply

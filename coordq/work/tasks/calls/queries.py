@@ -9,6 +9,7 @@ from typing import Any
 from coordq.base.ids import is_id, shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, chunks
+from coordq.engine.codes import FLAG
 from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, read_limit_wait
 from coordq.work.tasks.model import (
@@ -76,7 +77,7 @@ class TaskDetails:
 
 
 def check_task_id(task_id: object) -> str:
-    """Return `task_id` if it has the form of an id. Raises TaskNotFound if not."""
+    """Returns `task_id` if it has the form of an id. Raises TaskNotFound if not."""
     if isinstance(task_id, str) and is_id(task_id):
         return task_id
     raise TaskNotFound(
@@ -85,7 +86,7 @@ def check_task_id(task_id: object) -> str:
 
 
 def get_task(task_id: str) -> Call[TaskDetails]:
-    """Read everything about one task. The reply raises TaskNotFound, UnrecognizedData."""
+    """Reads everything about one task. The reply raises TaskNotFound, UnrecognizedData."""
     check_task_id(task_id)
 
     def read(reply: Any) -> TaskDetails:
@@ -93,26 +94,29 @@ def get_task(task_id: str) -> Call[TaskDetails]:
             raise task_not_found(task_id)
         if len(reply) == 1:
             raise unrecognized_record(task_id, reply[0])
-        record, args, progress, lease_left, due_in, position, fields, expires, total = reply[:9]
+        record, args, progress, lease_left, due_in, position, fields, expires, total, *rest = reply
+        _now_ms, turn, limit_wait, slots_kept_ms, retention, put_back = rest
+        reported = parse_object(progress) if progress else None
         task = read_task(
             task_id,
             record,
             args=args,
-            progress=parse_object(progress) or None if progress else None,
+            progress=reported or None,
             position=None if position in {None, -1} else position,
             lease_left_ms=lease_left,
             due_in_ms=due_in,
         )
-        waits = (_tenant_position(reply[10]), read_limit_wait(reply[11]), reply[12])
         queue = read_queue(task.queue, fields, -1)
-        put_backs, put_back_reason = reply[14] or (0, b"")
+        put_backs, put_back_reason = put_back or (0, b"")
         return TaskDetails(
             task,
             queue,
             expires,
             total,
-            *waits,
-            retention=_retention_status(reply[13]),
+            tenant_position=_tenant_position(turn),
+            limit_wait=read_limit_wait(limit_wait),
+            slots_kept_ms=slots_kept_ms,
+            retention=_retention_status(retention),
             put_backs=put_backs,
             put_back_reason=put_back_reason.decode(errors="replace"),
         )
@@ -122,7 +126,12 @@ def get_task(task_id: str) -> Call[TaskDetails]:
 
 def _retention_status(reply: Any) -> RetentionStatus:
     flags, holders, first = reply or (b"", 0, b"")
-    return RetentionStatus(holders, first.decode(errors="replace"), b"p" in flags, b"e" in flags)
+    return RetentionStatus(
+        holders,
+        first.decode(errors="replace"),
+        purged=FLAG.PURGED.encode() in flags,
+        outcome_only=FLAG.RELEASED_NEEDS.encode() in flags,
+    )
 
 
 def _tenant_position(reply: Any) -> TenantPosition | None:
@@ -133,11 +142,13 @@ def _tenant_position(reply: Any) -> TenantPosition | None:
 
 
 def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[Task | None]]:
-    """Return the tasks that have ended, and None for each of the others.
+    """Reads the tasks that have ended, with None for each of the others.
 
-    mailbox: receives the others when they end; see `read_completion`.
-    ids: up to 200 of one shard. The reply has as many of them as fit, at least one, and raises
-        TaskNotFound.
+    The reply has as many tasks as fit, and at least one. It raises TaskNotFound.
+
+    Args:
+        ids: Up to 200 ids of one shard.
+        mailbox: Receives the other tasks when they end; see `read_completion`.
     """
 
     def read(reply: Any) -> list[Task | None]:
@@ -153,7 +164,7 @@ def _read_if_ended(task_id: str, record: bytes | None) -> Task | None:
 
 
 def read_completion(entry: bytes) -> tuple[str, Task]:
-    """Read an entry of a mailbox: the id of a task that ended, and the task."""
+    """Reads an entry of a mailbox: the id of a task that ended, and the task."""
     task_id, _, record = entry.partition(b"\n")
     return task_id.decode(), read_task(task_id.decode(), record)
 

@@ -43,7 +43,7 @@ class ReadOnlyMode:
 
 
 def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
-    """Parse STRING `read-only`; None when the fleet is not read-only."""
+    """Parses STRING `read-only`; None when the fleet is not read-only."""
     if text is None:
         return None
     words = text.decode(errors="replace").split(" ", 3)
@@ -58,10 +58,10 @@ def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
 
 
 def set_read_only(shard: int, *, by: str, reason: str, epoch: int | None = None) -> Call[bool]:
-    """Make a shard read-only; true when it was not before.
+    """Makes a shard read-only. The reply is True if it was not before.
 
-    epoch: a leader's, which has to repeat the call within TTL_MS. None for an operator, whose
-    read-only mode lasts until it is ended. Raises StaleEpoch.
+    A leader passes its `epoch`, and has to repeat the call within `TTL_MS`. The reply raises
+    StaleEpoch if that epoch is over. An operator passes none, and the mode lasts until it is ended.
     """
     is_leader = epoch is not None
     args = (
@@ -74,7 +74,7 @@ def set_read_only(shard: int, *, by: str, reason: str, epoch: int | None = None)
 
 
 def end_read_only(shard: int, *, epoch: int | None = None) -> Call[bool]:
-    """End the read-only mode of a shard; true when it was read-only.
+    """Ends the read-only mode of a shard; true when it was read-only.
 
     A leader ends only what a leader has set. Raises StaleEpoch.
     """

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.errors import PayloadTooLarge, UnrecognizedData
 from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.model import task_not_found
@@ -56,14 +56,25 @@ class StoredStep(NamedTuple):
         return f"{self.key}#{self.occurrence}"
 
     def record(self, body: bytes) -> StepRecord:
-        """What users see of it. body: its result as JSON."""
-        return StepRecord(*self[:5], read_value(body), self.ended_ms)
+        """Returns the step as users see it, with the JSON in `body` as its result."""
+        return StepRecord(
+            self.key,
+            self.occurrence,
+            self.attempt,
+            self.duration_ms,
+            self.cost,
+            read_value(body),
+            self.ended_ms,
+        )
 
 
 def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
-    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge.
+    """Stores a step. The reply is False when the claim is lost, and raises PayloadTooLarge.
 
-    total: what the run has spent so far, to be booked first.
+    Args:
+        claim_key: The claim, as `id|fence`.
+        step: The completed step.
+        total: What the run has spent so far, if that is to be booked first.
     """
 
     def read(reply: Any) -> bool:
@@ -74,13 +85,27 @@ def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> 
             )
         return bool(reply)
 
-    text = json.dumps([*step[:6], step.ended_ms]).encode() + b"\n" + step.body
-    args = claim_key, json.dumps(step.id), text, STEPS_MAX, "" if total is None else total
-    return Call("tasks/store_step", shard_of(claim_key), args, read)
+    *facts, body, ended_ms = step
+    text = json.dumps([*facts, ended_ms]).encode() + b"\n" + body
+    args: NamedArguments = {
+        "member": claim_key,
+        "step": json.dumps(step.id),
+        "text": text,
+        "most": STEPS_MAX,
+        "total": "" if total is None else total,
+    }
+    return named_call("tasks/store_step", shard_of(claim_key), args, read)
+
+
+def _read_step(text: bytes) -> StoredStep:
+    line, body = text.split(b"\n", 1)
+    facts = read_json(line)[:7]  # later versions may add some
+    key, occurrence, attempt, duration_ms, cost, check, ended_ms = facts
+    return StoredStep(key, occurrence, attempt, duration_ms, cost, check, body, ended_ms)
 
 
 def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
-    """Read a page of steps in the order of their completion, and whether there are more.
+    """Reads a page of steps in the order of their completion, and whether there are more.
 
     The reply raises TaskNotFound, UnrecognizedData.
     """
@@ -89,9 +114,7 @@ def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
         if not reply:
             raise task_not_found(task_id)
         try:
-            lines = [text.split(b"\n", 1) for text in reply[1:]]
-            facts = [(read_json(line), body) for line, body in lines]  # later versions may add some
-            steps = [StoredStep._make([*one[:6], body, one[6]]) for one, body in facts]
+            steps = [_read_step(text) for text in reply[1:]]
         except READ_ERRORS as error:
             raise UnrecognizedData(
                 f"The steps of task {task_id} were not written by coordq.", id=task_id

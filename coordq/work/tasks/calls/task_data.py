@@ -15,27 +15,29 @@ LINE_MAX: Final = 4096
 
 
 def checkpoint(claim_key: str, state: bytes, *, forget_steps: bool = False) -> Call[bool]:
-    """Save `state`, JSON of at most 1 MiB, for later runs.
+    """Replaces a task's checkpoint. The reply is False when the claim is lost.
 
-    claim_key: `id|fence` of the claim. Each call replaces the checkpoint before it. The reply is
-        False when the claim is lost.
+    Args:
+        claim_key: The claim, as `id|fence`.
+        state: JSON of at most 1 MiB, for later runs.
+        forget_steps: Whether to delete the stored steps.
     """
     args = claim_key, state, "forget" if forget_steps else "keep"
     return Call("tasks/checkpoint", shard_of(claim_key), args, lambda reply: reply == 1)
 
 
 def start_suspect(claim_key: str) -> Call[bool]:
-    """Note that a suspect begins to run alone. The reply is False when the claim is lost."""
+    """Notes that a suspect begins to run alone. The reply is False when the claim is lost."""
     return Call("tasks/start_suspect", shard_of(claim_key), (claim_key,), lambda reply: reply == 1)
 
 
 def get_checkpoints(
     shard: int, ids: Sequence[str], cursor: bytes = b"0"
 ) -> Call[list[dict[str, bytes]]]:
-    """Read what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
+    """Reads what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
 
-    Only needed for tasks whose claim says so (`Claim.saved`). Tasks that did not fit have `wait`,
-    `until` and `cursor`: ask for them again, with the cursor of the first.
+    Only claims with `has_checkpoint` need this. Tasks that did not fit have only `wait`, `until`
+    and `cursor`: ask for them again, with the cursor of the first.
     """
 
     def read(reply: Any) -> list[dict[str, bytes]]:
@@ -48,7 +50,7 @@ def get_checkpoints(
 
 
 def clip(line: str) -> str:
-    """Cut `line` to the length that the log stores."""
+    """Cuts `line` to the length that the log stores."""
     if len(line) <= LINE_MAX:
         return line
     return f"{line[:LINE_MAX]}... ({len(line) - LINE_MAX} more characters)"
@@ -57,7 +59,7 @@ def clip(line: str) -> str:
 def append_output(
     claim_key: str, *, progress: dict[str, Any] | None = None, lines: Sequence[str] = ()
 ) -> Call[bool]:
-    """Store progress and up to 200 log lines. The reply is False when the claim is lost."""
+    """Stores progress and up to 200 log lines. The reply is False when the claim is lost."""
     text = json.dumps(progress, separators=(",", ":")) if progress is not None else ""
     clipped = [clip(line).encode(errors="replace") for line in lines]
     return Call(

@@ -9,6 +9,7 @@ from typing import Any
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine.call import Call
+from coordq.engine.codes import ENTRY_FIELD
 
 EVENTS = {
     "ready": "A task was enqueued, or became due, and waits for a worker.",
@@ -137,7 +138,7 @@ def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
     fields = entry[1]
     head, _, items = fields[1].decode(errors="replace").rpartition("\n")
     parts = head.split(" ", 3)
-    if fields[0] != b"e" or len(parts) != 4:  # noqa: PLR2004 - not written by coordq
+    if fields[0] != ENTRY_FIELD.EVENTS.encode() or len(parts) != 4:  # noqa: PLR2004 - foreign
         return
     kind, queue, name, detail = parts
     subject = ""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import PAGE, Call
+from coordq.engine.call import PAGE, Call, NamedArguments, named_call
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.listing.model import NEVER_MS, ScanRow, Selection
@@ -41,9 +41,18 @@ def list_tasks(
         rows = [row for row in rows if not by_error or wanted.matches_error(*row.error)]
         return Scan(rows, reply[0], reply[1].decode(errors="replace"), reply[2])
 
-    filters = (wanted.queue, wanted.name, wanted.tenant, wanted.since_ms, wanted.until_ms)
-    args = (states, position, PAGE if by_error else want, *filters, int(errors or by_error))
-    return Call("tasks/list_tasks", shard, args, read)
+    args: NamedArguments = {
+        "states": states,
+        "position": position,
+        "want": PAGE if by_error else want,
+        "queue": wanted.queue,
+        "name": wanted.name,
+        "tenant": wanted.tenant,
+        "since_ms": wanted.since_ms,
+        "until_ms": wanted.until_ms,
+        "errors": int(errors or by_error),
+    }
+    return named_call("tasks/list_tasks", shard, args, read)
 
 
 def _read_error(stored: bytes, name: str) -> tuple[str, str]:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coordq.base.content_hash import short_hash
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.work.tasks.output.model import OUTPUT_MAX
 
 
@@ -27,8 +27,16 @@ OutputPage = tuple[str, int, list[bytes]]
 
 def emit(claim_key: str, serial: int, step: str, index: int, chunk: bytes) -> Call[bool]:
     """Set a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
-    args = claim_key, serial, json.dumps(step), index, chunk, short_hash(chunk), OUTPUT_MAX
-    return Call("tasks/emit", shard_of(claim_key), args, bool)
+    args: NamedArguments = {
+        "member": claim_key,
+        "serial": serial,
+        "step": json.dumps(step),
+        "index": index,
+        "chunk": chunk,
+        "digest": short_hash(chunk),
+        "most": OUTPUT_MAX,
+    }
+    return named_call("tasks/emit", shard_of(claim_key), args, bool)
 
 
 def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[OutputPage | None]]:

@@ -14,6 +14,7 @@ from typing import Final
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.codes import STATE
 from coordq.engine.loop_local import LoopLocal
 from coordq.errors import InvalidInput, NotFound, UnrecognizedData
 from coordq.work.tasks.model import BY_LETTER, task_not_found
@@ -50,7 +51,7 @@ class OutputReader:
 
     async def read(self, timeout_s: float | None) -> Iterable[OutputItem]:
         """Waits for a page of one task, and returns its items. There may be none."""
-        if all(one.state not in {"", "r"} for one in self._tasks.values()):
+        if all(one.state not in {"", STATE.RUNNING} for one in self._tasks.values()):
             # A child may have been created or requeued since it was read, so look once more.
             unsure = [one for one in self._tasks.values() if one.state != "s"]
             if self._is_last_round or all(one.task_id == self._root for one in unsure):

@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import SMALL_PAGE, Call, paged, sum_of_pages
+from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, paged, sum_of_pages
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -17,7 +17,6 @@ RESUME_SHARE: Final = 0.8
 
 _FLAGS: Final = ("paused", "strict_priority", "fair")
 _SETTINGS: Final = ("max_backlog", "resume_at", "max_bytes")
-_ARGUMENT_ORDER: Final = ("paused", "strict_priority", *_SETTINGS, "fair")
 """The settings in the order in which lua/tasks/set_queue_options.lua takes them."""
 
 
@@ -158,7 +157,16 @@ def set_queue_options(
     """
     check_name("queue", name)
     chosen = _checked(settings)
-    args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
+    args: NamedArguments = {
+        "queue": name,
+        "paused": chosen.get("paused", ""),
+        "strict": chosen.get("strict_priority", ""),
+        "high": chosen.get("max_backlog", ""),
+        "low": chosen.get("resume_at", ""),
+        "max_bytes": chosen.get("max_bytes", ""),
+        "fair": chosen.get("fair", ""),
+        "shards": shards,
+    }
     return paged("tasks/set_queue_options", shard, args, lambda got: read_queue(name, got[1], -1))
 
 

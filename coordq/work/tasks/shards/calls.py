@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.errors import QueueFull
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, read_claim_result
@@ -42,8 +42,17 @@ def backlog_share(
     shard: int, action: str, queue: str, version: int = 0, share: tuple[int, int] = (0, 0)
 ) -> Call[Backlog | None]:
     """Reads, freezes or grants a shard's share of the room in a queue."""
-    args = (action, queue, version, *share)
-    return Call("shards/backlog_share", shard, args, lambda row: Backlog(*row) if row else None)
+    tasks, size = share
+    args: NamedArguments = {
+        "action": action,
+        "queue": queue,
+        "version": version,
+        "tasks": tasks,
+        "bytes": size,
+    }
+    return named_call(
+        "shards/backlog_share", shard, args, lambda row: Backlog(*row) if row else None
+    )
 
 
 def full_error(backlog: Backlog, queue: str) -> QueueFull:

@@ -454,10 +454,10 @@ class TaskConsumer:
     ) -> None:
         for active, _ in batch:
             self._slots.remove(active)
-        if finished is None or "stale" not in finished.verdicts:
+        if finished is None or "stale" not in finished.statuses:
             return
-        for (active, _), verdict in zip(batch, finished.verdicts, strict=True):
-            if verdict == "stale":
+        for (active, _), status in zip(batch, finished.statuses, strict=True):
+            if status == "stale":
                 _log.warning(
                     "task %s (%s): its outcome was refused, because the claim was lost",
                     active.claim.id,

@@ -74,9 +74,9 @@ def test_an_invalid_wait_makes_a_dead_letter(shard: ShardClient, body: bytes) ->
     """Otherwise the task would be suspended for ever."""
     held = shard.claim_by_id(shard.enqueue("waiter"))
 
-    (verdict,) = shard.finish(TaskOutcome("suspend", held.id, held.fence, body)).verdicts
+    (status,) = shard.finish(TaskOutcome("suspend", held.id, held.fence, body)).statuses
 
-    assert verdict == "senseless-wait"
+    assert status == "senseless-wait"
     assert shard.task(held.id).reason == "senseless-wait"
 
 

@@ -117,12 +117,12 @@ def test_a_signal_and_the_start_of_the_wait(
         name = f"go{number}"
         held = shard.claim_by_id(shard.enqueue("waiter"))
 
-        verdict, heard = at_once(
+        status, heard = at_once(
             partial(suspend, held=held, what=wait("signal", name=name)),
             partial(send_signal_page, name=name, value=1, ttl=ttl, nonce=name),
         )
 
-        assert verdict == "ok"
+        assert status == "ok"
         woken = ttl > 0 or heard.woken == 1
         assert shard.state(held.id) == ("ready" if woken else "suspended")
         if not woken:
@@ -208,11 +208,11 @@ def test_a_lost_claim_and_its_successor(shard: ShardClient, at_once: AtOnce) -> 
         shard.reclaim_expired()
         heir = shard.claim_only(served=("waiter",))
 
-        verdict, done = at_once(
+        status, done = at_once(
             partial(suspend, held=lost, what=wait("approval")),
             partial(finish_and_wait, held=heir),
         )
 
-        assert verdict == "stale"
-        assert done.verdicts == ("ok", "duplicate")
+        assert status == "stale"
+        assert done.statuses == ("ok", "duplicate")
         assert shard.state(heir.id) == "succeeded"

@@ -243,7 +243,7 @@ def test_both_outcomes_may_come_in_one_call(shard: ShardClient, first: str) -> N
 
     done = shard.finish(*(outcomes if first == "child" else reversed(outcomes)))
 
-    assert done.verdicts == ("ok", "ok")
+    assert done.statuses == ("ok", "ok")
     assert (shard.state(waiting), wait_result(shard, waiting)) == ("ready", NOTHING)
 
 

@@ -22,10 +22,10 @@ def wait(kind: str, key: str = "k", *, ids: tuple[str, ...] = (), name: str = ""
 
 
 def suspend(shard: ShardClient, held: Claim, what: dict[str, Any], *, timeout_ms: int = 0) -> str:
-    """End a run by suspending its task. Returns the verdict."""
+    """End a run by suspending its task. Returns the status."""
     outcome = suspend_outcome(held, what, timeout_ms=timeout_ms)
-    (verdict,) = shard.finish(outcome).verdicts
-    return verdict
+    (status,) = shard.finish(outcome).statuses
+    return status
 
 
 def suspend_outcome(held: Claim, what: dict[str, Any], *, timeout_ms: int = 0) -> TaskOutcome:

@@ -18,6 +18,7 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine import keys
 from coordq.engine.call import Call, chunks
+from coordq.engine.codes import STATE
 from coordq.engine.sync_concurrency import run_in_thread, sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
@@ -123,7 +124,7 @@ def load_value(engine: Engine, value: Any, *, from_store: bool = True) -> Any:
     """
     if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = _read_outcomes(engine, [task_id])
-        if not record or not result or record[:1] != b"s":
+        if not record or not result or record[:1] != STATE.SUCCEEDED.encode():
             raise task_not_found(task_id)
         return read_json(result)
     if not from_store or not isinstance(value, BlobReference):

@@ -10,13 +10,14 @@ from typing import Final
 
 from coordq.base.number_validation import whole
 from coordq.engine.call import PAGE
+from coordq.engine.codes import STATE
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.calls import Scan
 from coordq.work.tasks.listing.model import ScanRow, Selection, TaskPage, read_cursor, write_cursor
 from coordq.work.tasks.model import Task, TaskState
 
-UNFINISHED: Final = ("w", "d", "q", "r", "p")
+UNFINISHED: Final = (STATE.WAITING, STATE.SCHEDULED, STATE.READY, STATE.RUNNING, STATE.SUSPENDED)
 """In the order of a task's life, so that a task that moves on during a search is still found."""
 _SHOWN_ORDER: Final = "rpqdwfsc"
 _CALL_WORK: Final = 40
@@ -40,7 +41,11 @@ class TaskSearch:
         self._engine = engine
         self._wanted = wanted
         self._errors = errors
-        indexes = [wanted.state.letter] if wanted.state else [*UNFINISHED, "f", "sc"]
+        indexes = (
+            [wanted.state.letter]
+            if wanted.state
+            else [*UNFINISHED, STATE.FAILED, STATE.SUCCEEDED + STATE.CANCELLED]
+        )
         self.positions = {
             f"{letters} {shard}": ""
             for letters in indexes

@@ -1,0 +1,23 @@
+--[[
+tasks/lib/plain_spec: tells the short paths of claim and finish whether a task's options are plain.
+]]
+-- Returns queue, name and options of a spec line, unless it has an option that a claim or a success
+-- has to act on.
+local function read_plain_spec(spec)
+  local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
+  local OTHER_OPTION = ' [^'
+    .. OPTION.BACKOFF
+    .. OPTION.COST
+    .. OPTION.ESTIMATE
+    .. OPTION.HEADERS
+    .. OPTION.MAX_CRASHES
+    .. OPTION.MAX_ATTEMPTS
+    .. OPTION.PRIORITY
+    .. OPTION.REQUIREMENT
+    .. OPTION.RESULT_TTL
+    .. OPTION.RUN_TIMEOUT
+    .. ']'
+  if queue and (options == '' or not string.find(options, OTHER_OPTION)) then
+    return queue, name, options
+  end
+end
