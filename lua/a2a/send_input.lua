@@ -18,13 +18,13 @@ tasks/send_signal would resume the tasks of all callers.
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
 local message = KEYS[1] .. 'a2a:message:' .. ARG.message
--- A full Redis allows this write, and then all later ones. Input lets a task end.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('EXISTS', message) == 1 then return 1 end
 
 local task = load_record(ARG.id)
 local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
-if not wait or wait.is_step or wait.kind ~= 'signal' or wait.name ~= ARG.signal then return 0 end
+if not wait or wait.is_node or wait.kind ~= 'signal' or wait.name ~= ARG.signal then return 0 end
 redis.call('SET', message, ARG.id, 'PX', ARG.keep_ms)
 get_waits().resume(task, wait, '{"value":' .. ARG.value .. '}')
 flush_changes()

@@ -12,12 +12,12 @@ Returns  {cursor, {member, claimant, ...}}
 --- @include tasks/lib/claim_holder
 local page =
   redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500)
-local found = {}
+local held = {}
 for i = 1, #page[2], 2 do
   local holder, is_worker = holder_of(page[2][i])
   if holder and not is_worker and tonumber(page[2][i + 1]) > now then
-    found[#found + 1] = page[2][i]
-    found[#found + 1] = holder
+    held[#held + 1] = page[2][i]
+    held[#held + 1] = holder
   end
 end
-return { page[1] == '0' and '' or page[1], found }
+return { page[1] == '0' and '' or page[1], held }

@@ -50,8 +50,7 @@ if task.state ~= STATE.RUNNING then
 end
 
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return { 'stale' } end
--- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local expiry = string.format('%.0f', now + tonumber(ARG.lease_ms))
 redis.call('ZADD', KEYS[1] .. 'lease', 'XX', expiry, ARG.member)

@@ -50,7 +50,7 @@ local function current_epoch()
   return epoch
 end
 
--- Returns the error for a caller with an old epoch, or nil. epoch: '' for callers that do not lead.
+-- Returns the error for a caller with an old epoch, or nil. Those who do not lead pass "".
 local function stale_epoch_error(epoch)
   if epoch == '' then return nil end
   local invalid = invalid_epoch_error(epoch)

@@ -21,12 +21,12 @@ local MOST = 1000
 
 local function all_slots()
   local names, seen = {}, {}
-  for _, some in ipairs({
-    redis.call('HRANDFIELD', KEYS[1] .. 'limits', MOST),
-    redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1),
-    redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', 0, 'COUNT', MOST)[2],
-  }) do
-    for _, slot in ipairs(some) do
+  local defined = redis.call('HRANDFIELD', KEYS[1] .. 'limits', MOST)
+  local paused = redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1)
+  local with_waiting = redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', 0, 'COUNT', MOST)[2]
+  for _, slots in ipairs({ defined, paused, with_waiting }) do
+    for _, slot in ipairs(slots) do
+      -- "~asking" is no limit, see limits/lib/shared_limits.
       if not seen[slot] and slot ~= '~asking' and #names < MOST then
         seen[slot] = true
         names[#names + 1] = slot

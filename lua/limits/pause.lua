@@ -14,8 +14,7 @@ when it is over; if it was ended by 0, those of other keys need limits/release_w
 --- @include tasks/lib/finalize_task
 local slot = ARG.slot
 local ms = tonumber(ARG.ms)
--- A full Redis allows this write, and then all later ones. An operator must be able to act when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'pauses')
 if ms == 0 then
   get_limits().resume(slot)

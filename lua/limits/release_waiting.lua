@@ -12,7 +12,7 @@ Returns  {cursor}
 --- @include lib/pages
 local name = ARG.name
 local state = read_cursor(ARG.cursor)
--- A full Redis allows this write, and then all later ones. A full Redis must be able to drain.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, function(slot)
   if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then

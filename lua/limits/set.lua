@@ -9,8 +9,7 @@ ARGV[2]  text      its definition, see limits/lib/limit_state; "" deletes it
 Returns  1 when there was one of that name before, else 0
 ]]
 --- @include lib/layout
--- A full Redis allows this write, and then all later ones. An operator must be able to act when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'limits')
 if ARG.text == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARG.name) end
 return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARG.name, ARG.text)

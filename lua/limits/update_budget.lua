@@ -21,7 +21,7 @@ local task = load_record(ARG.id)
 local key = KEYS[1] .. 'budget:' .. ARG.id
 if not task or not option(task, OPTION.BUDGET) then return {} end
 if ARG.field ~= '' then
-  -- A full Redis allows this write, and then all later ones. The units are spent.
+  -- This must work on a full Redis, which allows this first write and then all later ones.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local flags = task.flags
   local units = tonumber(ARG.units)

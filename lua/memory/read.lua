@@ -8,13 +8,12 @@ ARGV[1...] ids       at most 50
 Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memory/lib/memory
 ]]
 --- @include memory/lib/memory
---- @include lib/sizes
 local rows = {}
 local bytes = 0
 for at, id in ipairs(ARGV) do
   rows[at] = memory.row(id)
   local _, _, body, vector = unpack(rows[at])
   bytes = bytes + #body + #vector
-  if bytes >= PAGE_BYTES then break end
+  if bytes >= LENGTH.PAGE then break end
 end
 return rows

@@ -19,7 +19,7 @@ local fence = string.sub(ARG.member, LENGTH.ID + 2)
 local task = load_record(id)
 local key = KEYS[1] .. 'rq-outcome:' .. id
 if not task or task.fence ~= fence then return 'stale' end
-if string.find(STATES.ENDED, task.state, 1, true) then return task.state end
+if has_ended(task) then return task.state end
 local state, body =
   string.match(redis.call('MGET', key)[1] or ARG.default, '^([' .. STATES.ENDED .. '])([^\n]+)$')
 if not state then return 'open' end

@@ -56,7 +56,7 @@ local function live_runs(runs)
   local live = {}
   for run in string.gmatch(runs, '%d+ (%w+) [^\n]*') do
     local task = load_record(run)
-    if task and not string.find(STATES.ENDED, task.state, 1, true) then live[#live + 1] = task end
+    if task and not has_ended(task) then live[#live + 1] = task end
   end
   return live
 end

@@ -8,13 +8,10 @@ ARGV[2]  name      the one, else ""
 ARGV[3]  offset    how many to skip
 ARGV[4]  limit     how many at most
 
-Returns  {now_ms, next_ms, schedule, ...}: the time, when the next one is due that is not yet (inf:
-         none), and for
-         each {name, next_ms, fields of its HASH, states}. fields is "" when the key holds something
-           else; states
-         has a letter for each of the stored runs: the state in its record now, - when that is gone;
-           it is ""
-         unless which is one
+Returns  {now_ms, next_ms, {name, due_ms, fields, states}, ...}
+         next_ms   when the next schedule is due that is not due yet; inf if there is none
+         fields    those of its HASH; "" if the key holds something else
+         states    only for `one`: the present STATE of each stored run, or - if its record is gone
 ]]
 --- @include lib/clock
 --- @include tasks/lib/record

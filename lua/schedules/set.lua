@@ -28,13 +28,14 @@ tasks/lib/finalize_task). A new definition keeps the history.
 local name = ARG.name
 local seen = tonumber(ARG.seen)
 local key = KEYS[1] .. 'schedule:' .. name
-local facts = redis.call('HMGET', key, 'version', 'what', 'anchor', 'paused')
-local version = tonumber(facts[1] or 0) or 0
+local stored_version, what, anchor, paused =
+  unpack(redis.call('HMGET', key, 'version', 'what', 'anchor', 'paused'))
+local version = tonumber(stored_version) or 0
 if version ~= seen then
-  local same = facts[2] == ARG.what and facts[3] == ARG.anchor and facts[4] == ARG.paused
-  return { same and 'ok' or 'changed', version }
+  local is_repeated = what == ARG.what and anchor == ARG.anchor and paused == ARG.paused
+  return { is_repeated and 'ok' or 'changed', version }
 end
--- or an occurrence that has fired since would be due again
+-- Without this check, an occurrence that has fired since would be due again
 if seen ~= 0 and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARG.seen_next then
   return { 'changed', version }
 end

@@ -14,9 +14,6 @@ Returns  {applied, {problem, ...}}
 local PROBED_MS = 60000
 local handlers = {}
 
-local function has_ended(task)
-  return string.find(STATES.ENDED, task.state, 1, true)
-end
 local function is_waiting(task)
   return task and (task.state == STATE.WAITING or task.state == STATE.SUSPENDED)
 end
@@ -35,7 +32,8 @@ local function load_current(id)
   return task
 end
 
--- again: "1" when the edge should be there already.
+-- Reports a parent's end to the child's shard, now or through an edge. `again` is "1" if that edge
+-- should be there already.
 function handlers.watch(parent, child, policy, again)
   local task = load_current(parent)
   local edge = child .. EDGE_ON.ALWAYS .. policy .. EDGE_MARK.REMOTE .. parent
@@ -65,8 +63,8 @@ function handlers.ended(parent, child, ended)
   if edge then get_flows().fire_remote(parent, ended, edge) end
 end
 
--- behind: ids, each of which waits for the next; `child` waits for the first, and the search began
--- at the last.
+-- Continues a search for a cycle, and fails the task that began it if there is one. In `behind`,
+-- each id waits for the next. `child` waits for the first, and the search began at the last.
 function handlers.probe(child, behind, search)
   local origin = string.sub(behind, -LENGTH.ID)
   if
@@ -156,8 +154,7 @@ end
 local numbers = KEYS[1] .. 'outbox-numbers'
 local problems = {}
 local number = '0'
--- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', numbers)
 local last = tonumber(redis.call('HGET', numbers, ARG.source) or 0) or 0
 last = last < 2 * now_us and last or 0 -- a damaged number must not block all entries

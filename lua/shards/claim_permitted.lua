@@ -50,8 +50,7 @@ end
 local reply = find_previous_grant(ARG.claimant, ARG.nonce)
 local waited_ms
 if not reply then
-  -- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
-  -- Redis is full.
+  -- This must work on a full Redis, which allows this first write and then all later ones.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local tasks = {}
   for at = ARG_INDEX.decisions, #ARGV do

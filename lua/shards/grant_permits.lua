@@ -25,8 +25,7 @@ local function decide(task)
   return get_admission().admit_remote(task)
 end
 
--- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 promote() -- tasks that have waited come first
 local decisions = {}

@@ -7,9 +7,9 @@ ARGV[1]  queue     its name
 ARGV[2]  list      of the more urgent task, as in tasks/enqueue
 ARGV[3]  nonce     the same after a lost reply
 
-Returns  1, also when an earlier call did it; 0 when no task here is less urgent; -1 when it has
-         only removed outdated
-         entries: call again
+Returns  1   a task was shed, by this call or an earlier one
+         0   no task here is less urgent
+         -1  it has only removed outdated entries: call again
 ]]
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index

@@ -16,22 +16,22 @@ task.progress.
 local LINES_MAX = 1000
 local KEPT_MS = 86400000
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
-local id = string.sub(ARG.member, 1, LENGTH.ID)
+local task_id = string.sub(ARG.member, 1, LENGTH.ID)
 if ARG.progress ~= '' then
-  local key = KEYS[1] .. 'progress:' .. id
+  local key = KEYS[1] .. 'progress:' .. task_id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
   local is_new = is_wanted and redis.call('MGET', key)[1] ~= ARG.progress
   redis.call('SET', key, ARG.progress, 'PX', KEPT_MS)
   if is_new then
     --- @include tasks/lib/record
     --- @include lib/event
-    local task = load_record(id)
-    if task then add_event(id, 'progress', task, ARG.progress) end
+    local task = load_record(task_id)
+    if task then add_event(task_id, 'progress', task, ARG.progress) end
     write_events()
   end
 end
 if #ARGV >= ARG_INDEX.lines then
-  local key = KEYS[1] .. 'log:' .. id
+  local key = KEYS[1] .. 'log:' .. task_id
   redis.call('RPUSH', key, unpack(ARGV, ARG_INDEX.lines))
   redis.call('LTRIM', key, -LINES_MAX, -1)
   redis.call('PEXPIRE', key, KEPT_MS)

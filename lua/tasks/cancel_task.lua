@@ -18,13 +18,13 @@ Returns  {"cancelled"}          it was not running, and has ended
 ]]
 --- @include tasks/lib/finalize_task
 local id = ARG.id
--- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' }
 end
-if string.find(STATES.ENDED, task.state, 1, true) then return { 'ended', task.state } end
+if has_ended(task) then return { 'ended', task.state } end
 if ARG.state ~= '' and ARG.state ~= task.state then return { 'missing' } end
 local answer = cancel_task(task, ARG.reason)
 flush_changes()

@@ -24,7 +24,7 @@ then
   return 0
 end
 if ARG.steps == 'forget' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id) end
-local kept = has_checkpoint(task)
+local had_checkpoint = has_checkpoint(task)
 save_checkpoint(task, 'state', ARG.state)
-if not kept then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+if not had_checkpoint then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
 return 1

@@ -32,9 +32,8 @@ local version = tonumber(ARG.version)
 if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
   return { 'conflict', task.state, task.version, task.worker }
 end
--- A full Redis allows this write, and then all later ones. Work that was accepted goes on when
--- Redis is full.
-redis.call('ZCARD', KEYS[1] .. 'lease')
+redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if get_limits().any_set() then
   local slot = get_admission().find_refusal(task) or get_limits().shared().permit_slots(task)[1]

@@ -24,7 +24,7 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local limit = tonumber(ARG.limit)
--- A full Redis allows this write, and then all later ones. Above all a full Redis must be tidied.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function delete_old_dead_letters(age_ms)

@@ -11,15 +11,13 @@ Returns  {deleted, {id, holder, ...}}
                    tasks/lib/retention
 ]]
 --- @include tasks/lib/finalize_task
--- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local deleted = 0
 local kept = {}
 for _, id in ipairs(ARGV) do
   local task = load_record(id)
-  local ended = task
-    and string.find(STATES.ENDED, task.state, 1, true)
-    and not has_flag(task, FLAG.PURGED)
+  local ended = task and has_ended(task) and not has_flag(task, FLAG.PURGED)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
     local holder = get_retention().delete(id, { keep_listed = true })
     if holder then

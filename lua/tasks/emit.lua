@@ -91,12 +91,12 @@ end
 
 -- Stores the chunk. If it `replaces` earlier ones, an item that drops them comes first.
 local function write_output(output, replaces)
-  local chunks_of_step = string.format('%d', has_chunk and index + 1 or index)
+  local chunks_of_step = has_chunk and index + 1 or index
   local fields = { 'call', fence .. ' ' .. ARG.serial, 'n:' .. ARG.step, chunks_of_step }
   local function append(item)
     output.last = output.last + 1
     output.bytes = output.bytes + #item + ITEM_BYTES
-    fields[#fields + 1] = string.format('%d', output.last)
+    fields[#fields + 1] = output.last
     fields[#fields + 1] = item
   end
   if replaces then append('[' .. ARG.step .. ',' .. ARG.index .. ']') end
@@ -110,11 +110,11 @@ local function write_output(output, replaces)
     'HSET',
     key,
     'last',
-    string.format('%d', output.last),
+    output.last,
     'deleted',
-    string.format('%d', output.deleted),
+    output.deleted,
     'bytes',
-    string.format('%d', output.bytes),
+    output.bytes,
     unpack(fields)
   )
 end

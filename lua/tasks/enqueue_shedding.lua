@@ -6,10 +6,8 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  on_full   shed or shed-now (see tasks/lib/create_tasks), with a "!" as in tasks/enqueue
 ARGV[2...] groups  as in tasks/enqueue
 
-Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as
-                              urgent, so this one
-         was shed itself and is a dead letter. "-" means that the call has shed enough, about 15
-           tasks: call again
+Returns  {"ok", s1, s2, ...}  as in tasks/enqueue. ENQUEUED.NO_ROOM here also means that the call
+                              has shed enough, about 15 tasks: call again
 
 A shed task becomes a dead letter with the reason "shed": the youngest of the least urgent list
 first, as many as it takes to make room for the new one. The first 50 and the last 150 lists of the

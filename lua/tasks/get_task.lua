@@ -7,23 +7,19 @@ ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
           total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs}
-         the record has the whole error, but no large result, see tasks/lib/outcome
-         each may be false; position is how many entries are before it in its ready list, -1 when
-           more than 1,000
-         turn, of a ready task of a tenant, where they take turns: {weight, weights, before,
-           tenants}: its weight and
-         that of all tenants with ready tasks there, estimated from the first thousand; how many of
-           them are before
-         it, and how many there are; else false
-         waiting, of a ready task that waits for a limit: {position, ...}: how many are before it,
-           then the limit as
-         limits/get returns it; else false
-         kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else
-           false
-         retention, of an ended task that others need: {flags, how many tasks need it, the first of
-           them}; else false
-         put_backs: {count, reason}, see tasks/lib/put_backs; else false
-         {} when there is no such task
+         {record}   it was not written by coordq
+         {}         there is no such task
+
+A value that does not apply is false.
+
+  record     has the whole error, but no large result, see tasks/lib/outcome
+  position   how many entries are before it in its ready list; -1 if more than 1,000
+  turn       if it is ready and its tenant takes turns: {the tenant's weight, that of all tenants
+             there (estimated from 1,000), how many tenants are before it, how many there are}
+  waiting    if it waits for a limit: {how many are before it, the limit as in limits/get ...}
+  kept_ms    for how long a ready task keeps the limit slots of its last run
+  retention  if it has ended and others need it: {flags, how many tasks need it, the first of them}
+  put_backs  {count, reason}, see tasks/lib/put_backs
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
@@ -85,7 +81,7 @@ end
 local function retention_status()
   if
     not (
-      string.find(STATES.ENDED, task.state, 1, true)
+      has_ended(task)
       and has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS)
     )
   then

@@ -14,8 +14,8 @@ Returns  {known, expires_in_ms, {lost claim, ...}, {cancelled claim, ...}, now_m
                    heartbeat. Only that one registers it again, so the worker learns of it whatever
                    reply is lost
          expires_in_ms  until the next lease of the shard expires, whoever holds it: call
-                        tasks/reclaim_expired
-                   then, or at once when it is not above 0; false when nothing is claimed
+                        tasks/reclaim_expired then, or at once when it is not above 0; false when
+                        nothing is claimed
          now_ms    the time: with it the worker's next heartbeats can do without this script
 
 A worker that knows the time may send plain commands instead: ZADD workers XX GT CH <now> <worker>,
@@ -66,8 +66,7 @@ local function find_cancelled(claims, lost)
   return cancelled
 end
 
--- A full Redis allows this write, and then all later ones. Heartbeats must succeed when Redis is
--- full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 local known = redis.call('PEXPIRE', info_key, lease_ms * 3)
 if ARG.info ~= '' and known == 1 then
   redis.call('SET', info_key, ARG.info, 'KEEPTTL')

@@ -45,7 +45,7 @@ local function may_reclaim()
   return #expired > 0
 end
 
--- pcall: claims go on when Redis is full
+-- Lists the claimant for `coordq why`. It uses pcall, so that claims go on when Redis is full.
 local function note_claimant()
   local key = KEYS[1] .. 'external-claimants'
   if type(redis.pcall('ZADD', key, string.format('%.0f', now), ARG.claimant)) ~= 'number' then

@@ -100,7 +100,7 @@ end
 
 -- Looks at one entry. The position after it is the path of the outer levels and the two words of
 -- its own. Like all functions that walk, it returns a position if the call has to stop there.
--- failed_ms: the score of a dead letter.
+-- `failed_ms` is the score of a dead letter.
 local function visit(id, path, first, second, failed_ms)
   scanned = scanned + 1
   entries_read = entries_read + 1
@@ -210,7 +210,7 @@ local function comes_after(member, last, descending)
 end
 
 -- Walks a SET, or a ZSET whose scores change, in sorted batches. each(member, path) walks what a
--- member stands for; without it the members are entries. of_ids: the newest come first.
+-- member stands for; without it the members are entries. With `of_ids`, the newest come first.
 local function walk_members(command, key, path, each, of_ids)
   local cursor, last = resume_level()
   cursor = cursor or '0'

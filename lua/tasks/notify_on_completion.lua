@@ -6,11 +6,11 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  mailbox   "" to read only; else a LIST mailbox:<name> that the caller reads with BLPOP
 ARGV[2...] ids     at most 500
 
-Returns  {record, ...}  per id: the record when the task has ended, "" when it has not (the mailbox
-         will get "<id>\n<record>" when it ends), false when there is no such task. The reply ends
-           with the
-         record that brings it to 256 KiB. A record has the whole error, but no large result, see
-           tasks/lib/outcome
+Returns  {record, ...}  for the first ids, up to about 256 KiB
+         record    the record if the task has ended, "" if it has not, false if it is missing
+
+The mailbox gets "<id>\n<record>" when an unfinished task ends. A record has the whole error, but no
+large result, see tasks/lib/outcome.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
@@ -23,8 +23,7 @@ local function add_mailbox(task, key)
   local is_listed = string.find(',' .. task.mailbox .. ',', ',' .. ARG.mailbox .. ',', 1, true)
   if is_listed or amount >= MAILBOXES_MAX then return end
   task.mailbox = task.mailbox == '-' and ARG.mailbox or task.mailbox .. ',' .. ARG.mailbox
-  -- A full Redis allows this write, and then all later ones. Results can be waited for when Redis
-  -- is full.
+  -- This must work on a full Redis, which allows this first write and then all later ones.
   redis.call('PERSIST', key)
   redis.call('SET', key, format_record(task))
 end
@@ -37,7 +36,7 @@ for at = ARG_INDEX.ids, #ARGV do
   local task = text and parse_record(text)
   if not task then
     reply[#reply + 1] = text
-  elseif string.find(STATES.ENDED, task.state, 1, true) then
+  elseif has_ended(task) then
     task.id = id
     text = with_outcome(task, 0)
     reply[#reply + 1] = text

@@ -11,12 +11,13 @@ ARGV[2...] positions  what readers know, at most 100 times:
          state     as it was last returned, or ""
          spawned   as it was last returned; -1 if children do not matter
 
-Returns  {page, ...}  for the first of them, up to about 256 KiB. A page is {} when nothing is new,
-                      and the mailbox
-         then gets the id after the next change. Otherwise it is {state, spawned, {item, ...}}:
-         state     s, f or c: it has ended, and these are its last items | r it has not, or has more
-                   items | missing | gap: the item after `position` was deleted, or the output is
-                   shorter than that
+Returns  {page, ...}  for the first positions, up to about 256 KiB
+         page      {state, spawned, {item, ...}}; or {} if nothing is new, and then the mailbox gets
+                   the id after the next change
+         state     one of STATES.ENDED: it has ended, and these are its last items
+                   STATE.RUNNING: it has not ended, or has more items
+                   "missing": there is no such task
+                   "gap": the item after `position` was deleted, or the output is shorter than that
          spawned   a number that changes when the task spawns a child
 
 The record of an unfinished task gets FLAG.HAS_OUTPUT, so that its end and its spawns wake the
@@ -28,7 +29,7 @@ local SLICES_MAX = 64
 local READERS_TTL_MS = 60000
 local bytes_left = LENGTH.PAGE
 local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS[1] .. 'lease')
--- A full Redis allows this write, and then all later ones. Output can be read when Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
 
 local function read_items(key, position, last)
@@ -54,7 +55,7 @@ local function read_new_items(task, position)
   local deleted = tonumber(range[1]) or 0
   local last = tonumber(range[2]) or 0
   if range.err or position < deleted or position > last then return 'gap', {} end
-  local is_over = string.find(STATES.ENDED, task.state, 1, true)
+  local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
     add_flag(task, FLAG.HAS_OUTPUT)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))

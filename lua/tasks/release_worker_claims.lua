@@ -35,7 +35,7 @@ for i = 1, #page[2], 2 do
   local held = task
     and task.state == STATE.RUNNING
     and task.fence == string.sub(member, LENGTH.ID + 2)
-  -- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
+  -- This must work on a full Redis, which allows this first write and then all later ones.
   if
     held
     and string.match(task.worker, '^[^/]+') == ARG.worker

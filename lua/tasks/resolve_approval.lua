@@ -63,7 +63,7 @@ local function key_if_not_meant(task, wait)
   return occurrence > 1 and numbered or wait.key
 end
 
--- A full Redis allows this write, and then all later ones. An approval frees memory.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(ARG.id)
 if not task then
@@ -77,7 +77,7 @@ local other_key = key_if_not_meant(task, wait)
 if other_key then return { 'other', other_key } end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
 log_decision(task)
-if wait.is_step then
+if wait.is_node then
   end_node(task)
 else
   waits.resume(

@@ -36,7 +36,7 @@ local function handle_failure(flow, id)
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
 end
 
--- A full Redis allows this write, and then all later ones. Running tasks must be able to finish.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local holder = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))

@@ -30,7 +30,7 @@ local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARG.name
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.nonce
 local is_kept = ARG.keep_ms ~= '0'
 
--- A full Redis allows this write, and then all later ones. A signal frees memory.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local sent_us = redis.call('GET', nonce_key)
 if not sent_us then
@@ -46,7 +46,7 @@ local function deliver(id)
   -- an older one comes first, if its pages have not reached this task yet
   local value = is_kept and waits.take_signal(task, wait) or ARG.value
   bytes_left = bytes_left - #value - #task.text
-  if wait.is_step then
+  if wait.is_node then
     waits.remove(task)
     end_task(task, STATE.SUCCEEDED, value, '')
   else

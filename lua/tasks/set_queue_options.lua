@@ -102,8 +102,7 @@ local function wake_all_workers()
 end
 
 local before = get_queue_settings(queue)
--- A full Redis allows this write, and then all later ones. An operator must be able to act when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', key)
 write_settings(before)
 local settings = get_queue_settings(queue, true)

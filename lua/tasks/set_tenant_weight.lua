@@ -28,8 +28,7 @@ local fairness = get_fairness()
 local general_key = KEYS[1] .. 'tenants'
 local state = read_cursor(ARG.cursor)
 local has_tasks = false
--- A full Redis allows this write, and then all later ones. An operator must be able to act when
--- Redis is full.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', general_key)
 local key = only_queue == '' and general_key or KEYS[1] .. 'weights:' .. only_queue
 local old_general = redis.call('HGET', general_key, tenant)
@@ -68,13 +67,17 @@ local function move_passes(queue, lists)
   end)
 end
 
-if is_first_page then store_weight() end
+local known = 0
+if is_first_page then
+  store_weight()
+  if old_weight then known = 1 end
+end
 local stopped
 if only_queue == '' then
   stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, move_passes)
 else
   stopped = move_passes(only_queue, state)
+  if weight ~= '' then redis.call('SADD', KEYS[1] .. 'queues', only_queue) end
 end
 if has_tasks or weight ~= '' then redis.call('HSETNX', general_key, tenant, '1') end
-if only_queue ~= '' and weight ~= '' then redis.call('SADD', KEYS[1] .. 'queues', only_queue) end
-return { stopped and cjson.encode(state) or '', is_first_page and old_weight and 1 or 0 }
+return { stopped and cjson.encode(state) or '', known }

@@ -12,7 +12,7 @@ Returns  1 noted, 0 the claim is no longer held: nothing was changed
 See tasks/lib/release_claim.
 ]]
 --- @include tasks/lib/record
--- A full Redis allows this write, and then all later ones. A full Redis must be able to shrink.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))

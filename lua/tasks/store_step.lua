@@ -22,8 +22,7 @@ if ARG.total ~= '' then
   book_spending(ARG.member, tonumber(ARG.total))
 end
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
--- A full Redis allows this write, and then all later ones. The work is paid for, and running tasks
--- must be able to finish.
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local id = string.sub(ARG.member, 1, LENGTH.ID)
 local key = KEYS[1] .. 'steps:' .. id

@@ -12,7 +12,6 @@ flows/lib/edge_rules explains these fields. A child with one plain edge has no p
 new parent has up to eight edges in its OPTION.EDGES, and an edge list if there are more.
 ]]
 --- @include lib/event
---- @include lib/sizes
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
 -- Returns a function that returns the next of `arguments` at each call, beginning at `first`.
@@ -51,7 +50,7 @@ local function write_nodes(nodes)
   local records, due, queues = {}, {}, {}
   for _, node in ipairs(nodes) do
     local body = node.args
-    if #body > INLINE_MAX then
+    if #body > LENGTH.INLINE_MAX then
       records[#records + 1] = KEYS[1] .. 'p:' .. node.id
       records[#records + 1] = body
       body = '@'

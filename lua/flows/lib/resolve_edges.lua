@@ -107,7 +107,7 @@ local function make_edge_resolver(count_for_flow)
     local delay_ms = tonumber(option(task, OPTION.DELAY_AFTER_PARENTS) or 0)
     if waits_for and waits_for ~= WAITS_FOR.TIME then
       if not get_waits().get(task) then return fail_unreadable(task) end
-      local outcome = get_waits().begin_step(task)
+      local outcome = get_waits().begin_node(task)
       if outcome then end_task(task, STATE.SUCCEEDED, outcome, '') end
       return
     end

@@ -4,11 +4,13 @@ limits/lib/book_spending: books what a run has spent against the limits of its t
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include limits/lib/limit_state
--- member: "id|fence". total: all that this run has spent so far.
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
+-- Books the `total` that the run of a claim ("id|fence") has spent so far.
 local function book_spending(member, total)
   local task = get_limits().any_set() and load_record(string.sub(member, 1, LENGTH.ID))
   if not task then return end
-  -- A full Redis allows this write, and then all later ones. The units are spent.
+  -- This must work on a full Redis, which allows this first write and then all later ones.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local flags = task.flags
   get_limits().book(task, string.sub(member, LENGTH.ID + 2), total)

@@ -11,6 +11,7 @@ HASH budget:<id>, which lives as long as the record, and exists while that has F
 
 Runs report their totals, so a report that is repeated or late books nothing.
 ]]
+--- @include tasks/lib/record
 local function budget_field(task, field)
   return tonumber(redis.pcall('HGET', KEYS[1] .. 'budget:' .. task.id, field) or '')
 end

@@ -9,6 +9,11 @@ running one is told to stop it, and its slot is free when it has. skip: the task
 now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
 ]]
 --- @include limits/lib/limit_state
+--- @include lib/clock
+--- @include shards/lib/outbox
+--- @include tasks/lib/cancel
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/record
 local admission_module = nil
 -- How many more checks of tenants and limits a claim may make, of about eight commands each. This
 -- is apart from lib/work, so that a call which has used up its work on due members still claims.
@@ -28,7 +33,7 @@ local function get_admission()
   local refused_until = {} -- slot -> when to ask again, if it refuses every task
   local held_back = {} -- slot -> the refused tasks, until they are written
   local admitted = {} -- id -> a task that this call starts, whose record is not written yet
-  local ended_ids = {} -- the tasks that a policy has cancelled in this call
+  local cancelled_ids = {} -- the tasks that a policy has cancelled in this call
   local charged = {} -- the slots that this call has charged
 
   local has_shared = false
@@ -120,7 +125,7 @@ local function get_admission()
   end
 
   local function cancel_waiting(task, slot, reason)
-    ended_ids[task.id], refused_until = true, {} -- what it held is free
+    cancelled_ids[task.id], refused_until = true, {} -- what it held is free
     spend_checks(2)
     remove_from_backlog(task)
     end_task(
@@ -288,7 +293,7 @@ local function get_admission()
   -- start and was charged, or will ask for a permit; "parked" when it waits for a limit, and false
   -- when it has ended.
   function admission.admit(task, entry)
-    if ended_ids[task.id] then return false end
+    if cancelled_ids[task.id] then return false end
     local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
     if has_shared and limits.is_shard_0 then
       limits.shared().end_invitations(task)

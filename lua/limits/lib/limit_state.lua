@@ -29,10 +29,17 @@ Nearly every script includes this and few calls need it, so its functions are ma
 ]]
 --- @include shards/lib/outbox
 --- @include lib/work
+--- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
 local limits_module = nil
 
 local function get_limits()
   if limits_module then return limits_module end
+  --- @include limits/lib/shared_limits
   local WAKE_MAX = 20
   local LATE_MS = 1000
   local STARTS_SHOWN = 1000
@@ -230,8 +237,8 @@ local function get_limits()
     return string.format('%.0f', score)
   end
 
-  -- entries: {task, entry, ...}. wake_ms: when the first may run; FOR_EVER when a task must end
-  -- first. again: they have waited here before, so there is no event.
+  -- Lets tasks wait for a slot until `wake_ms`, which is FOR_EVER if a task must end first.
+  -- `entries` is {task, entry, ...}. Those that wait here `again` get no event.
   function limits.add_waiting(slot, entries, wake_ms, again)
     local scored = {}
     for i = 1, #entries, 2 do
@@ -408,7 +415,6 @@ local function get_limits()
 
   function limits.shared()
     if limits.shared_module then return limits.shared_module end
-    --- @include limits/lib/shared_limits
     limits.shared_module = make_shared_limits(limits, {
       key = key,
       read_or_nil = read_or_nil,
@@ -464,8 +470,8 @@ local function get_limits()
     limits.wake(slot)
   end
 
-  -- extra: units to book. Negative ones give back what was charged at started_ms, but only within
-  -- the same period.
+  -- Books `extra` units against a quota. Negative ones give back what was charged at `started_ms`,
+  -- but only within the same period.
   function limits.correct_spent(slot, extra, started_ms)
     local limit = limits.get(slot)
     if not limit or limit.quota == 0 then return end
@@ -518,8 +524,7 @@ local function get_limits()
     if not budget_field(task, 'paid') then set_budget_field(task, 'paid', tonumber(task.since)) end
   end
 
-  -- Releases the slots of a claim that has ended. keep_paid: the task will run again at no further
-  -- cost.
+  -- Releases the slots of a claim that has ended. With `keep_paid`, the next run pays nothing.
   function limits.release(task, keep_paid)
     local held = has_flag(task, FLAG.HOLDS_SLOTS)
     if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then

@@ -26,6 +26,11 @@ on each permit that holds slots (DUE.PERMIT_CHECK).
 
 limits/lib/limit_state includes this, and makes it on first use.
 ]]
+--- @include lib/clock
+--- @include shards/lib/outbox
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
 -- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
 local function make_shared_limits(limits, internals)
   local key = internals.key
@@ -190,7 +195,7 @@ local function make_shared_limits(limits, internals)
     if (load_record(id) or {}).state == STATE.READY then handlers.invite(id, slot) end
   end
 
-  -- before: only a permit with a lower ticket is meant, not that of the task's next run.
+  -- Releases a permit whose ticket is lower than `before`, and so not that of the task's next run.
   function handlers.release(id, before)
     local permit = shared.load_permit(id)
     if not permit or tonumber(permit.ticket) >= tonumber(before) then return end

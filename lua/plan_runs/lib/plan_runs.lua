@@ -42,8 +42,8 @@ local function removed_key(item, entry)
   return KEYS[1] .. 'plan-item-removed:' .. string.match(entry, '%S*$') .. ':' .. item
 end
 
--- Returns the reply to a start that must not make a run, else nil. replaces: "" or the id of a run
--- that has ended.
+-- Returns the reply to a start that must not make a run, or nil. An item that has a run only gets
+-- another if that has ended, and `replaces` is its id.
 local function refuse_start(plan, item, replaces, entry)
   if redis.call('EXISTS', KEYS[1] .. 'plan:' .. plan) == 0 then return { 'no-plan' } end
   if redis.call('EXISTS', removed_key(item, entry)) == 1 then return { 'no-item' } end

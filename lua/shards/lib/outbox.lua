@@ -15,13 +15,15 @@ dies.
 A number is max(last + 1, now in microseconds), so it grows even when a failover lost the last one.
 One that is decades ahead is damaged, and is ignored.
 ]]
--- to: the number of a shard, or the id of one of its tasks.
+--- @include lib/clock
+-- Adds an entry for a shard. `to` is its number, or an id, whose characters 10 and 11 name it.
 local function send_to_shard(to, ...)
   local shard = type(to) == 'number' and to or tonumber(string.sub(to, 10, 11), 32)
   if not shard then return end -- not an id: somebody else's data
   shard = string.format('%d', shard)
   local last = tonumber(redis.call('HGET', KEYS[1] .. 'outbox-numbers', 'sent') or 0) or 0
-  local number = string.format('%.0f', last >= now_us and last < 2 * now_us and last + 1 or now_us)
+  local is_ahead_but_valid = last >= now_us and last < 2 * now_us
+  local number = string.format('%.0f', is_ahead_but_valid and last + 1 or now_us)
   redis.call('HSET', KEYS[1] .. 'outbox-numbers', 'sent', number)
   redis.call('ZADD', KEYS[1] .. 'outbox:' .. shard, number, cjson.encode({ number, ... }))
   if redis.call('SADD', KEYS[1] .. 'outboxes', shard) == 1 then

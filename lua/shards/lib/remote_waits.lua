@@ -13,6 +13,7 @@ tasks/lib/suspend includes this, and makes it on first use. shards/apply_outbox 
 ]]
 --- @include flows/lib/cycle
 --- @include shards/lib/outbox
+--- @include lib/clock
 -- Asks the parent's shard to report the parent's end. `again` is "1" if it was asked before.
 local function watch(child, parent, edge, again)
   local policy = string.sub(edge, LENGTH.ID + 2, LENGTH.ID + 2)
@@ -48,7 +49,7 @@ local function take_remote(parent, child)
   return edge
 end
 
--- DUE.REMOTE_WAIT was reached. task: its record, if there is one.
+-- Asks again for a few of the parents of a child, whose record is `task` if it still has one.
 local function check_remote(child, task)
   local PAGE = 5
   local key = KEYS[1] .. 'remote-waits:' .. child
@@ -62,8 +63,8 @@ local function check_remote(child, task)
   if #parents > 0 then ask_again_later(child) end
 end
 
--- Returns an `on_remote` for find_path that goes on with a search. behind: the ids that it has
--- passed, each after a space; the last is where it began.
+-- Returns an `on_remote` for find_path that goes on with a search. `behind` has the ids that the
+-- search has passed, each after a space. The last is where it began.
 local function probe_sender(behind, search)
   return function(child, path)
     search = search or string.format('%.0f', now_us)

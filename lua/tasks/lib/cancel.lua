@@ -4,6 +4,10 @@ tasks/lib/cancel: cancels a task at once, or asks its worker to stop it.
 tasks/lib/retention cancels what the task has spawned. This is a part of tasks/lib/finalize_task,
 which defines end_task and remove_from_backlog.
 ]]
+--- @include lib/event
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/record
+--- @include tasks/lib/retention
 -- Tells the worker of a running task through its inbox. Heartbeats also read SET cancels.
 local function request_cancel(task, reason)
   local member = task.id .. '|' .. task.fence

@@ -19,6 +19,7 @@ HASH checkpoint:<id>, which exists while the record has FLAG.HAS_CHECKPOINT:
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is
             repeated
 ]]
+--- @include tasks/lib/record
 local function has_checkpoint(task)
   return has_flag(task, FLAG.HAS_CHECKPOINT)
 end

@@ -6,6 +6,7 @@ lease. An entry is only a hint, and the record decides. A task may have several 
 and counts once.
 ]]
 --- @include tasks/lib/make_ready
+--- @include tasks/lib/record
 -- Returns a text that changes with every transition of one of the queue's tasks. No combination of
 -- these counters comes back: a task that leaves `ready` and returns to it has been started.
 local function queue_token(queue)

@@ -14,6 +14,9 @@ reject-now or shed-now.
 --- @include lib/event
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
+--- @include tasks/lib/given_id
+--- @include lib/clock
+--- @include tasks/lib/queue
 -- The parameters of create_tasks.
 local on_full, has_asked_other_shards, make_room
 -- What collect_all has gathered.
@@ -239,7 +242,6 @@ local function status_if_known(group, id, args, existing)
     return differs and ENQUEUED.ID_CONFLICT or ENQUEUED.CREATED
   end
   if group.digest then
-    --- @include tasks/lib/given_id
     local is_same = is_same_request(id, group.digest, group.spec, args)
     if is_same ~= nil then return is_same and ENQUEUED.CREATED or ENQUEUED.ID_CONFLICT end
   end

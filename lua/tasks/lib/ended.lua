@@ -5,8 +5,8 @@ LIST ended has the 10,000 latest that did not fail.
 ]]
 local MAILBOX_TTL_MS = '60000'
 
--- mailboxes: their names, separated by commas. A message is an id, "\n", and a task's record or
--- JSON about a flow.
+-- Sends messages to mailboxes, whose names are separated by commas. A message is an id, a newline,
+-- and a task's record or JSON about a flow.
 local function notify_mailboxes(mailboxes, messages)
   for mailbox in string.gmatch(mailboxes, '[^,]+') do
     local key = KEYS[1] .. 'mailbox:' .. mailbox

@@ -17,6 +17,9 @@ them, see tasks/lib/retention.
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/put_backs
 --- @include tasks/lib/retention
+--- @include lib/clock
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
 local ended_ids = {} -- for LIST ended, see tasks/lib/ended
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
@@ -66,8 +69,7 @@ local function update_schedule_run(task, name, state)
 end
 
 -- Keeps "<state> <worker>" for the plan that started a task or flow, since records expire; see
--- plan_runs/lib/plan_runs. task: one that is just ending. The time of a successful run is history
--- for forecasts.
+-- plan_runs/lib/plan_runs. If a running `task` succeeds, its duration is stored for forecasts.
 local function store_plan_outcome(plan, id, state, task)
   local key = plan and KEYS[1] .. 'plan-runs:' .. plan
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
@@ -114,8 +116,8 @@ local function add_dead_letter(task, text)
   end
 end
 
--- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. queue,
--- name: known only for a ready task; for the others the audit corrects the queue's counters.
+-- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. Queue
+-- and name are known only for a ready task. For others, the audit corrects the counters.
 local function add_unreadable_dead_letter(id, queue, name)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then return end
   if redis.call('ZADD', KEYS[1] .. 'dead', 'NX', now, id) == 0 then return end
@@ -218,8 +220,8 @@ local function reason_json(reason, message)
   return cjson.encode({ type = reason, message = message, reason = reason })
 end
 
--- Returns true when a task that would run again has ended instead, because it was cancelled or its
--- total timeout passed while it ran. message: for the record of a cancelled task.
+-- Ends a task that would run again, if it was cancelled or its total timeout passed while it ran.
+-- Returns whether it has ended. `message` goes into the record of a cancelled task.
 local function end_if_cancelled(task, message)
   if has_flag(task, FLAG.CANCEL_REQUESTED) then
     end_task(task, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')

@@ -7,15 +7,15 @@ record goes, tasks/lib/retention keeps the digest for another day in STRING know
 -- Returns nil for an id that is new, else whether it was enqueued with this name and these
 -- arguments.
 local function is_same_request(id, digest, spec, args)
-  local record, known =
+  local record, known_digest =
     unpack(redis.call('MGET', KEYS[1] .. 't:' .. id, KEYS[1] .. 'known-id:' .. id))
   if not record then
-    if known then return known == digest end
+    if known_digest then return known_digest == digest end
     return nil
   end
   local first_spec, first_args = string.match(record, '^[^\n]*\n([^\n]*)\n([^\n]*)')
-  known = string.match(first_spec or '', ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
-  if known then return known == digest end
+  known_digest = string.match(first_spec or '', ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
+  if known_digest then return known_digest == digest end
   -- coordq has chosen this id, so there is no digest
   if first_args == '@' then first_args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] end
   return first_args == args and string.match(first_spec, ' [^ ]+') == string.match(spec, ' [^ ]+')

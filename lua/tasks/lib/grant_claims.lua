@@ -11,6 +11,15 @@ or 16 with both and a key each.
 --- @include tasks/lib/cancel
 --- @include tasks/lib/lease
 --- @include limits/lib/limit_admission
+--- @include lib/clock
+--- @include lib/event
+--- @include limits/lib/limit_state
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
+--- @include tasks/lib/tenant_fairness
 local SUSPECT_CRASHES = 2
 
 -- Returns the text of a record with its arguments in place, if they are stored in p:<id>.
@@ -120,7 +129,7 @@ end
 local function pop_entries(queue, list, amount)
   if string.sub(list, -1) == '~' then return get_fairness().take_turns(queue, list, amount) end
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  local entries = redis.call('LPOP', key, string.format('%d', amount)) or {}
+  local entries = redis.call('LPOP', key, amount) or {}
   rank_list(queue, list, #entries == amount and redis.call('LINDEX', key, '0'))
   return entries
 end

@@ -5,6 +5,7 @@ A fence is max(last + 1, now in microseconds), so it grows even when a failover 
 STRING claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply
 was lost asks again and gets the same tasks.
 ]]
+--- @include lib/clock
 local function next_fence()
   -- must not fail, whatever the key holds: the tasks may have left their ready lists already
   local last = redis.pcall('GET', KEYS[1] .. 'fence')
@@ -12,7 +13,7 @@ local function next_fence()
   return math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
 end
 
--- members: "id|fence", with fences that count up from `first`.
+-- Stores the leases of `members` ("id|fence"), whose fences count up from `first`.
 local function write_leases(members, first, claimant, nonce, lease_ms)
   local key = KEYS[1] .. 'lease'
   local expiry = string.format('%d', now + lease_ms)

@@ -6,6 +6,10 @@ of its list it keeps its age instead, because it was there before.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/ready_lists
+--- @include lib/clock
+--- @include tasks/lib/queue
+--- @include tasks/lib/tenant_fairness
+-- Returns a time in base32hex, as ids and the entries of ready lists have it.
 local function encode_ms(ms)
   local DIGITS = '0123456789abcdefghijklmnopqrstuv'
   local text = ''
@@ -38,7 +42,7 @@ local function task_bytes(task)
   return size
 end
 
--- at_head: its claim ended without an outcome.
+-- Adds a task to its ready list and to the counters. One that continues a run goes `at_head`.
 local function make_ready(task, at_head)
   local list = ready_list_of(task)
   push_ready(task.queue, list, { at_head and task.id or task.id .. encode_ms(now) }, at_head)

@@ -7,6 +7,7 @@ so that scripts that read many records do not copy it. The last line of the reco
 only that. An error without a traceback stays in the record, so clients must limit its message. See
 store_outcome of tasks/lib/finalize_task.
 ]]
+--- @include tasks/lib/record
 -- Returns the whole outcome, JSON; nil if there is none, or its key is gone.
 local function load_outcome(task)
   local line = outcome_of(task)

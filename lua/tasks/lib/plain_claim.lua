@@ -8,6 +8,8 @@ This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/lease
 --- @include tasks/lib/plain_spec
+--- @include lib/clock
+--- @include tasks/lib/queue
 -- Returns the only list that the claimant may take from, and its queue; false if there is none, nil
 -- if there may be more.
 local function find_only_list(queues, served)

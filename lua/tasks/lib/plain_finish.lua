@@ -9,6 +9,9 @@ mostly have the same head. Neighbours with the same head form a group, which is 
 ]]
 --- @include tasks/lib/plain_spec
 --- @include tasks/lib/ended
+--- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/queue
 -- Returns the claims ("id|fence"), ids, record keys and results of the outcomes; or nil unless all
 -- are successes of different tasks, with results that fit into their records.
 local function read_plain_outcomes(values, first)

@@ -9,6 +9,17 @@ Every claim handles as many members as lib/work allows. The supervisor does so w
 ]]
 --- @include tasks/lib/suspend
 --- @include tasks/lib/cancel
+--- @include flows/lib/propagate_completion
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/work
+--- @include limits/lib/limit_state
+--- @include shards/lib/outbox
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
+--- @include tasks/lib/retention
 -- Handles due members, and returns how many. Its parts are inside it, as few calls need them.
 local function run_due()
   local WORK_MIN = 10 * WORK.PER_TRANSITION -- also after outcomes that have left no work
@@ -80,7 +91,7 @@ local function run_due()
     for at = first, last - 1 do
       local task = load_record(string.sub(unneeded, LENGTH.ID * at + 1, LENGTH.ID * at + LENGTH.ID))
       spend_work(WORK.PER_TRANSITION)
-      if task and not string.find(STATES.ENDED, task.state, 1, true) then
+      if task and not has_ended(task) then
         cancel_task(task, 'task ' .. id .. ' did not wait for it')
       end
     end

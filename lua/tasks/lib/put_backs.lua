@@ -6,7 +6,8 @@ blob store. But `coordq why` has to show it. HASH put-backs:<id> has the fields 
 and exists while the task has FLAG.WAS_PUT_BACK. The count is reset when a run uses an attempt or is
 suspended, and when the task ends.
 ]]
--- Call it before the record is written. reason: completes "It was put back, because ...".
+--- @include tasks/lib/record
+-- Counts a put-back. `reason` completes "It was put back, because". The caller writes the record.
 local function count_put_back(task, reason)
   local key = KEYS[1] .. 'put-backs:' .. task.id
   -- pcall, because a damaged key must not stop the script half-way

@@ -1,6 +1,8 @@
 --[[
 tasks/lib/ready_index: updates the index of ready lists after anything but a claim.
 ]]
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/tenant_fairness
 -- Ranks a list by its first entry. Returns whether it holds tasks.
 local function update_ready_index(queue, list)
   if string.sub(list, -1) == '~' then

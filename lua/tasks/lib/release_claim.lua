@@ -10,6 +10,15 @@ has come, and a crash in that time is not counted. After a crash or an expired l
 limit slots for a minute, and what it paid, so that no limit delays its recovery. The record's fence
 becomes 0, so a finish with the old fence is stale and not a duplicate.
 ]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/work
+--- @include limits/lib/limit_state
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/put_backs
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
 local CRASHES_MAX = 3
 local REASON_BY_EVENT = {
   released = 'its worker process has ended',
@@ -17,7 +26,7 @@ local REASON_BY_EVENT = {
   ['lease-expired'] = 'its lease has expired',
 }
 
--- task: read from its record, in STATE.RUNNING, already removed from lease. what: the event's name.
+-- Releases a running task whose lease the caller has removed. `what` is the name of the event.
 local function release_claim(task, what, crashed)
   local transitions = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))

@@ -94,9 +94,9 @@ local function repair_suspended(task)
       redis.call('ZADD', KEYS[1] .. 'waiting', task.since, task.id)
     end)
   end
-  local limit_ms = wait.is_step and option(task, OPTION.RUN_TIMEOUT)
+  local limit_ms = wait.is_node and option(task, OPTION.RUN_TIMEOUT)
   local ends_at = limit_ms and string.format('%.0f', task.since + limit_ms)
-    or not wait.is_step and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'until')
+    or not wait.is_node and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'until')
   if ends_at and not zset_has('due', DUE.WAIT_TIMEOUT .. task.id) then
     report_problem(task.id, task, 'the end of its wait was not set', 'set', function()
       redis.call('ZADD', KEYS[1] .. 'due', ends_at, DUE.WAIT_TIMEOUT .. task.id)

@@ -6,9 +6,15 @@ ZSET due. Claimants of that version take it from there at once. If none does, it
 all when it is due. So the ZSET is only a hint: a member whose scores differ is out of date, and the
 key expires.
 ]]
+--- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
 local reroute = {}
 
--- task: just scheduled, for delay_ms. body: its error, which names the version.
+-- Offers a task that was just scheduled to the version of the code that its error `body` names.
 function reroute.offer(task, delay_ms, body)
   local KEPT_MS = 60000
   local MARKERS_MAX = 8
@@ -27,17 +33,17 @@ end
 
 -- Makes up to `amount` tasks ready, without a list. Returns them, whether the key may hold more,
 -- and the bytes left.
-function reroute.take(key, amount, bytes_left)
+function reroute.take(key, amount, room_bytes)
   local offers = redis.pcall('ZRANGE', key, 0, amount - 1, 'WITHSCORES')
   local tasks = {}
   for i = 1, #offers, 2 do
-    if bytes_left <= 0 then break end
+    if room_bytes <= 0 then break end
     local id = offers[i]
     redis.call('ZREM', key, id)
     local task = tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', id)) == tonumber(offers[i + 1])
       and load_record(id)
     if task and task.state == STATE.SCHEDULED and not get_queue_settings(task.queue).paused then
-      bytes_left = bytes_left - task_bytes(task)
+      room_bytes = room_bytes - task_bytes(task)
       task.state = STATE.READY
       task.version = task.version + 1
       task.since = now
@@ -49,5 +55,5 @@ function reroute.take(key, amount, bytes_left)
       tasks[#tasks + 1] = task
     end
   end
-  return tasks, #offers == 2 * amount or bytes_left <= 0, bytes_left
+  return tasks, #offers == 2 * amount or room_bytes <= 0, room_bytes
 end

@@ -21,6 +21,10 @@ keep them in step.
 ]]
 --- @include shards/lib/outbox
 --- @include lib/work
+--- @include lib/clock
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
 local retention_module = nil
 
 -- Returns how long the record of an ended task is kept. `text` is that record.
@@ -86,9 +90,7 @@ local function get_retention()
   local function key(kind, id)
     return KEYS[1] .. kind .. id
   end
-  local function has_ended(task)
-    return string.find(STATES.ENDED, task.state, 1, true) ~= nil
-  end
+
   local function expires_at(task)
     return tonumber(task.since) + result_ttl_ms(task, task.text)
   end
@@ -162,8 +164,8 @@ local function get_retention()
     retention.pending = true
   end
 
-  -- task: its record, if that can be read. Only the tasks of a flow that never started are deleted
-  -- while they wait.
+  -- Deletes all keys of a task. `task` is nil if its record cannot be read. Only the tasks of a
+  -- flow that never started are deleted while they wait.
   local function delete_record(id, task)
     if task and task.state == STATE.WAITING then change_counter(task.queue, 'waiting', -1) end
     redis.call('ZREM', KEYS[1] .. 'dead', id)
@@ -188,10 +190,9 @@ local function get_retention()
     if task then remember_given_id(task, 0) end
   end
 
-  -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a
-  -- dead letter. how.keep_listed: unless something unfinished needs it; then that is returned.
-  -- how.left_flow: the flow that its spec names does not count, as for a task that was staged and
-  -- never added.
+  -- Deletes a task now, or as soon as it is not needed, and takes it off the list of dead letters.
+  -- With `how.keep_listed`, it stays listed if something unfinished needs it, and that is returned.
+  -- With `how.left_flow`, its flow does not need it, as for a task that was staged but never added.
   function retention.delete(id, how)
     local task = load_record(id)
     local holder
@@ -207,8 +208,8 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
   end
 
-  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is
-  -- cancelled with it. for_budget: the holder only counts against its budget.
+  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. The last two
+  -- parameters choose the NEEDED_AS. Without an id, the holder only gets its flag.
   function retention.need(holder, id, is_child, for_budget)
     local score = NEEDED_AS.OTHER
     if is_child then
@@ -373,7 +374,7 @@ local function get_retention()
     if task then add_markers(task.queue, '*', 1) end
   end
 
-  -- Reviews the tasks that were noted. cancel: cancel_task of tasks/lib/cancel.
+  -- Reviews the tasks that were noted. `cancel` is cancel_task of tasks/lib/cancel.
   function retention.run(cancel)
     local ids = to_review
     local wake = true

@@ -1,6 +1,8 @@
 --[[
 tasks/lib/routes: lists the routes with requirements, "<name>@<requirement>", in SET routes.
 ]]
+--- @include lib/clock
+--- @include tasks/lib/ready_lists
 -- A new requirement: all workers of the queue check whether they can serve it.
 local function register_route(queue, route)
   if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end

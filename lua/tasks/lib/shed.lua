@@ -3,6 +3,10 @@ tasks/lib/shed: sheds less urgent tasks from a full queue, see tasks/enqueue_she
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/ready_index
+--- @include limits/lib/limit_state
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
 -- How many more tasks this call may shed. Searching for them counts as a fraction of one.
 local sheds_left = 20
 local shed_samples = {} -- by queue

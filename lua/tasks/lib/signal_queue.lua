@@ -9,6 +9,9 @@ handler's position is in its checkpoint. Nodes of a flow that wait for one signa
 have theirs in flow:<id>, field "signal <name> <occurrence>"; the occurrence is
 OPTION.SIGNAL_OCCURRENCE of the node.
 ]]
+--- @include lib/clock
+--- @include tasks/lib/checkpoints
+--- @include tasks/lib/record
 local function signal_value_key(name, number)
   return KEYS[1] .. 'signal-value:' .. name .. ':' .. number
 end
@@ -65,7 +68,7 @@ end
 -- Returns the value of the next kept signal for a wait, as JSON, or nil. The caller writes the
 -- record.
 local function take_signal(task, wait)
-  if wait.is_step then return take_signal_for_node(task, wait.name) end
+  if wait.is_node then return take_signal_for_node(task, wait.name) end
   local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
   local success, positions = pcall(cjson.decode, stored or '{}')
   if not success or type(positions) ~= 'table' then positions = {} end

@@ -16,6 +16,12 @@ it checks the claim, notes the child, sends the entry `spawning` and returns {"e
 child's shard it makes the child. There the field parent of spawned:<parent> stands for the parent:
 "running", or "cancelled" once that entry has come.
 ]]
+--- @include lib/clock
+--- @include shards/lib/outbox
+--- @include tasks/lib/output_readers
+--- @include tasks/lib/record
+--- @include tasks/lib/retention
+--- @include tasks/lib/suspend
 -- Returns the parent of a claim that is held.
 local function find_parent(member)
   local id = string.sub(member, 1, LENGTH.ID)

@@ -25,6 +25,12 @@ Nearly every script includes this and few calls need it, so it is made on first 
 --- @include tasks/lib/checkpoints
 --- @include lib/work
 --- @include shards/lib/outbox
+--- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
 
 local function make_waits()
   --- @include flows/lib/cycle
@@ -73,18 +79,18 @@ local function make_waits()
     return wait
   end
 
-  -- Returns what a suspended task waits for, with `is_step` for a node without a handler; nil when
+  -- Returns what a suspended task waits for, with `is_node` for a node without a handler; nil when
   -- unknown.
   function waits.get(task)
     local condition = option(task, OPTION.WAITS_FOR)
     if condition == WAITS_FOR.APPROVAL then
-      return { kind = 'approval', key = '', is_step = true }
+      return { kind = 'approval', key = '', is_node = true }
     end
     if condition and string.sub(condition, 1, 2) == WAITS_FOR.SIGNAL .. ':' then
       local name = string.gsub(string.sub(condition, 3), '%%(%x%x)', function(code)
         return string.char(tonumber(code, 16))
       end)
-      return { kind = 'signal', key = '', name = name, is_step = true }
+      return { kind = 'signal', key = '', name = name, is_node = true }
     end
     return read_wait(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') or '')
   end
@@ -165,7 +171,7 @@ local function make_waits()
     end
   end
 
-  -- Makes the task ready at the head of its list. outcome: the result of its wait.
+  -- Stores `outcome` as the result of a wait, and makes the task ready at the head of its list.
   function waits.resume(task, wait, outcome)
     waits.remove(task, true)
     if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
@@ -208,7 +214,7 @@ local function make_waits()
         task = { state = '?', is_remote = true }
       end
       seen[ids[at]] = true
-      if task and not string.find(STATES.ENDED, task.state, 1, true) then
+      if task and not has_ended(task) then
         task.id = ids[at]
         tasks[#tasks + 1] = task
       end
@@ -299,8 +305,8 @@ local function make_waits()
     )
   end
 
-  -- Suspends a task whose claim has ended. timeout_ms: 0 for none; for kind time how long to wait.
-  -- Returns "ok", or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
+  -- Suspends a task whose claim has ended, for at most `timeout_ms` unless that is 0. Returns "ok",
+  -- or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
   function waits.suspend(task, timeout_ms, body)
     local wait = read_wait(body)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
@@ -333,7 +339,7 @@ local function make_waits()
   end
 
   -- Starts a node that only waits. Returns the result, as JSON, if that has come already.
-  function waits.begin_step(task)
+  function waits.begin_node(task)
     local wait = waits.get(task)
     local value = wait.kind == 'signal' and find_or_await_signal(task, wait)
     if value then return value end

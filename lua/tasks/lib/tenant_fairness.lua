@@ -18,13 +18,15 @@ changes.
 
 Nearly every script includes this and few calls have a tenant, so it is made on first use.
 ]]
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
 local function make_fairness()
   local WEIGHT_MIN = 0.001
   local WEIGHT_MAX = 1000
   local OWED_MAX = 16
   local fairness, strides, has_weights, unused = {}, {}, {}, {}
 
-  -- Returns what a turn costs. weight: as stored, which may be missing or invalid.
+  -- Returns what a turn costs. A stored weight that is missing or invalid counts as 1.
   function fairness.stride_for(weight)
     local number = tonumber(weight or 1)
     if not number or not (number >= WEIGHT_MIN and number <= WEIGHT_MAX) then return 1 end
@@ -98,7 +100,7 @@ local function make_fairness()
     return redis.call('ZADD', KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, 'XX', 0, tenant)
   end
 
-  -- turn_back: its last turn brought nothing, so it is next.
+  -- Lets a tenant take turns, a stride behind the first. With `turn_back`, it is level with it.
   function fairness.add_tenant(queue, fair_list, tenant, turn_back)
     if get_queue_settings(queue).unfair then
       return fairness.update_tenant(queue, fair_list, tenant)
