@@ -27,14 +27,12 @@ HASH output:<id> lives as long as the record, which gets FLAG.HAS_OUTPUT:
                   as different
 The field o:<step> of checkpoint:<id> tells later runs that the step has emitted.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/checkpoints
 --- @include tasks/lib/output_readers
 local ITEM_BYTES = 64
 local COMPARED_MAX = 20000
-local id = string.sub(ARG.member, 1, LENGTH.ID)
-local fence = string.sub(ARG.member, LENGTH.ID + 2)
-local key = KEYS[1] .. 'output:' .. id
+local task_id = string.sub(ARG.member, 1, LENGTH.ID)
+local own_fence = string.sub(ARG.member, LENGTH.ID + 2)
+local key = KEYS[1] .. 'output:' .. task_id
 local index = tonumber(ARG.index)
 local has_chunk = ARG.chunk ~= ''
 local is_outside_steps = ARG.step == '""'
@@ -56,7 +54,7 @@ local function read_output()
   )
   local last_fence, last_serial = string.match(call or '', '^(%d+) (%d+)$')
   return {
-    has_this_call = last_fence == fence and tonumber(last_serial) >= tonumber(ARG.serial),
+    has_this_call = last_fence == own_fence and tonumber(last_serial) >= tonumber(ARG.serial),
     last = tonumber(last) or 0,
     deleted = tonumber(deleted) or 0,
     bytes = tonumber(bytes) or 0,
@@ -65,13 +63,20 @@ local function read_output()
   }
 end
 
--- Tells later runs that this step has emitted.
-local function note_emitter(task)
+-- Tells later runs that this step has emitted. Returns false if the record cannot be read.
+local function note_emitter()
+  --- @include tasks/lib/record
+  --- @include tasks/lib/checkpoints
+  local task = load_record(task_id)
+  if not task then return false end
   local old_flags = task.flags
   local is_new = save_checkpoint(task, 'o:' .. ARG.step, 1)
-  if is_new then redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1) end
+  if is_new then redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. task_id, 'emitters', 1) end
   add_flag(task, FLAG.HAS_OUTPUT)
-  if task.flags ~= old_flags then redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task)) end
+  if task.flags ~= old_flags then
+    redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task))
+  end
+  return true
 end
 
 -- Deletes the oldest items while the output is too large. The last two may be of this call, and
@@ -92,7 +97,7 @@ end
 -- Stores the chunk. If it `replaces` earlier ones, an item that drops them comes first.
 local function write_output(output, replaces)
   local chunks_of_step = has_chunk and index + 1 or index
-  local fields = { 'call', fence .. ' ' .. ARG.serial, 'n:' .. ARG.step, chunks_of_step }
+  local fields = { 'call', own_fence .. ' ' .. ARG.serial, 'n:' .. ARG.step, chunks_of_step }
   local function append(item)
     output.last = output.last + 1
     output.bytes = output.bytes + #item + ITEM_BYTES
@@ -122,15 +127,12 @@ end
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 local output = read_output()
 if output.has_this_call then return 1 end
-if index == 0 and has_chunk then
-  local task = load_record(id)
-  if not task then return 0 end
-  note_emitter(task)
-end
+local is_first_chunk = index == 0 and has_chunk
+if is_first_chunk and not note_emitter() then return 0 end
 local replaces = index < output.chunks_of_step
 local is_replay = replaces and is_compared and ARG.digest == output.digest
 local has_nothing_to_drop = not replaces and not has_chunk
 if is_replay or has_nothing_to_drop then return 1 end
 write_output(output, replaces)
-wake_readers(id)
+wake_readers(task_id)
 return 1

@@ -15,15 +15,17 @@ Returns  what these two return, or, with nothing changed:
            see tasks/lib/spawn
 ]]
 --- @include tasks/lib/finalize_task
---- @include tasks/lib/ready_index
 --- @include lib/read_only
---- @include tasks/lib/shed
 --- @include tasks/lib/spawn
 --- @include tasks/lib/create_tasks
+local shedder
+if string.find(ARG.on_full, '^shed') then
+  --- @include tasks/lib/shed
+  shedder = shed_for_room
+end
 local answer = spawn_child(ARG.request, function()
-  local room_maker = string.find(ARG.on_full, '^shed') and shed_for_room
   return read_only_error(ARG.on_full)
-    or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), room_maker)
+    or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shedder)
 end)
 flush_changes()
 return answer
