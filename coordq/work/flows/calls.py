@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.ids import shard_of
-from coordq.engine.call import SMALL_PAGE, Call
+from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
 from coordq.work.flows.encoding import PAGE_BYTES_MAX, FlowEncoder, StagedAddition, encode_addition
 from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
@@ -25,9 +25,18 @@ def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[Non
 
     Each call may be repeated. The replies raise FlowNotFound, DuplicateTask.
     """
-    for number, page in enumerate(FlowEncoder(flow)):
-        args = (flow.id, number, "!" if force else "", "", *page)
-        yield Call("flows/stage_page", flow.shard, args, lambda reply: _check_reply(reply, flow))
+    for number, (graph, *lists) in enumerate(FlowEncoder(flow)):
+        args: NamedArguments = {
+            "flow": flow.id,
+            "passed": number,
+            "force": "!" if force else "",
+            "into": "",
+            "graph": graph,
+            "lists": lists,
+        }
+        yield named_call(
+            "flows/stage_page", flow.shard, args, lambda reply: _check_reply(reply, flow)
+        )
 
 
 def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call[None]:
@@ -36,16 +45,16 @@ def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call
     mailbox: where to announce the end of the flow.
     """
     about = json.dumps(flow.about, separators=(",", ":"), ensure_ascii=False)
-    args = (
-        flow.id,
-        flow.name,
-        len(flow.nodes),
-        flow.ttl_s,
-        mailbox,
-        about,
-        "!" if force else "",
-    )
-    return Call("flows/start", flow.shard, args, lambda reply: _check_reply(reply, flow))
+    args: NamedArguments = {
+        "flow": flow.id,
+        "name": flow.name,
+        "total": len(flow.nodes),
+        "ttl_s": flow.ttl_s,
+        "mailbox": mailbox,
+        "about": about,
+        "force": "!" if force else "",
+    }
+    return named_call("flows/start", flow.shard, args, lambda reply: _check_reply(reply, flow))
 
 
 def _check_reply(reply: Any, flow: CompiledFlow) -> None:
@@ -88,19 +97,34 @@ def add_tasks(
         staging = StagedAddition(flow_id, nodes, edges)
         yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
         staging_id = staging.id
-        page = staging.arguments()
+        graph, *lists = staging.arguments()
     else:
-        page = encode_addition(flow_id, nodes, edges)
-    args = (flow_id, added_by, "!" if force else "", "", staging_id, *page)
-    yield Call(
+        graph, *lists = encode_addition(flow_id, nodes, edges)
+    args: NamedArguments = {
+        "flow": flow_id,
+        "member": added_by,
+        "force": "!" if force else "",
+        "mailbox": "",
+        "staged": staging_id,
+        "graph": graph,
+        "lists": lists,
+    }
+    yield named_call(
         "flows/add_tasks", shard_of(flow_id), args, lambda reply: _check_addition(reply, flow_id)
     )
 
 
 def _stage_pages(staging: StagedAddition, flow_id: str, force: str) -> Iterator[Call[None]]:
-    for number, page in enumerate(staging.pages):
-        args = (staging.id, number, force, flow_id, *page)
-        yield Call(
+    for number, (graph, *lists) in enumerate(staging.pages):
+        args: NamedArguments = {
+            "flow": staging.id,
+            "passed": number,
+            "force": force,
+            "into": flow_id,
+            "graph": graph,
+            "lists": lists,
+        }
+        yield named_call(
             "flows/stage_page", shard_of(flow_id), args, lambda reply: _check_staged(reply, flow_id)
         )
 
@@ -139,9 +163,17 @@ def add_dependent_task(
         delay_ms=delay_ms,
         parents=tuple(parents),
     )
-    page = encode_addition("", [node], ())
-    args = ("", "", "!" if force else "", task.mailbox, "", *page)
-    return Call(
+    graph, *lists = encode_addition("", [node], ())
+    args: NamedArguments = {
+        "flow": "",
+        "member": "",
+        "force": "!" if force else "",
+        "mailbox": task.mailbox,
+        "staged": "",
+        "graph": graph,
+        "lists": lists,
+    }
+    return named_call(
         "flows/add_tasks", shard_of(task.id), args, lambda reply: _check_addition(reply, "")
     )
 

@@ -14,6 +14,16 @@ from urllib.parse import quote
 
 from coordq.base.ids import child_id
 from coordq.engine.call import Argument, chunks
+from coordq.engine.codes import (
+    CALLBACK,
+    EDGE_MARK,
+    EDGE_ON,
+    EDGE_POLICY,
+    FLAG,
+    LENGTH,
+    OPTION,
+    WAITS_FOR,
+)
 from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
@@ -29,10 +39,16 @@ SPEC_EDGES_MAX: Final = 8
 """Edges in the spec of a task. If it has more children, all edges are in a list."""
 SPEC_CONDITIONS_MAX: Final = 32 * 1024
 """Bytes of conditions in the spec of a parent. Redis evaluates any further ones itself."""
-_ON: Final = {"success": "s", "failure": "f", "always": "a"}
-_POLICY: Final = {"fail": "f", "skip": "s", "continue": "c", "ignore": "i"}
-_WAITS: Final = {"task": "", "approval": "a", "timer": "t"}
-ROOT: Final = "af"
+_ON: Final = {"success": EDGE_ON.SUCCESS, "failure": EDGE_ON.FAILURE, "always": EDGE_ON.ALWAYS}
+_POLICY: Final = {
+    "fail": EDGE_POLICY.FAIL,
+    "skip": EDGE_POLICY.SKIP,
+    "continue": EDGE_POLICY.CONTINUE,
+    "ignore": EDGE_POLICY.IGNORE,
+}
+_WAITS: Final = {"task": "", "approval": WAITS_FOR.APPROVAL, "timer": WAITS_FOR.TIME}
+_CALLBACKS: Final = {"": "", "success": CALLBACK.ON_SUCCESS, "failure": CALLBACK.ON_FAILURE}
+ROOT: Final = EDGE_ON.ALWAYS + EDGE_POLICY.FAIL
 """An edge that is always met. It makes nodes without parents wait for the start of the flow."""
 
 
@@ -65,7 +81,7 @@ def edges_into(node: CompiledNode, *, counted: bool = False) -> Iterator[tuple[s
     numbers: dict[str, int] = {}  # equal conditions are stored once
     for edge in node.parents:
         at = numbers.setdefault(edge.condition.text, len(numbers) + 1) if edge.condition else 0
-        number = f"{at}{'!' if node.early else ''}"
+        number = f"{at}{EDGE_MARK.EARLY if node.early else ''}"
         yield edge.parent, edge_text(node.id, edge, number)
 
 
@@ -110,26 +126,35 @@ def options_from_others(nodes: Sequence[CompiledNode]) -> dict[str, dict[str, st
             conditions[edge.parent].add(quote(edge.condition.encode(), safe='[]",'))
     for parent, trees in conditions.items():
         lines = "".join(f"{tree}%0A" for tree in sorted(trees))
-        options[parent]["Q"] = lines[:SPEC_CONDITIONS_MAX].rpartition("%0A")[0]
+        options[parent][OPTION.CONDITIONS] = lines[:SPEC_CONDITIONS_MAX].rpartition("%0A")[0]
     for node in nodes:
         if node.fallback:  # it takes over the edges
-            options[node.fallback] = {"Q": options[node.id].get("Q", ""), "a": node.id}
+            options[node.fallback] = {
+                OPTION.CONDITIONS: options[node.id].get(OPTION.CONDITIONS, ""),
+                OPTION.FALLBACK_FOR: node.id,
+            }
     return options
 
 
 def encode_spec(flow: str, node: CompiledNode, edges: Sequence[str] = (), **others: str) -> str:
     """The spec line of a node. flow: "" for a task without a flow. others: more options."""
+    if node.kind == "signal":
+        waits_for = f"{WAITS_FOR.SIGNAL}:{quote(node.signal, safe='')}"
+    else:
+        waits_for = _WAITS[node.kind]
     options = {
-        "f": flow,
-        "e": ",".join(edges),
-        "k": node.fallback,
+        OPTION.FLOW: flow,
+        OPTION.EDGES: ",".join(edges),
+        OPTION.FALLBACK: node.fallback,
         **others,
-        "D": node.delay_ms,
-        "w": f"s:{quote(node.signal, safe='')}" if node.kind == "signal" else _WAITS[node.kind],
-        "E": node.callback_on[:1],
-        "O": node.occurrence if node.occurrence > 1 else "",
+        OPTION.DELAY_AFTER_PARENTS: node.delay_ms,
+        OPTION.WAITS_FOR: waits_for,
+        OPTION.CALLBACK: _CALLBACKS[node.callback_on],
+        OPTION.SIGNAL_OCCURRENCE: node.occurrence if node.occurrence > 1 else "",
         # in a flow, the graph has the parents
-        "B": "" if flow else ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX]),
+        OPTION.DEPENDS_ON: ""
+        if flow
+        else ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX]),
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return node.template.line_with_trace() + given
@@ -201,12 +226,14 @@ class FlowEncoder:
         )
 
     def _node(self, node: CompiledNode) -> tuple[Argument, ...]:
-        """Id, flags, spec and arguments. The flags: n, it has needs; m, its edges are listed."""
+        """Id, flags, spec and arguments."""
         listed = self._has_edge_list(node.id)
-        flags = ("n" if _counts_parents(node) else "") + ("m" if listed else "")
+        flags = FLAG.HAS_PENDING_PARENTS if _counts_parents(node) else ""
+        if listed:
+            flags += FLAG.HAS_CHILDREN
         edges = () if listed else self._children[node.id]
         spec = encode_spec(self._into or self.compiled.id, node, edges, **self._options[node.id])
-        return node.id, flags or "-", spec, node.args
+        return node.id, flags or FLAG.NONE, spec, node.args
 
     def _lists(
         self, nodes: list[CompiledNode], into: list[_EdgeInto]
@@ -215,14 +242,16 @@ class FlowEncoder:
         lists: dict[str, list[str]] = {}
         for _, edge, text in into:
             if text and edge.parent not in self._children:
-                lists.setdefault(f"{edge.parent}?", []).append(text)
+                lists.setdefault(edge.parent + EDGE_MARK.EXISTING, []).append(text)
             elif text and self._has_edge_list(edge.parent):
                 lists.setdefault(edge.parent, []).append(text)
         for node in nodes:
             if not node.parents and not node.is_fallback and not node.callback_on:
                 lists.setdefault(self.compiled.id, []).append(f"{node.id}{ROOT}")
             for child, edge in self._joins.get(node.id, ()):
-                lists.setdefault(node.id, []).append(edge_text(child, edge, "0?"))
+                lists.setdefault(node.id, []).append(
+                    edge_text(child, edge, "0" + EDGE_MARK.EXISTING)
+                )
         return lists
 
     def _has_edge_list(self, parent: str) -> bool:
@@ -253,9 +282,11 @@ def encode_addition(
         counts = _counts_parents(node) or bool(node.parents and not flow)
         counted += [node] if counts else []
         spec = encode_spec(flow, node, (), **options[node.id])
-        args += (node.id, "n" if counts else "-", spec, node.args)
+        args += (node.id, FLAG.HAS_PENDING_PARENTS if counts else FLAG.NONE, spec, node.args)
         for parent, text in edges_into(node, counted=counts):
-            new += (parent, node.id, text[22:24], text[24:], "")
+            on_and_policy = text[LENGTH.ID : LENGTH.ID + 2]
+            number = text[LENGTH.ID + 2 :]
+            new += (parent, node.id, on_and_policy, number, "")
     new += _links(edges)
     return (*args, *_encode_needs(counted), len(new) // 5, *new)
 
@@ -264,7 +295,7 @@ def _links(edges: Sequence[tuple[str, Edge]]) -> Iterator[Argument]:
     """Edges into tasks that exist already."""
     for child, edge in edges:
         condition = "" if edge.condition is None else edge.condition.encode()
-        yield from (edge.parent, child, edge_text("", edge), "?", condition)
+        yield from (edge.parent, child, edge_text("", edge), EDGE_MARK.EXISTING, condition)
 
 
 class StagedAddition:

@@ -15,7 +15,7 @@ from typing import Final
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import join_names
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, NodeView
 from coordq.work.tasks.model import TaskState
 
@@ -136,14 +136,14 @@ def mark_stuck(
     epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
     """
     words = " ".join(blocker.reason.split())
-    args: tuple[Argument, ...] = (
-        "" if epoch is None else epoch,
-        flow_id,
-        progressed_ms,
-        blocker.fingerprint,
-        words,
-    )
-    return Call("flows/mark_stuck", shard_of(flow_id), args, lambda reply: reply == 1)
+    args: NamedArguments = {
+        "epoch": "" if epoch is None else epoch,
+        "flow": flow_id,
+        "moved": progressed_ms,
+        "sign": blocker.fingerprint,
+        "words": words,
+    }
+    return named_call("flows/mark_stuck", shard_of(flow_id), args, lambda reply: reply == 1)
 
 
 def causing_nodes(view: FlowView) -> list[NodeView]:

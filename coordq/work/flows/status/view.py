@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
+from coordq.engine.codes import CALLBACK, FLAG, OPTION
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.builtin_names import EXPAND
@@ -265,16 +266,18 @@ def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         value = read_json(inline_part(outcome or b"") or b"null")
         return replace(
             node,
-            state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,
+            state=SKIPPED
+            if state is TaskState.CANCELLED and FLAG.SKIPPED in flags
+            else state.value,
             attempt=int(fields[2]) if started else 0,
             since_ms=read_ms(fields[4]) if started else 0,
             worker=fields[5] if started and fields[5] != "-" else None,
             result=value if state is TaskState.SUCCEEDED else None,
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
-            fallback=_spec_option(spec, b" k="),
-            estimate_ms=read_ms(_spec_option(spec, b" g=") or 0),
-            is_callback=b" E=" in spec,
-            callback_on={"s": "success", "f": "failure"}.get(_spec_option(spec, b" E=") or "", ""),
+            fallback=_spec_option(spec, OPTION.FALLBACK),
+            estimate_ms=read_ms(_spec_option(spec, OPTION.ESTIMATE) or 0),
+            is_callback=f" {OPTION.CALLBACK}=".encode() in spec,
+            callback_on=_CALLBACK_ON.get(_spec_option(spec, OPTION.CALLBACK) or "", ""),
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(
@@ -283,6 +286,9 @@ def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         ) from error
 
 
-def _spec_option(spec: bytes, name: bytes) -> str | None:
-    _, found, rest = spec.partition(name)
+_CALLBACK_ON = {CALLBACK.ON_SUCCESS: "success", CALLBACK.ON_FAILURE: "failure"}
+
+
+def _spec_option(spec: bytes, option: str) -> str | None:
+    _, found, rest = spec.partition(f" {option}=".encode())
     return rest.split(b" ", 1)[0].decode() if found else None

@@ -21,6 +21,7 @@ from coordq.base.ids import is_id
 from coordq.base.json_fields import JSONFields
 from coordq.engine import keys
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
 
 Suspect = tuple[str, str]
 """Kind, as tasks/repair_inconsistency takes it, and subject."""
@@ -29,7 +30,10 @@ _RECORD_START: Final = re.compile(
     rb"([a-z])\d+(?: (\d+) \d+ \d+ \d+ [^ \n]+ [^ \n]+ ([^ \n]+))?"
     rb"\n([^ \n]+) ([^ \n]+)([^\n]*)\n(@?)"
 )
-_OPTION: Final = re.compile(r" ([prdT])=([^ ]+)")
+_CHECKED_OPTIONS: Final = (
+    OPTION.PRIORITY + OPTION.REQUIREMENT + OPTION.TOTAL_TIMEOUT + OPTION.TENANT
+)
+_OPTION: Final = re.compile(rf" ([{_CHECKED_OPTIONS}])=([^ ]+)")
 _KINDS_BY_PREFIX: Final = {
     "p:": "payload",
     "o:": "payload",
@@ -49,14 +53,21 @@ _KINDS_BY_PREFIX: Final = {
     "signal-waiters:": "listening",
 }
 
-_STATES_OF_INDEX: Final = {"lease": b"r", "cancel": b"r", "dead": b"f", "waiting": b"wp"}
+_STATES_OF_INDEX: Final = {
+    "lease": STATE.RUNNING,
+    "cancel": STATE.RUNNING,
+    "dead": STATE.FAILED,
+    "waiting": STATES.BLOCKED,
+}
 COUNTED_MAX: Final = 250
 """Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
 `count_unfinished_page`."""
 KNOWN_MAX: Final = 200_000
 """Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
 _ID: Final = 22
-_CALLBACK: Final = re.compile(rb".*\n.* E=[sf]")
+_CALLBACK: Final = re.compile(
+    rf".*\n.* {OPTION.CALLBACK}=[{CALLBACK.ON_SUCCESS}{CALLBACK.ON_FAILURE}]".encode()
+)
 """The record of a callback, which waits for its flow and has no parents."""
 
 
@@ -138,14 +149,14 @@ def read_records(
         if start is None:
             expected.suspects.append(("task", task_id))
             continue
-        state = start[1]
+        state = start[1].decode()
         if start[2] not in {None, b"0"}:
             expected.fences[task_id] = int(start[2])
-        if state in b"sc":
+        if state in {STATE.SUCCEEDED, STATE.CANCELLED}:
             continue
-        if state in b"wp":
+        if state in STATES.BLOCKED:
             expected.suspects.append(("task", task_id))
-        elif state == b"f":
+        elif state == STATE.FAILED:
             expected.dead.append(task_id)
         else:
             _add_unfinished(expected, root, task_id, start, routes)
@@ -160,38 +171,37 @@ def _add_unfinished(
     routes: frozenset[str],
 ) -> None:
     """Add a scheduled, ready or running task."""
-    state = start[1]
-    flags = start[3] or b"-"
+    state = start[1].decode()
+    flags = (start[3] or b"").decode(errors="replace")
     queue = start[4].decode(errors="replace")
     name = start[5].decode(errors="replace")
     options = dict(_OPTION.findall(start[6].decode(errors="replace"))) if start[6] else {}
-    # the flag h: it holds slots of limits
-    expected.suspects += [("task", task_id)] if b"h" in flags else []
-    if "d" in options and b"k" not in flags:
-        expected.due.append(f"y{task_id}")
-    if state == b"r":
+    expected.suspects += [("task", task_id)] if FLAG.HOLDS_SLOTS in flags else []
+    if OPTION.TOTAL_TIMEOUT in options and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
+        expected.due.append(DUE.TOTAL_TIMEOUT + task_id)
+    if state == STATE.RUNNING:
         expected.leased.append(f"{task_id}|{(start[2] or b'0').decode(errors='replace')}")
-        if b"x" in flags or b"k" in flags:
+        if FLAG.CANCEL_REQUESTED in flags or FLAG.TOTAL_TIMEOUT_PASSED in flags:
             expected.cancels.append(task_id)
         return
     if start[7]:
         expected.payloads.append(task_id)
-    route = f"{name}@{options['r']}" if "r" in options else name
-    if "r" in options and f"{queue} {route}" not in routes:
+    route = f"{name}@{options[OPTION.REQUIREMENT]}" if OPTION.REQUIREMENT in options else name
+    if OPTION.REQUIREMENT in options and f"{queue} {route}" not in routes:
         expected.suspects.append(("task", task_id))
-    if state == b"d":
+    if state == STATE.SCHEDULED:
         expected.due.append(task_id)
-    elif state == b"q":
-        tenant = f"~{options['T']}" if "T" in options else ""
+    elif state == STATE.READY:
+        tenant = f"~{options[OPTION.TENANT]}" if OPTION.TENANT in options else ""
         expected.ready[task_id] = keys.ready_list(
-            root, queue, options.get("p", "2") + route + tenant
+            root, queue, options.get(OPTION.PRIORITY, "2") + route + tenant
         )
 
 
 def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspect]:
     """Suspects among tasks whose members an index lacks: their score is None or 0."""
     return [
-        ("task", member.partition("|")[0][-22:])
+        ("task", member.partition("|")[0][-LENGTH.ID :])
         for member, score in zip(members, scores, strict=True)
         if not score
     ]
@@ -217,12 +227,14 @@ def wrong_entries(
 def _agrees(kind: str, member: str, record: bytes | None) -> bool:
     if record is None:
         return False
-    state = record[:1]
-    if kind == "due" and member[0] == "z":
-        return state == b"p"
+    state = record[:1].decode(errors="replace")
+    if kind == "due" and member[0] == DUE.WAIT_TIMEOUT:
+        return state == STATE.SUSPENDED
+    if kind == "due" and len(member) == LENGTH.ID:
+        return state == STATE.SCHEDULED
     if kind == "due":
-        return state == b"d" if len(member) == 22 else state not in {b"s", b"f", b"c"}  # noqa: PLR2004 - an id
-    if kind == "lease" and record.split(b" ", 2)[1:2] != [member[23:].encode()]:
+        return state not in {STATE.SUCCEEDED, STATE.FAILED, STATE.CANCELLED}
+    if kind == "lease" and record.split(b" ", 2)[1:2] != [member[LENGTH.ID + 1 :].encode()]:
         return False
     return state in _STATES_OF_INDEX[kind]
 
@@ -232,7 +244,7 @@ def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> li
     return [
         ("unique", digest)
         for digest, record in zip(digests, records, strict=True)
-        if record is None or record[:1] in b"sfc"
+        if record is None or record[:1] in STATES.ENDED.encode()
     ]
 
 
@@ -412,9 +424,9 @@ def children_in(record: bytes) -> Iterator[str]:
     """The children in a record: those of its edges, and its fallback task."""
     spec = record.partition(b"\n")[2].partition(b"\n")[0]
     for option in spec.split(b" ")[2:]:
-        if option.startswith(b"e="):
+        if option.startswith(f"{OPTION.EDGES}=".encode()):
             yield from _children(option[2:].split(b","))
-        elif option.startswith(b"k="):
+        elif option.startswith(f"{OPTION.FALLBACK}=".encode()):
             yield option[2:].decode(errors="replace")
 
 
@@ -424,7 +436,10 @@ def _children(edges: Iterable[bytes]) -> Iterator[str]:
 
 def may_notify_children(record: bytes) -> bool:
     """Whether a task has not ended yet, or its fallback may have taken its place."""
-    return record[:1] not in b"sfc" or b" k=" in record.split(b"\n", 2)[1]
+    return (
+        record[:1] not in STATES.ENDED.encode()
+        or f" {OPTION.FALLBACK}=".encode() in record.split(b"\n", 2)[1]
+    )
 
 
 @dataclass(slots=True)
@@ -443,7 +458,7 @@ class WaitGraphScan:
         for task_id, record in zip(ids, records, strict=True):
             if record is None or record.count(b"\n") < 2:  # noqa: PLR2004 - not written by coordq
                 continue
-            if record.startswith(b"w") and not _CALLBACK.match(record):
+            if record.startswith(STATE.WAITING.encode()) and not _CALLBACK.match(record):
                 self.waiting[task_id] = state_and_version(record)
             if task_id in self.notifying or may_notify_children(record):
                 self.with_parent.update(children_in(record))
