@@ -48,7 +48,7 @@ local mailbox = ARG.mailbox
 local staged = ARG.staged
 local flow_key = KEYS[1] .. 'flow:' .. flow
 local is_spawn = string.find(ARG.member, ' ', 1, true) ~= nil
-local known = {} -- id -> the record of an existing task, or false if this shard has none
+local existing = {} -- id -> the record of an existing task, or false if this shard has none
 local is_new = {} -- the set of the ids that this call adds
 -- A requeued task adds them during the first pass of a retry, which will count them and fire their
 -- edges.
@@ -78,8 +78,8 @@ local function late_error(child)
 end
 
 local function load_once(id)
-  if known[id] == nil and not is_new[id] then known[id] = load_record(id) or false end
-  return known[id]
+  if existing[id] == nil and not is_new[id] then existing[id] = load_record(id) or false end
+  return existing[id]
 end
 
 -- Adds the edges of a staged LIST to `edges`.
@@ -189,7 +189,7 @@ end
 
 -- An existing task waits for so many edges more.
 local function count_more(id, amount)
-  local child = known[id]
+  local child = existing[id]
   local key = KEYS[1] .. 'pending-parents:' .. id
   if not has_flag(child, FLAG.HAS_PENDING_PARENTS) then
     redis.call('HSET', key, 'of', 1, 'left', 1) -- for its first edge, which was not counted
@@ -304,8 +304,8 @@ local function write_edges(edges, lists)
     table.insert(by_parent[edge.parent], edge.child .. edge.kind .. edge.n)
   end
   for _, id in ipairs(order) do
-    if known[id] then
-      add_edges(known[id], by_parent[id], nil, missed)
+    if existing[id] then
+      add_edges(existing[id], by_parent[id], nil, missed)
     elseif is_new[id] then
       push_edges(KEYS[1] .. 'children:' .. id, by_parent[id])
     else
@@ -318,7 +318,7 @@ local function write_edges(edges, lists)
     if list.is_copied then
       redis.call('UNLINK', list.key)
     else
-      add_edges(known[list.parent], nil, list.key, missed)
+      add_edges(existing[list.parent], nil, list.key, missed)
     end
   end
   return missed
@@ -351,7 +351,7 @@ local function write_new_nodes(nodes)
   local ids, roots = {}, {}
   for i, node in ipairs(nodes) do
     ids[i] = node.id
-    if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now, node.id) end
+    if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now_text, node.id) end
     -- A fallback waits for a failure, and a callback for the end of the flow.
     local is_fallback = string.find(node.spec, ' ' .. OPTION.FALLBACK_FOR .. '=', 1, true)
     if not (node.has_parent or is_fallback or is_callback(node)) then
@@ -405,7 +405,7 @@ local function merge_staged(joins)
   redis.call('HINCRBY', flow_key, 'total', amount)
   redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or amount)
   add_callbacks(flow_key, redis.call('HGET', key, 'callbacks') or '')
-  redis.call('HSET', flow_key, FLOW_FIELD.MERGED .. staged, amount, 'merged', now)
+  redis.call('HSET', flow_key, FLOW_FIELD.MERGED .. staged, amount, 'merged', now_text)
   redis.call('UNLINK', key)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', staged)
   redis.call('SREM', KEYS[1] .. 'flows:staged', staged)
@@ -415,7 +415,7 @@ local function merge_staged(joins)
 end
 
 local function is_outside_flow(id)
-  return known[id] == false or known[id] and option(known[id], OPTION.FLOW) ~= flow
+  return existing[id] == false or existing[id] and option(existing[id], OPTION.FLOW) ~= flow
 end
 
 -- Outside a flow nothing else keeps the records of the tasks that a task depends on.
@@ -450,7 +450,7 @@ local function keep_only_new(addition)
     if not load_once(node.id) then
       nodes[#nodes + 1] = node
       is_new[node.id] = true
-      known[node.id] = nil
+      existing[node.id] = nil
     end
   end
   for _, edge in ipairs(addition.edges) do

@@ -31,7 +31,7 @@ if state ~= 'running' and state ~= 'building' and not (cancelled_at and offset >
   return { 'ended', state }
 end
 if not cancelled_at then
-  redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', name or '-')
+  redis.call('HSET', key, 'cancel', now_text, 'state', 'running', 'name', name or '-')
 end
 set_work_left(work_left / 2) -- for their edges; the page itself takes the other half
 local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS)

@@ -80,15 +80,15 @@ local function write_edge_list(parent, texts)
 end
 
 local function create_flow()
-  redis.call('HSET', key, 'state', initial_state, 'created', now)
+  redis.call('HSET', key, 'state', initial_state, 'created', now_text)
   if into == '' then
-    redis.call('ZADD', KEYS[1] .. 'flows', now, flow)
-    redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
+    redis.call('ZADD', KEYS[1] .. 'flows', now_text, flow)
+    redis.call('ZADD', KEYS[1] .. 'flows:open', now_text, flow)
   else
     redis.call('HSET', key, 'into', into)
     redis.call('SADD', KEYS[1] .. 'flows:staged', flow)
   end
-  redis.call('ZADD', KEYS[1] .. 'flows:ended', now + UNLAUNCHED_MS, flow)
+  redis.call('ZADD', KEYS[1] .. 'flows:ended', string.format('%d', now + UNLAUNCHED_MS), flow)
 end
 
 local refusal = find_refusal()
@@ -111,8 +111,9 @@ for _ = 1, tonumber(next_argument()) do
 end
 redis.call('RPUSH', key .. ':graph', ARG.graph)
 if not state then create_flow() end
-redis.call('HINCRBY', key, 'total', #ids)
-redis.call('HINCRBY', key, 'left', #ids)
+local amount = string.format('%d', #ids)
+redis.call('HINCRBY', key, 'total', amount)
+redis.call('HINCRBY', key, 'left', amount)
 write_counters()
 write_events()
 return 'ok'

@@ -42,14 +42,17 @@ for at = ARG_INDEX.entries, #ARGV, #ADDITION_FIELDS do
   entries[#entries + 1] = addition
   size = size + #addition.body
 end
-if entries[1] then
-  if not memory.fits(size, #entries) then return 'full' end
+
+local function has_room()
+  if #entries == 0 then return true end
+  if not memory.fits(size, #entries) then return false end
   local bytes = memory.total('bytes') + size
   local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
-  if warm > tonumber(entries[1].tier_max) or bytes > tonumber(entries[1].bytes_max) then
-    return 'full'
-  end
+  return warm <= tonumber(entries[1].tier_max) and bytes <= tonumber(entries[1].bytes_max)
 end
+
+if not has_room() then return 'full' end
+
 -- fails here if somebody else's data is in the way, and not half-way
 redis.call('HLEN', records)
 redis.call('ZCARD', times)

@@ -63,7 +63,7 @@ local function write_nodes(nodes)
     records[#records + 1] = status .. '\n' .. node.spec .. '\n' .. body
     local total_ms = string.match(node.spec, ' ' .. OPTION.TOTAL_TIMEOUT .. '=(%d+)')
     if total_ms then
-      due[#due + 1] = string.format('%.0f', now + total_ms)
+      due[#due + 1] = string.format('%d', now + total_ms)
       due[#due + 1] = DUE.TOTAL_TIMEOUT .. node.id
     end
   end

@@ -139,7 +139,7 @@ local function begin_long_search(from, behind, search)
   redis.call('UNLINK', key, key .. ':next')
   redis.call('HSET', key, from, '', 'behind', behind, 'search', search, 'skipped', 0)
   redis.call('RPUSH', key .. ':next', from)
-  redis.call('ZADD', KEYS[1] .. 'due', now, DUE.CYCLE_SEARCH .. name)
+  redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.CYCLE_SEARCH .. name)
 end
 
 -- Follows the next edges of task `id` in a long search. Returns the path of a cycle, or nil.
@@ -203,7 +203,7 @@ local function continue_long_search(name, is_waiting, probe_sender)
   end
   if id and not path and redis.call('HLEN', key) < CYCLE_TASKS_MAX then
     redis.call('HSET', key, 'skipped', search.skipped)
-    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.CYCLE_SEARCH .. name)
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.CYCLE_SEARCH .. name)
     return nil
   end
   redis.call('UNLINK', key, key .. ':next')

@@ -149,7 +149,7 @@ local function make_flows()
       id,
       parent.edges_done .. ' ' .. status .. (parent.condition_values or '')
     )
-    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.NEXT_EDGES .. id)
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.NEXT_EDGES .. id)
     if parent.task then
       get_retention().review(parent.id)
       return wake_workers(parent.task.queue, ready_list_of(parent.task), 1)
@@ -288,7 +288,7 @@ local function make_flows()
     local key = KEYS[1] .. 'flow:' .. flow
     local name, mailbox, ttl_s, plan =
       unpack(redis.call('HMGET', key, 'name', 'mailbox', 'ttl_s', 'plan'))
-    redis.call('HSET', key, 'state', state, 'ended', now)
+    redis.call('HSET', key, 'state', state, 'ended', now_text)
     store_plan_outcome(plan, flow, string.sub(state, 1, 1))
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(ttl_s) or 0), flow)
@@ -372,23 +372,28 @@ local function make_flows()
       local key = KEYS[1] .. 'flow:' .. flow
       local left = nil
       for field, by in pairs(fields) do
-        local value = redis.pcall('HINCRBY', key, field, by)
+        local value = redis.pcall('HINCRBY', key, field, string.format('%d', by))
         if field == 'left' then left = value end
       end
       if type(left) == 'number' and left < 0 and redis.call('HEXISTS', key, 'state') == 0 then
         redis.call('UNLINK', key) -- the flow was deleted
       else
-        redis.call('ZADD', KEYS[1] .. 'flows:open', 'XX', now, flow)
+        redis.call('ZADD', KEYS[1] .. 'flows:open', 'XX', now_text, flow)
         if type(left) == 'number' then end_if_done(flow, left) end
       end
     end
     for name, duration in pairs(durations) do
-      redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', name .. ':n', duration.n)
+      redis.pcall(
+        'HINCRBY',
+        KEYS[1] .. 'task-durations',
+        name .. ':n',
+        string.format('%d', duration.n)
+      )
       redis.pcall(
         'HINCRBY',
         KEYS[1] .. 'task-durations',
         name .. ':ms',
-        string.format('%.0f', duration.ms)
+        string.format('%d', duration.ms)
       )
     end
     flow_counts = {}
@@ -419,7 +424,7 @@ local function make_flows()
         local parent = not task.ended_again and parent_from(task)
         if not parent then
           resume_new_waiters(task.id)
-          redis.call('ZADD', KEYS[1] .. 'due', 'XX', now, DUE.NEXT_EDGES .. task.id)
+          redis.call('ZADD', KEYS[1] .. 'due', 'XX', now_text, DUE.NEXT_EDGES .. task.id)
         elseif has_flag(task, FLAG.RUNS_AS_FALLBACK) and option(task, OPTION.CALLBACK) then
           -- It ran for the end before a retry, and has to run again for the next one.
           flows.retry(parent.flow).reset_callback(load_record(task.id), '')
@@ -459,7 +464,7 @@ local function make_flows()
   function flows.continue_retry(flow)
     while redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'at') == 1 do
       if work_left <= 0 then
-        return redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_RETRY .. flow)
+        return redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.FLOW_RETRY .. flow)
       end
       -- the rest is for their edges
       local _, looked_at =

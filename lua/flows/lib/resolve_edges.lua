@@ -87,7 +87,7 @@ local function make_edge_resolver(count_for_flow)
   end
 
   local function due_at(ms, member)
-    due[#due + 1] = string.format('%.0f', ms)
+    due[#due + 1] = string.format('%d', ms)
     due[#due + 1] = member
   end
 

@@ -160,7 +160,7 @@ local function make_retry(flow, flows)
       redis.call(
         'ZADD',
         KEYS[1] .. 'due',
-        string.format('%.0f', now + total_ms),
+        string.format('%d', now + total_ms),
         DUE.TOTAL_TIMEOUT .. task.id
       )
     end
@@ -225,7 +225,7 @@ local function make_retry(flow, flows)
       and redis.call('HEXISTS', KEYS[1] .. 'pending-parents:' .. task.id, 'rivals') == 1
     then
       redis.call('HDEL', KEYS[1] .. 'pending-parents:' .. task.id, 'called')
-      redis.call('ZADD', KEYS[1] .. 'due', now, DUE.CANCEL_PARENTS .. task.id)
+      redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.CANCEL_PARENTS .. task.id)
     end
   end
 
@@ -300,7 +300,7 @@ local function make_retry(flow, flows)
     redis.call('ZREM', KEYS[1] .. 'due', DUE.FLOW_RETRY .. flow)
     clear_edge_progress(flow)
     redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
-    redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
+    redis.call('ZADD', KEYS[1] .. 'flows:open', now_text, flow)
     add_event(flow, 'flow-retried', { version = 1, fence = '0', queue = '-', name = name })
   end
 
@@ -308,7 +308,7 @@ local function make_retry(flow, flows)
     local queue = redis.call('HGET', key, 'requeued')
     retry.begin(string.format('%.0f', now_us))
     redis.call('HSET', key, 'partial', 1)
-    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_RETRY .. flow)
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.FLOW_RETRY .. flow)
     add_markers(queue, '*', 1)
   end
 

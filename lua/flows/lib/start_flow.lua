@@ -18,13 +18,13 @@ local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, fo
   redis.call(
     'HSET', key,
     'state', 'running',
-    'started', now,
+    'started', now_text,
     'name', name,
     'ttl_s', ttl_s,
     'mailbox', mailbox,
     'about', about
   )
-  redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
+  redis.call('ZADD', KEYS[1] .. 'flows:open', now_text, flow)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
   add_event(flow, 'flow-started', { version = 1, fence = '0', queue = '-', name = name }, total)
   if on_start then on_start() end
