@@ -225,5 +225,6 @@ def test_no_code_has_two_names() -> None:
 
     assert codes.FLAG in groups
     for group in groups:
-        letters = [letter for name, letter in vars(group).items() if name.isupper()]
+        values = [value for name, value in vars(group).items() if name.isupper()]
+        letters = [value for value in values if isinstance(value, str)]
         assert len(letters) == len(set(letters)), group
