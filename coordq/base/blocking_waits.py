@@ -89,7 +89,7 @@ def check_may_wait(namespace: str, noun: str, subject: str) -> None:
     """Raise CoordqError if the caller is a task of `namespace`. noun: task or flow."""
     refused = refused_namespace.get()
     if namespace == refused or (refused is None and namespace in served_namespaces):
-        instead = "ids of the flow's last steps" if noun == "flow" else "id from ctx.spawn(...)"
+        instead = "ids of the flow's last nodes" if noun == "flow" else "id from ctx.spawn(...)"
         raise CoordqError(
             f"A task may not block on {noun} {subject}: it holds a slot that the {noun} may need. "
             f"Call ctx.wait_for with the {instead}, which frees the slot. If only other workers "

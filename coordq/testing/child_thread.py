@@ -29,7 +29,7 @@ class ChildThread(ChildProcess):
     async def start(
         cls, agents: list[Agent], settings: WorkerSettings, **identity: Any
     ) -> ChildProcess:
-        """Start a thread for agents that are loaded already; otherwise like `spawn`."""
+        """Starts a thread for agents that are loaded already; otherwise like `spawn`."""
         child = cls(**identity)
         child._exit_code = Future()
         ours, theirs = socket.socketpair()
@@ -63,7 +63,7 @@ class ChildThread(ChildProcess):
             self._exited(-number)
 
     async def wait(self) -> int:
-        """Wait until the thread has ended or was given up; returns the exit code."""
+        """Waits until the thread has ended or was given up; returns the exit code."""
         return await asyncio.wrap_future(self._exit_code)
 
 
@@ -86,7 +86,7 @@ class _ThreadMain(ChildMain):
         self._report_slots(self._executor.threads.stuck_keys())
 
     async def _end_threads(self) -> None:
-        """Leave them running: an exception could leave locks of the application held."""
+        """Leaves them running: an exception could leave locks of the application held."""
         self._executor.threads.stop_waiting()
 
     def _exit_process(self) -> None:

@@ -90,7 +90,7 @@ class FakeContext(Context[Any]):
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
     def _on_direct_call(self, handler: Handler, call: Callable[[], Any]) -> Any:
-        """Take name, queue, agent and attempts from the first task that gets this context."""
+        """Takes name, queue, agent and attempts from the first task that gets this context."""
         if self._handler is not None:
             return call()
         self._handler = handler
@@ -107,7 +107,7 @@ class FakeContext(Context[Any]):
         return result
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
-        """Add the message to `published`; nothing is sent."""
+        """Adds the message to `published`; nothing is sent."""
         self._envelope(topic, options)
 
         async def record(_: object) -> None:
@@ -117,15 +117,15 @@ class FakeContext(Context[Any]):
 
     def _wait_until(self, wait: Suspended) -> Any:
         signal = self._signals.get(wait.name, _NOT_GIVEN)
-        given = {"time": None, "approval": self._approval, "signal": signal}[wait.kind]
-        if given is _NOT_GIVEN:
+        prepared = {"time": None, "approval": self._approval, "signal": signal}[wait.kind]
+        if prepared is _NOT_GIVEN:
             return super()._wait_until(wait)
 
         async def answer(_: object) -> Any:
-            if isinstance(given, Exception):
-                raise given
-            is_value = wait.kind == "approval" and not isinstance(given, Approval)
-            return Approval(value=given) if is_value else given
+            if isinstance(prepared, Exception):
+                raise prepared
+            is_value = wait.kind == "approval" and not isinstance(prepared, Approval)
+            return Approval(value=prepared) if is_value else prepared
 
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
         return self._run_on_backend(method, answer)
@@ -155,7 +155,7 @@ class _Recorder:
         self.logs.append(line)
 
     async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
-        """Do nothing: the context keeps its state itself."""
+        """Does nothing: the context keeps its state itself."""
 
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
         return ()
@@ -167,17 +167,17 @@ class _Recorder:
         self.steps.append((step.key, read_json(step.body)))
 
     async def book_spending(self, claim: Any, /) -> None:
-        """Do nothing: the context keeps the sum itself."""
+        """Does nothing: the context keeps the sum itself."""
 
     async def check_budget(self, claim: Any, what: str, /) -> None:
-        """Do nothing: it has no budget."""
+        """Does nothing: it has no budget."""
 
     async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
         if chunk:
             self.emitted.append(read_json(chunk))
 
     def cancel_branches(self, claim: Any, /) -> None:
-        """Do nothing: the test gets the exception."""
+        """Does nothing: the test gets the exception."""
 
     async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         return await asyncio.to_thread(fn, *args, **kwargs)
@@ -199,13 +199,16 @@ class _Recorder:
         )
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
-        """Do nothing: the given results never expire."""
+        """Does nothing: the given results never expire."""
 
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
-        return {one: (one, _outcome(self._results_by_id.get(one, _NOT_GIVEN))) for one in ids}
+        return {
+            task_id: (task_id, _outcome(self._results_by_id.get(task_id, _NOT_GIVEN)))
+            for task_id in ids
+        }
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
-        """Run a coroutine without an event loop; none of this class ever waits."""
+        """Runs a coroutine without an event loop; none of this class ever waits."""
         try:
             while work.send(None) is None:  # asyncio.sleep(0)
                 pass
@@ -215,12 +218,14 @@ class _Recorder:
         raise AssertionError("a coroutine of FakeContext has waited")
 
 
-def _outcome(given: Any) -> ParentOutcome:
-    if given is _NOT_GIVEN:
+def _outcome(result: Any) -> ParentOutcome:
+    if result is _NOT_GIVEN:
         return ParentOutcome("ready")
-    if isinstance(given, Exception):
-        return ParentOutcome("failed", error={"type": type(given).__name__, "message": str(given)})
-    return ParentOutcome("succeeded", given)
+    if isinstance(result, Exception):
+        return ParentOutcome(
+            "failed", error={"type": type(result).__name__, "message": str(result)}
+        )
+    return ParentOutcome("succeeded", result)
 
 
 def _on_event_loop() -> bool:

@@ -127,10 +127,10 @@ def run_burst(
 
 
 def _check_arguments(client: object, agents: Sequence[object]) -> None:
-    has_agents = agents and all(isinstance(one, Agent) for one in agents)
+    has_agents = agents and all(isinstance(agent, Agent) for agent in agents)
     if not (isinstance(client, Client | AsyncClient) and has_agents):
-        given = ", ".join(type(one).__name__ for one in (client, *agents))
-        raise InvalidOption(f"A worker takes a client and one or more agents, not ({given}).")
+        type_names = ", ".join(type(argument).__name__ for argument in (client, *agents))
+        raise InvalidOption(f"A worker takes a client and one or more agents, not ({type_names}).")
 
 
 class _WorkerThread(Worker):
@@ -144,7 +144,7 @@ class _WorkerThread(Worker):
         self.ended: Future[int] = Future()
 
     def start(self) -> None:
-        """Start the thread, and wait until the child serves."""
+        """Starts the thread, and wait until the child serves."""
         self._thread = BackgroundTasks.start_thread(self._main, name=f"coordq:{self._name}")
         either: list[Future[Any]] = [self._serving, self.ended]
         wait(either, return_when=FIRST_COMPLETED)
@@ -153,7 +153,7 @@ class _WorkerThread(Worker):
             raise invalid_agent(f"The worker did not start: {self._child_pool.failure}")
 
     def stop(self, stage: ShutdownStage) -> None:
-        """Shut down from this stage on, and wait until the thread has ended."""
+        """Shuts down from this stage on, and wait until the thread has ended."""
         with suppress(RuntimeError):  # the loop is closed: it has ended by itself
             self._serving.result().call_soon_threadsafe(
                 self._shutdown.advance, stage, "the test is over"
@@ -173,4 +173,4 @@ class _WorkerThread(Worker):
             self._serving.set_result(asyncio.get_running_loop())
 
     def _watch_signals(self) -> None:
-        """Do nothing: signals belong to the test."""
+        """Does nothing: signals belong to the test."""

@@ -60,7 +60,7 @@ ERRORS = 20
 BATCH = 100
 WAIT_S: Final = 300
 FLOW_FILES: Final = 1_700
-"""With these, the demo's flow has about 5,000 steps."""
+"""With these, the demo's flow has about 5,000 nodes."""
 
 
 class HeartbeatSender:

@@ -13,7 +13,7 @@ from tests.servers import Server
 WRITES: dict[str, Callable[[Client], object]] = {
     "task": lambda client: client.tasks.enqueue("mail"),
     "batch": lambda client: client.tasks.enqueue_many([("mail", {})] * 9),
-    "flow": lambda client: client.flows.run(one_step()),
+    "flow": lambda client: client.flows.run(one_node()),
     "message": lambda client: client.bus.publish("news", {}),
     "schedule": lambda client: client.schedules.add("daily", "mail", every=3600),
     "signal": lambda client: client.tasks.signal("paid"),
@@ -24,7 +24,7 @@ WRITES: dict[str, Callable[[Client], object]] = {
 }
 
 
-def one_step() -> Flow:
+def one_node() -> Flow:
     """A flow of one task."""
     flow = Flow("one")
     flow.task("mail")

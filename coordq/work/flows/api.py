@@ -169,9 +169,9 @@ class AsyncFlowsAPI(AsyncAPIBase):
                 await self._completions.get().wait(flow_id, left_s)
             except WaitTimeout:  # it names what was left of the timeout
                 raise FLOWS.too_late(flow_id, limit or 0) from None
-            found = await self._results(flow_id)
-            if found is not None:  # else the flow was retried meanwhile
-                return found[0]
+            results = await self._results(flow_id)
+            if results is not None:  # else the flow was retried meanwhile
+                return results[0]
 
     async def _results(self, flow_id: str) -> tuple[Any] | None:
         """Returns the result of a flow in a tuple, or None if the flow runs again after a retry.
@@ -190,13 +190,13 @@ class AsyncFlowsAPI(AsyncAPIBase):
             for key, node in view.last_nodes().items()
             if node.state == TaskState.SUCCEEDED
         }
-        found: dict[str, Any] = {}
+        results: dict[str, Any] = {}
         records = await blobs.read_records(self._engine, wanted.values())
         for key, task_id in wanted.items():
             if (record := records.pop(task_id)) is None:
                 raise task_not_found(task_id)
-            found[key] = await blobs.load_value(self._engine, read_task(task_id, record).result)
-        return (found,)
+            results[key] = await blobs.load_value(self._engine, read_task(task_id, record).result)
+        return (results,)
 
     async def get(self, flow_id: str, *, nodes: bool = True) -> FlowView:
         """Returns a flow as it is now, with its nodes or without. Raises FlowNotFound."""
@@ -214,7 +214,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         name = arguments.wanted("flow", name)
         if state:
             check_choice("state", state, STATES)
-        found: list[FlowView] = []
+        flows: list[FlowView] = []
         for shard in range(self._shards):
             fitting: list[FlowView] = []
             offset = 0
@@ -222,12 +222,14 @@ class AsyncFlowsAPI(AsyncAPIBase):
             while looked_at and len(fitting) < limit:
                 page = await self._engine.run(status_calls.list_flows(shard, offset=offset))
                 fitting += [
-                    one for one in page.flows if state in ("", one.state) and name in ("", one.name)
+                    flow
+                    for flow in page.flows
+                    if state in ("", flow.state) and name in ("", flow.name)
                 ]
                 offset = offset + page.scanned
                 looked_at = page.scanned
-            found += fitting
-        return sorted(found, key=lambda view: view.created_ms, reverse=True)[:limit]
+            flows += fitting
+        return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 
     async def progress(self, flow_id: str) -> FlowProgress:
         """Returns running tasks and how far they are, milestones, and the expected end.
@@ -290,17 +292,18 @@ class AsyncFlowsAPI(AsyncAPIBase):
             InvalidFlow: One of the keys exists already.
         """
         view = await get_flow_view(self._engine, flow_id, nodes=True)
-        made = flow.compile(shard_of(flow_id))
+        compiled = flow.compile(shard_of(flow_id))
         roots = tuple(
-            Edge(_member(view, one)) for one in ((after,) if isinstance(after, str) else after)
+            Edge(_member(view, parent))
+            for parent in ((after,) if isinstance(after, str) else after)
         )
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
-        added = sum(bool(node.callback_on) for node in made.nodes)
+        added = sum(bool(node.callback_on) for node in compiled.nodes)
         if added and added + sum(node.is_callback for node in view.nodes) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
         taken = {node.key for node in view.nodes}
-        for node in made.nodes:
+        for node in compiled.nodes:
             if node.key in taken:
                 raise InvalidFlow(
                     f"Flow {view.name!r} ({flow_id}) has a task {node.key!r} already.",
@@ -309,7 +312,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
                 )
         nodes = [
             node if node.parents or node.is_fallback else replace(node, parents=roots)
-            for node in made.nodes
+            for node in compiled.nodes
         ]
         for call in calls.add_tasks(flow_id, await blobs.store_flow_args(self._engine, nodes)):
             await self._engine.run(call)
@@ -370,17 +373,17 @@ class AsyncFlowPoller(AsyncProgressPoller[FlowProgress]):
     """Follows flows."""
 
     async def _snapshots(self, ids: Sequence[str]) -> dict[str, FlowProgress | CoordqError]:
-        found: dict[str, FlowProgress | CoordqError] = {}
-        for one in ids:
+        snapshots: dict[str, FlowProgress | CoordqError] = {}
+        for flow_id in ids:
             try:
-                found[one] = await read_flow_progress(
-                    self._engine, await get_flow_view(self._engine, one, nodes=True)
+                snapshots[flow_id] = await read_flow_progress(
+                    self._engine, await get_flow_view(self._engine, flow_id, nodes=True)
                 )
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise
             except CoordqError as error:
-                found[one] = error
-        return found
+                snapshots[flow_id] = error
+        return snapshots
 
     def _change_key(self, snapshot: FlowProgress) -> object:
         nodes = [(node.state, node.attempt) for node in snapshot.flow.nodes]

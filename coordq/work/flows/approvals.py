@@ -28,9 +28,12 @@ async def answer(
     approved: bool,
     **answer: Any,
 ) -> None:
-    """Approves or rejects what a task waits for. node: the key of a task, if `task_id` is a flow.
+    """Approves or rejects what a task waits for.
 
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
+
+    Args:
+        node: The key of a task, if `task_id` is a flow.
     """
     if node:
         try:
@@ -50,15 +53,15 @@ async def _node_id(engine: AsyncEngine, flow_id: str, node: str) -> str:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
     view = await engine.run(calls.get_flow(check_id(flow_id)))
     keys: list[str] = []
-    at = 0
+    page_number = 0
     pages = 1
-    while at < pages:
-        page = await engine.run(calls.get_graph_page(flow_id, at))
-        for one in page.nodes:
-            if one.key == node:
-                return one.id
-        keys += [one.key for one in page.nodes]
-        at = at + 1
+    while page_number < pages:
+        page = await engine.run(calls.get_graph_page(flow_id, page_number))
+        for candidate in page.nodes:
+            if candidate.key == node:
+                return candidate.id
+        keys += [candidate.key for candidate in page.nodes]
+        page_number += 1
         pages = page.pages
     raise TaskNotFound(
         f"Flow {view.name!r} ({flow_id}) has no task {node!r}{did_you_mean(node, keys) or '.'} "

@@ -57,7 +57,7 @@ class FlowCompiler:
         """See `CompiledNode.occurrence`."""
 
     def compile_flow(self, about: dict[str, Any], ttl_s: int, shard: int) -> CompiledFlow:
-        """The compiled flow. Raises InvalidFlow, PayloadTooLarge."""
+        """Returns the compiled flow. Raises InvalidFlow, PayloadTooLarge."""
         if not self.specs:
             refuse(self.flow, "", "it has no tasks")
         if len(self.specs) > NODES_MAX:
@@ -79,7 +79,7 @@ class FlowCompiler:
     # -- edges ---------------------------------------------------------------------------------
 
     def _connect(self) -> None:
-        """Collect the edges into all nodes; callbacks are drawn after all ends of the flow."""
+        """Collects the edges into all nodes; callbacks are drawn after all ends of the flow."""
         parents: set[Node] = set()
         may_fail: set[Node] = set()
         for node, spec in self.specs.items():
@@ -125,7 +125,7 @@ class FlowCompiler:
 
     def _check_fallback(self, spec: NodeSpec, failed: Node) -> None:
         """A fallback has no parents but the task that failed. `_args` checks its inputs."""
-        sources = {one.node for value in spec.inputs.values() for one in inputs_of(value)}
+        sources = {result.node for value in spec.inputs.values() for result in inputs_of(value)}
         if not spec.edges.keys() <= sources:
             refuse(
                 self.flow,
@@ -134,7 +134,7 @@ class FlowCompiler:
             )
 
     def _parents(self) -> dict[Node, list[Node]]:
-        """The nodes that come before each node in the compiled flow."""
+        """Returns the nodes that come before each node in the compiled flow."""
         parents = {node: list(edges) for node, edges in self.edges.items()}
         for node, spec in self.specs.items():
             if spec.fallback_of is not None:
@@ -165,8 +165,10 @@ class FlowCompiler:
         # A dynamic map must succeed in any case: it knows how many tasks there are.
         maps = [parent for parent in edges if self.specs[parent].map_args] if spec.need else []
         parents = tuple(
-            Edge(self.ids[one], edge.on, "fail" if one in maps else edge.policy, edge.condition)
-            for one, edge in edges.items()
+            Edge(
+                self.ids[parent], edge.on, "fail" if parent in maps else edge.policy, edge.condition
+            )
+            for parent, edge in edges.items()
         )
         return CompiledNode(
             id=self.ids[node],
@@ -198,7 +200,7 @@ class FlowCompiler:
     # -- arguments -----------------------------------------------------------------------------
 
     def _args(self, spec: NodeSpec) -> bytes:
-        """The arguments of a node as JSON, with references to its inputs."""
+        """Returns the arguments of a node as JSON, with references to its inputs."""
         args = spec.args
         if spec.map_args is not None:
             then = [
@@ -210,43 +212,43 @@ class FlowCompiler:
         if spec.inputs:
             args = attach_inputs(args, self._refs(spec, spec.inputs))
         if len(args) > VALUE_MAX:
-            what = f"The arguments of {spec.node.key!r} in flow {self.flow!r}"
-            raise too_large(what, len(args), VALUE_MAX)
+            description = f"The arguments of {spec.node.key!r} in flow {self.flow!r}"
+            raise too_large(description, len(args), VALUE_MAX)
         return args
 
     def _refs(self, spec: NodeSpec, inputs: Mapping[str, Value]) -> dict[str, Any]:
         return {name: self._ref(spec, name, value) for name, value in inputs.items()}
 
     def _ref(self, spec: NodeSpec, name: str, value: Value) -> Any:
-        """The references for one parameter, as `work/tasks/result_refs.py` reads them."""
+        """Returns the references for one parameter, as `work/tasks/result_refs.py` reads them."""
         match value:
             case NodeGroup(over=Node() as dynamic_map):
                 return str(Ref(self.ids[dynamic_map], f"*{value.mark}"))
             case NodeGroup():
-                return [self._single_ref(spec, name, one) for one in inputs_of(value)]
+                return [self._single_ref(spec, name, result) for result in inputs_of(value)]
             case FirstResult():
-                return "|".join(self._single_ref(spec, name, one) for one in value.inputs)
+                return "|".join(self._single_ref(spec, name, result) for result in value.inputs)
             case NodeResult():
                 return self._single_ref(spec, name, value)
             case _:
-                return [self._ref(spec, name, one) for one in value]
+                return [self._ref(spec, name, item) for item in value]
 
-    def _single_ref(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
-        return str(Ref(self.ids[given.node], self._mark(spec, name, given), given.path))
+    def _single_ref(self, spec: NodeSpec, name: str, result: NodeResult) -> str:
+        return str(Ref(self.ids[result.node], self._mark(spec, name, result), result.path))
 
-    def _mark(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
-        """The mark of a reference: a result that may be missing without an error becomes null."""
+    def _mark(self, spec: NodeSpec, name: str, result: NodeResult) -> str:
+        """Returns a reference's mark, which makes a result null if it may be missing."""
         if spec.fallback_of is not None:
-            return self._fallback_mark(spec, name, given)
-        parent = given.node
+            return self._fallback_mark(spec, name, result)
+        parent = result.node
         edges = self.edges[spec.node]
         edge = edges[parent]
-        if given.mark == "!" and edge.on == "success" and edge.policy in ("fail", "skip"):
+        if result.mark == "!" and edge.on == "success" and edge.policy in ("fail", "skip"):
             self._refuse_input(
                 spec, name, f"it runs only if {parent.key!r} succeeded: use on='failure'"
             )
-        if given.mark:
-            return given.mark
+        if result.mark:
+            return result.mark
         if edge.on == "failure":
             self._refuse_input(
                 spec, name, f"{parent.key!r} has no result when it failed: use its .error"
@@ -255,20 +257,20 @@ class FlowCompiler:
         optional = optional or bool(spec.callback_on)
         return "?" if optional or (len(edges) > 1 and parent in self.skippable) else ""
 
-    def _fallback_mark(self, spec: NodeSpec, name: str, given: NodeResult) -> str:
-        """The mark for a fallback, which has the inputs of the task that failed, and its error."""
+    def _fallback_mark(self, spec: NodeSpec, name: str, result: NodeResult) -> str:
+        """Returns the mark for an input of a fallback, which may use the failed task's error."""
         failed = spec.fallback_of
         while failed is not None:
-            if given.node is failed and given.mark == "!":
+            if result.node is failed and result.mark == "!":
                 return "!"
             before = self.specs[failed]
-            if given.node in before.edges and before.fallback_of is None:
-                return self._mark(before, name, given)
+            if result.node in before.edges and before.fallback_of is None:
+                return self._mark(before, name, result)
             failed = before.fallback_of
         return self._refuse_input(
             spec,
             name,
-            f"{given.node.key!r} may not have ended when it runs: make it a parent of the task "
+            f"{result.node.key!r} may not have ended when it runs: make it a parent of the task "
             "that this is a fallback of",
         )
 
@@ -279,14 +281,15 @@ class FlowCompiler:
 def ordered(
     flow: str, parents: Mapping[T, Iterable[T]], key_of: Callable[[T], str]
 ) -> tuple[T, ...]:
-    """All nodes, each after its parents, and otherwise in the given order.
+    """Returns all nodes, each after its parents, and otherwise in the given order.
 
     Raises InvalidFlow if there is a cycle, with the keys on its path.
     """
     try:
         return tuple(TopologicalSorter(parents).static_order())
     except CycleError as error:
-        path = [key_of(node) for node in error.args[1]]
+        _, cycle = error.args  # its first node is also its last
+        path = [key_of(node) for node in cycle]
         shown = path if len(path) <= SHOWN_MAX else [*path[: SHOWN_MAX - 1], "...", path[-1]]
         if path[0] == path[1]:
             refuse(flow, path[0], "it waits for itself", path=path)
@@ -294,7 +297,7 @@ def ordered(
 
 
 def layers(parents: Mapping[T, Iterable[T]], order: Iterable[T]) -> dict[T, int]:
-    """The length of the longest path from a node without parents to each node."""
+    """Returns the length of the longest path from a node without parents to each node."""
     depth: dict[T, int] = {}
     for node in order:
         depth[node] = 1 + max((depth[parent] for parent in parents[node]), default=-1)

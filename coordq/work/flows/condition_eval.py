@@ -22,16 +22,19 @@ class _InvalidTree(Exception):
 
 
 def verdicts_for(conditions: Sequence[str], result: bytes) -> str:
-    """Whether each tree holds for a result, both as JSON, as flows/lib/resolve_edges wants it."""
+    """Evaluates conditions on a result, and encodes the values for flows/lib/resolve_edges."""
     try:
         value = read_json(result)
-        return "".join(f"\n{one}\t{'-+'[evaluate(read_json(one), value)]}" for one in conditions)
+        return "".join(
+            f"\n{condition}\t{'-+'[evaluate(read_json(condition), value)]}"
+            for condition in conditions
+        )
     except ValueError:  # Redis decides
         return ""
 
 
 def evaluate(tree: Any, result: Any) -> bool:
-    """Whether a condition holds for `result`, a JSON value."""
+    """Returns whether a condition holds for `result`, a JSON value."""
     try:
         return bool(_value(tree, result, 0))
     except _InvalidTree:
@@ -60,21 +63,21 @@ def _value(tree: Any, result: Any, depth: int) -> Any:
 
 
 def _get(value: Any, path: Sequence[Any]) -> tuple[bool, Any]:
-    """Whether there is a value at the end of a path, and the value."""
-    for step in path:
+    """Returns whether there is a value at the end of a path, and the value."""
+    for segment in path:
         try:
-            value = value[_key(value, step)]
+            value = value[_key(value, segment)]
         except (LookupError, TypeError):
             return False, None
     return True, value
 
 
-def _key(value: Any, step: Any) -> Any:
-    """`step` as a key or index of `value`. Raises TypeError if it is neither."""
-    if isinstance(value, dict) and isinstance(step, str):
-        return step
-    if isinstance(value, list) and _kind(step) == "number" and step == int(step):
-        return int(step)
+def _key(value: Any, segment: Any) -> Any:
+    """`segment` as a key or index of `value`. Raises TypeError if it is neither."""
+    if isinstance(value, dict) and isinstance(segment, str):
+        return segment
+    if isinstance(value, list) and _kind(segment) == "number" and segment == int(segment):
+        return int(segment)
     raise TypeError
 
 
@@ -107,7 +110,7 @@ def _equal(left: Any, right: Any) -> bool:
 
 def _contains(part: Any, whole: Any) -> bool:
     if isinstance(whole, list | tuple):
-        return any(_equal(part, one) for one in whole)
+        return any(_equal(part, member) for member in whole)
     return isinstance(whole, str | dict) and isinstance(part, str) and part in whole
 
 

@@ -74,11 +74,11 @@ class Condition:
     """Nested tuples, which become the lists shown above."""
 
     def encode(self) -> str:
-        """The tree as JSON, for Redis."""
+        """Returns the tree as JSON, for Redis."""
         return json.dumps(self.tree, separators=(",", ":"), ensure_ascii=False)
 
     def negated(self) -> Condition:
-        """The condition that holds whenever this one does not."""
+        """Returns the condition that holds whenever this one does not."""
         return Condition(f"not ({self.text})", ("not", self.tree))
 
     def __str__(self) -> str:
@@ -86,19 +86,19 @@ class Condition:
 
 
 def all_of(conditions: Iterable[Condition]) -> Condition:
-    """The condition that all of these hold.
+    """Returns the condition that all of these hold.
 
     Raises InvalidFlow (invalid-condition) if it becomes too long.
     """
     parts = list(conditions)
     if len(parts) == 1:
         return parts[0]
-    texts = (one.text if one.text.startswith("not (") else f"({one.text})" for one in parts)
-    return _check_size(Condition(" and ".join(texts), ("and", *(one.tree for one in parts))))
+    texts = (part.text if part.text.startswith("not (") else f"({part.text})" for part in parts)
+    return _check_size(Condition(" and ".join(texts), ("and", *(part.tree for part in parts))))
 
 
 def parse(text: object) -> Condition:
-    """Parse a condition. Raises InvalidFlow (invalid-condition) with the place of the mistake."""
+    """Parses a condition. Raises InvalidFlow (invalid-condition) with the place of the mistake."""
     if not isinstance(text, str):
         kind = type(text).__name__
         _refuse(text, 0, f"it is {kind}, not text: write something like 'score > 0.8'")
@@ -127,11 +127,11 @@ def _depth(tree: Any) -> int:
     return 1 + max(map(_depth, tree[1:]), default=0) if isinstance(tree, tuple) else 0
 
 
-def _refuse(text: Any, at: int, why: str) -> NoReturn:
+def _refuse(text: Any, offset: int, why: str) -> NoReturn:
     shown = repr(text) if len(repr(text)) <= 2 * SHOWN_MAX else f"{repr(text)[: 2 * SHOWN_MAX]}..."
-    where = f", at character {at + 1}" if at else ""
+    where = f", at character {offset + 1}" if offset else ""
     raise InvalidFlow(
-        f"condition {shown}{where}: {why}.", code="invalid-condition", condition=text, at=at
+        f"condition {shown}{where}: {why}.", code="invalid-condition", condition=text, at=offset
     )
 
 
@@ -170,8 +170,10 @@ class _ConditionParser:
                 warnings.simplefilter("ignore")  # unknown escapes in a text are allowed
                 return ast.parse(self.text, mode="eval").body
         except SyntaxError as error:
-            at = len(self.text) if error.offset == 0 else (error.offset or 1) - 1  # 0: at the end
-            _refuse(self.text, at, self._hint(error.msg))
+            offset = (
+                len(self.text) if error.offset == 0 else (error.offset or 1) - 1
+            )  # 0: at the end
+            _refuse(self.text, offset, self._hint(error.msg))
         except (ValueError, MemoryError):
             _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")
 
@@ -212,12 +214,12 @@ class _ConditionParser:
         return -self._tree(node.operand)
 
     def _comparison(self, node: ast.Compare) -> Any:
-        values = [self._tree(one) for one in (node.left, *node.comparators)]
+        values = [self._tree(operand) for operand in (node.left, *node.comparators)]
         parts = []
         for operator, left, right in zip(node.ops, values, values[1:], strict=False):
             word = _OPERATORS[type(operator)]
-            found = (word.removeprefix("not "), left, right)
-            parts.append(("not", found) if word == "not in" else found)
+            comparison = (word.removeprefix("not "), left, right)
+            parts.append(("not", comparison) if word == "not in" else comparison)
         return parts[0] if len(parts) == 1 else ("and", *parts)
 
     def _call(self, node: ast.Call) -> Any:
@@ -247,10 +249,10 @@ class _ConditionParser:
         return text
 
     def _list(self, node: ast.List | ast.Tuple) -> Any:
-        members = tuple(self._tree(one) for one in node.elts)
-        for one, tree in zip(node.elts, members, strict=True):
+        members = tuple(self._tree(element) for element in node.elts)
+        for element, tree in zip(node.elts, members, strict=True):
             if isinstance(tree, tuple):
-                self._refuse_node(one, "cannot be in a list: write texts and numbers")
+                self._refuse_node(element, "cannot be in a list: write texts and numbers")
         return ("lit", members)
 
     def _name(self, node: ast.Name) -> Any:
@@ -258,7 +260,10 @@ class _ConditionParser:
         return _CONSTANTS[name] if name in _CONSTANTS else self._get(node)
 
     def _as_written(self, node: ast.Name | ast.Attribute) -> str:
-        """A name from the text. Python's parser changes some letters, such as the micro sign."""
+        """Returns a name from the text.
+
+        Python's parser changes some letters, such as the micro sign.
+        """
         source = self.text.encode()[node.col_offset : node.end_col_offset].decode()
         return source.rpartition(".")[2].strip()
 
@@ -266,19 +271,19 @@ class _ConditionParser:
         return ("get", *self._path(node))
 
     def _path(self, node: ast.expr) -> list[str | int]:
-        """The path into the result that a name with attributes and indexes describes."""
+        """Returns the path into the result that a name with attributes and indexes describes."""
         self._uses_result = True
-        steps: list[str | int] = []
+        segments: list[str | int] = []
         inner = node
         while not isinstance(inner, ast.Name):
-            step, inner = self._step(inner)
-            steps.append(step)
+            segment, inner = self._segment(inner)
+            segments.append(segment)
         if (name := self._as_written(inner)) != "result":
-            steps.append(name)
-        return steps[::-1]
+            segments.append(name)
+        return segments[::-1]
 
-    def _step(self, node: ast.expr) -> tuple[str | int, ast.expr]:
-        """The last step of a path, and the path before it."""
+    def _segment(self, node: ast.expr) -> tuple[str | int, ast.expr]:
+        """Returns the last segment of a path, and the path before it."""
         if isinstance(node, ast.Attribute):
             return self._as_written(node), node.value
         if isinstance(node, ast.Subscript):
@@ -286,7 +291,7 @@ class _ConditionParser:
                 case ast.Constant(value=str() as word):
                     return self._text(node, word), node.value
                 case ast.Constant() | ast.UnaryOp():
-                    at = self._tree(node.slice)
-                    if is_whole(at):
-                        return at, node.value
+                    index = self._tree(node.slice)
+                    if is_whole(index):
+                        return index, node.value
         return self._refuse_node(node, 'is not a path: write a.b, a["b"] or a[0]')

@@ -24,8 +24,10 @@ def copy_nodes(
 ) -> list[NodeSpec]:
     """Copies of nodes that belong to `flow`, with `prefix` before their keys.
 
-    after: parents of the nodes that have none. Raises InvalidFlow for a callback: it would have to
-    wait for the whole outer flow.
+    Raises InvalidFlow for a callback: it would have to wait for the whole outer flow.
+
+    Args:
+        after: Parents of the nodes that have none.
     """
     copies = {
         node: Node(flow, check_key(flow.name, f"{prefix}.{node.key}"), node.name, node.kind)
@@ -68,11 +70,13 @@ def _copy_value(flow: FlowProtocol, value: Value, copies: Mapping[Node, Node]) -
         case NodeResult():
             return replace(value, node=copies[value.node])
         case FirstResult():
-            return FirstResult(tuple(replace(one, node=copies[one.node]) for one in value.inputs))
+            return FirstResult(
+                tuple(replace(result, node=copies[result.node]) for result in value.inputs)
+            )
         case NodeGroup():
             over = None if value.over is None else copies[value.over]
-            nodes = () if over is not None else tuple(copies[one] for one in value)
+            nodes = () if over is not None else tuple(copies[node] for node in value)
             return NodeGroup(flow, nodes, over=over, mark=value.mark)
         case _:
-            copied = [_copy_value(flow, one, copies) for one in value]
-            return [one for one in copied if isinstance(one, NodeResult | FirstResult)]
+            copied = [_copy_value(flow, item, copies) for item in value]
+            return [item for item in copied if isinstance(item, NodeResult | FirstResult)]

@@ -40,7 +40,9 @@ async def enqueue_after(
         _checked(builder, name, args, {**options, OPTION: parents, **own})
         for name, args, own in map(split_item, items)
     ]
-    calls = [_call(await blobs.store_args(engine, one), parents, delay) for one, delay in checked]
+    calls = [
+        _call(await blobs.store_args(engine, request), parents, delay) for request, delay in checked
+    ]
     shards = {call.shard for call in calls}
     for parent in parents:
         if shards - {shard_of(parent)}:  # the calls cannot see that it is missing
@@ -73,29 +75,29 @@ def _checked(
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:
     edges = [Edge(parent) for parent in parents]
-    made = add_dependent_task(request, edges, delay_ms=delay_ms, force=request.template.force)
+    add_call = add_dependent_task(request, edges, delay_ms=delay_ms, force=request.template.force)
 
     def read(reply: Any) -> EnqueueResult:
         if reply[0] == b"different":
             raise id_conflict_error(request.id)
-        made.read(reply)
+        add_call.read(reply)
         return EnqueueResult(request.id)
 
-    call = Call(made.script, made.shard, made.args, read)
+    call = Call(add_call.script, add_call.shard, add_call.args, read)
     if not request.template.durable:
         return call
-    return replicated(call, lambda one, replica: one._replace(unconfirmed=not replica))
+    return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
 
 
-def _ids(given: Any) -> list[str]:
+def _ids(depends_on: Any) -> list[str]:
     """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
-    alone = isinstance(given, str) or hasattr(given, "id")
-    if not alone and not isinstance(given, Iterable):
-        raise InvalidOption(f"{OPTION}={given!r:.60}: give ids or handles.", option=OPTION)
-    found = [getattr(one, "id", one) for one in ((given,) if alone else given)]
-    for one in found:
-        if not isinstance(one, str) or not is_id(one):
-            raise InvalidOption(f"{OPTION}: {one!r:.60} is neither a task's id nor a handle.")
-    if not found:
+    alone = isinstance(depends_on, str) or hasattr(depends_on, "id")
+    if not alone and not isinstance(depends_on, Iterable):
+        raise InvalidOption(f"{OPTION}={depends_on!r:.60}: give ids or handles.", option=OPTION)
+    task_ids = [getattr(task, "id", task) for task in ((depends_on,) if alone else depends_on)]
+    for task_id in task_ids:
+        if not isinstance(task_id, str) or not is_id(task_id):
+            raise InvalidOption(f"{OPTION}: {task_id!r:.60} is neither a task's id nor a handle.")
+    if not task_ids:
         raise InvalidOption(f"{OPTION} names no task: leave it out.", option=OPTION)
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(task_ids))

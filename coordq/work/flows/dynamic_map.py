@@ -52,7 +52,7 @@ class Expansion:
 
 
 def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
-    """The tasks that the node `task_id` creates. Equal arguments give equal tasks.
+    """Returns the tasks that the node `task_id` creates. Equal arguments give equal tasks.
 
     Raises InvalidArguments, for which a retry is useless, and PayloadTooLarge.
     """

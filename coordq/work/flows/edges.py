@@ -41,7 +41,7 @@ class EdgeBuilder:
         self.edges: dict[Node, EdgeSpec] = {}
 
     def build(self, inputs: Mapping[str, Value]) -> dict[Node, EdgeSpec]:
-        """The edges from all parents: those in `after`, and the nodes that inputs come from.
+        """Returns the edges from the parents in `after`, and from those that provide inputs.
 
         Raises InvalidFlow.
         """
@@ -105,17 +105,17 @@ class EdgeBuilder:
         unless = self.options.unless
         if when is not None and unless is not None:
             self._refuse("when and unless exclude each other: write one, with `and not`")
-        given = when if when is not None else unless
-        if given is None:
+        expression = when if when is not None else unless
+        if expression is None:
             if self.options.of is not None:
                 self._refuse("of= names the result that a condition is about: add when= or unless=")
             return
-        condition = parse(given) if not isinstance(given, Condition) else given
+        condition = parse(expression) if not isinstance(expression, Condition) else expression
         node = self._condition_parent()
         self._set_condition(node, condition.negated() if when is None else condition)
 
     def _condition_parent(self) -> Node:
-        """The parent whose result the condition is about."""
+        """Returns the parent whose result the condition is about."""
         if self.options.of is None:
             if not self.edges:
                 self._refuse("a condition is about a parent's result: give after= or of=")
@@ -138,7 +138,7 @@ class EdgeBuilder:
 def set_condition(
     flow: FlowProtocol, key: str, parent: Node, edge: EdgeSpec, condition: Condition
 ) -> None:
-    """Give the edge from `parent` to the node `key` a condition. Raises InvalidFlow."""
+    """Gives the edge from `parent` to the node `key` a condition. Raises InvalidFlow."""
     why = ""
     if edge.on != "success":
         why = f"a condition on {parent.key!r} needs its result: use on='success'"
@@ -154,7 +154,10 @@ def set_condition(
 
 
 def links(flow: FlowProtocol, key: str, after: Any) -> Iterator[Link]:
-    """All parents in `after`, the value of an option of the node `key`. Raises InvalidFlow."""
+    """Yields all parents in `after`, the value of an option of the node `key`.
+
+    Raises InvalidFlow.
+    """
     parents: Iterable[Any] = after if isinstance(after, list | tuple | set) else (after,)
     for parent in parents:
         if isinstance(parent, NodeGroup):
@@ -170,7 +173,7 @@ def links(flow: FlowProtocol, key: str, after: Any) -> Iterator[Link]:
 
 
 def check_owner(flow: FlowProtocol, key: str, node: Node) -> None:
-    """Raise InvalidFlow for a node of another flow."""
+    """Raises InvalidFlow for a node of another flow."""
     if node.flow is not flow:
         refuse(
             flow.name,
@@ -181,7 +184,7 @@ def check_owner(flow: FlowProtocol, key: str, node: Node) -> None:
 
 
 def check_key(flow: str, key: object) -> str:
-    """Return `key` if it is a valid key of a node.
+    """Returns `key` if it is a valid key of a node.
 
     Raises InvalidInput (invalid-name), InvalidFlow.
     """
@@ -191,16 +194,16 @@ def check_key(flow: str, key: object) -> str:
 
 
 def _marks(inputs: Mapping[str, Value]) -> dict[Node, set[str]]:
-    """The marks with which each node is used in inputs, see `work/tasks/result_refs.py`."""
-    found: dict[Node, set[str]] = {}
+    """Returns the marks with which each node is used in inputs, see `work/tasks/result_refs.py`."""
+    marks: dict[Node, set[str]] = {}
     for value in inputs.values():
-        for one in inputs_of(value):
-            found.setdefault(one.node, set()).add(one.mark)
-    return found
+        for result in inputs_of(value):
+            marks.setdefault(result.node, set()).add(result.mark)
+    return marks
 
 
 def _implied_on(marks: set[str]) -> str:
-    """The option `on` that follows from what a task uses of a parent."""
+    """Returns the option `on` that follows from what a task uses of a parent."""
     if marks == {""}:
         return "success"
     return "failure" if marks == {"!"} else "always"

@@ -120,12 +120,12 @@ class Flow:
         return self._specs
 
     def is_dynamic_map(self, node: Node) -> bool:
-        """Whether a node is a map over a result, which creates its tasks when it runs."""
+        """Returns whether a node is a map over a result, which creates its tasks when it runs."""
         spec = self._specs.get(node)
         return spec is not None and spec.map_args is not None
 
     def __getitem__(self, key: str) -> Node:
-        """The node with this key. Raises InvalidFlow."""
+        """Returns the node with this key. Raises InvalidFlow."""
         if key not in self._keys:
             refuse(self.name, str(key), "there is no such node")
         return self._keys[key]
@@ -154,7 +154,7 @@ class Flow:
         fallback: Any = (),
         **options: Unpack[NodeOptionsDict],
     ) -> Node:
-        """Add a task. Nodes among its arguments become inputs and parents.
+        """Adds a task. Nodes among its arguments become inputs and parents.
 
         Args:
             key: Its name in the flow; by default the name of the task, with a number if that is
@@ -201,7 +201,7 @@ class Flow:
         key: str | None = None,
         **options: Unpack[MapNodeOptionsDict],
     ) -> NodeGroup:
-        """Add a task for each item of a list, or of a list that a parent will return.
+        """Adds a task for each item of a list, or of a list that a parent will return.
 
         Args:
             args: Arguments that all tasks share. Their keys are "audit.0", "audit.1", ...
@@ -222,7 +222,7 @@ class Flow:
         return NodeGroup(self, nodes)
 
     def _map_item_args(self, key: str, item: Any, shared: Any, into: str | None) -> dict[str, Any]:
-        """The arguments of one task of a map."""
+        """Returns the arguments of one task of a map."""
         if into is not None:
             return {**(shared or {}), into: item}
         if not isinstance(item, Mapping):
@@ -232,28 +232,31 @@ class Flow:
     def _dynamic_map(
         self, task: Any, over: Any, args: Any, *, into: str | None, key: str | None, options: Any
     ) -> NodeGroup:
-        """Add a node that creates the tasks when the parent has ended, see `dynamic_map.py`."""
+        """Adds a node that creates the tasks when the parent has ended, see `dynamic_map.py`."""
         label = self._label(key, task)
         if options.pop("fallback", ()):
             refuse(self.name, label, "a map over a result has no fallback: give its tasks retries")
         edge_options, task_options = _split_options(options)
-        each = self._tasks.check(label, task, args, task_options, deferred=into or "*")
-        shared = {"queue": each.template.spec.queue, "priority": each.template.spec.priority}
+        item_task = self._tasks.check(label, task, args, task_options, deferred=into or "*")
+        shared = {
+            "queue": item_task.template.spec.queue,
+            "priority": item_task.template.spec.priority,
+        }
         template, _ = self._tasks.template(label, EXPAND, shared)
         inputs = {"over": over.result if isinstance(over, Node) else over}
         node = self._add_node(
             CheckedTask(EXPAND, template, 0, b"{}", inputs),
             self._map_key(key, task, dynamic=True),
             edge_options,
-            map_inputs=each.inputs,
+            map_inputs=item_task.inputs,
         )
         spec = self._specs[node]
-        spec.map_inputs = each.inputs
+        spec.map_inputs = item_task.inputs
         spec.map_args = {
             "key": node.key,
-            "spec": each.template.spec_line,
-            "delay_ms": each.delay_ms,
-            "args": read_json(each.args),
+            "spec": item_task.template.spec_line,
+            "delay_ms": item_task.delay_ms,
+            "args": read_json(item_task.args),
             "into": into,
         }
         return NodeGroup(self, (), over=node)
@@ -268,7 +271,7 @@ class Flow:
         into: str | None = None,
         **options: Unpack[JoinNodeOptionsDict],
     ) -> Node:
-        """Add a task after several nodes; with `into` it gets the list of their results, in order.
+        """Adds a task after several nodes; with `into` it gets the list of their results, in order.
 
         Args:
             of: A group or a list of nodes.
@@ -289,7 +292,7 @@ class Flow:
         at_least: int | None = None,
         **options: Unpack[NodeStartOptionsDict],
     ) -> Node:
-        """Add a node that compares the answers of others; it returns `coordq.synthesize` as JSON.
+        """Adds a node that compares the answers of others; it returns `coordq.synthesize` as JSON.
 
         Args:
             key: The name of the node in the flow.
@@ -306,7 +309,7 @@ class Flow:
         return self._add_node(checked, key, edge_options)
 
     def chain(self, *parts: Any, into: str | None = None, **options: Any) -> NodeGroup:
-        """Run nodes one after the other. Tasks among the parts are added as nodes.
+        """Runs nodes one after the other. Tasks among the parts are added as nodes.
 
         Args:
             into: The parameter with which each added task gets the result of the part before it.
@@ -329,7 +332,7 @@ class Flow:
         return NodeGroup(self, nodes)
 
     def group(self, *parts: Any, **options: Any) -> NodeGroup:
-        """Group nodes that run side by side. Tasks are added as nodes, as in `chain`."""
+        """Groups nodes that run side by side. Tasks are added as nodes, as in `chain`."""
         nodes: list[Node] = []
         for part in parts:
             if isinstance(part, NodeGroup):
@@ -355,7 +358,7 @@ class Flow:
         if_failed: str = "fail",
         when: Condition | str | None = None,
     ) -> None:
-        """Add a parent to a node. Raises InvalidFlow."""
+        """Adds a parent to a node. Raises InvalidFlow."""
         check_owner(self, self.name, child)
         link = Link(parent, on, if_failed if on == "success" else None, when)
         new = EdgeBuilder(self, child.key, EdgeOptions(after=link)).build({})
@@ -367,7 +370,7 @@ class Flow:
     def branch(
         self, node: Node, /, *cases: tuple[Condition | str, Any], otherwise: Any = None
     ) -> NodeGroup:
-        """Run the first case whose condition holds for the result of `node`, and skip the others.
+        """Runs the first case whose condition holds for the result of `node`, and skips the others.
 
         Args:
             otherwise: Runs if no condition holds.
@@ -375,8 +378,8 @@ class Flow:
         """
         negated: list[Condition] = []
         nodes: list[Node] = []
-        for given, target in cases:
-            condition = parse(given) if not isinstance(given, Condition) else given
+        for expression, target in cases:
+            condition = parse(expression) if not isinstance(expression, Condition) else expression
             nodes += self._add_case(node, target, all_of([*negated, condition]))
             negated.append(condition.negated())
         if not negated:
@@ -400,7 +403,7 @@ class Flow:
     # -- waits ---------------------------------------------------------------------------------
 
     def approval(self, key: str, /, message: str = "", **options: Unpack[NodeOptionsDict]) -> Node:
-        """Add a node that waits until somebody approves it with `coordq approve`.
+        """Adds a node that waits until somebody approves it with `coordq approve`.
 
         Its result is the value that comes with the approval. It fails if it is rejected, or not
         answered within `timeout`. The other options say when it starts, as for `task`.
@@ -412,7 +415,7 @@ class Flow:
     def signal(
         self, name: str, /, *, key: str | None = None, **options: Unpack[NodeOptionsDict]
     ) -> Node:
-        """Add a node that waits for a signal; its result is the value of the signal.
+        """Adds a node that waits for a signal; its result is the value of the signal.
 
         It fails if no signal comes within `timeout`. The other options are as for `approval`.
         """
@@ -420,7 +423,7 @@ class Flow:
         return self._add_wait(key or name, SIGNAL, "signal", {"signal": name}, options, signal=name)
 
     def timer(self, delay: Seconds, /, *, key: str = "timer", **options: Any) -> Node:
-        """Add a node that succeeds `delay` seconds after its parents, with null as its result."""
+        """Adds a node that succeeds `delay` seconds after its parents, with null as its result."""
         to_seconds("delay", delay, zero=False)
         return self._add_wait(
             self._unused_key(key), TIMER, "timer", {}, {**options, "delay": delay}
@@ -429,7 +432,7 @@ class Flow:
     # -- other flows, and the end --------------------------------------------------------------
 
     def include(self, other: Flow, /, *, key: str | None = None, after: Any = ()) -> NodeGroup:
-        """Add copies of all nodes of another flow, with "<its name>." before their keys.
+        """Adds copies of all nodes of another flow, with "<its name>." before their keys.
 
         Returns the copies, which the group also finds by their old keys.
 
@@ -438,7 +441,8 @@ class Flow:
             after: Parents of the nodes that have none.
         """
         prefix = key or self._unused_key(
-            other.name, lambda name: any(f"{name}.{one}" in self._keys for one in other.keys)
+            other.name,
+            lambda name: any(f"{name}.{inner_key}" in self._keys for inner_key in other.keys),
         )
         copies = copy_nodes(self, prefix, other.specs, tuple(links(self, prefix, after)))
         for spec in copies:
@@ -452,7 +456,7 @@ class Flow:
         args: Mapping[str, Any] | None = None,
         **options: Unpack[CallbackNodeOptionsDict],
     ) -> Node:
-        """Add a callback, a task that runs when the flow succeeds, after all its other tasks.
+        """Adds a callback, a task that runs when the flow succeeds, after all its other tasks.
 
         Nodes among its arguments that were skipped, or whose failure was handled, give null. The
         flow succeeds even if the callback fails.
@@ -466,7 +470,7 @@ class Flow:
         args: Mapping[str, Any] | None = None,
         **options: Unpack[CallbackNodeOptionsDict],
     ) -> Node:
-        """Add a callback, a task that runs each time the flow fails, after all its other tasks.
+        """Adds a callback, a task that runs each time the flow fails, after all its other tasks.
 
         The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
         The handler finds the reason in the `cause` of `ctx.client.flows.get(ctx.flow_id)`.
@@ -474,7 +478,7 @@ class Flow:
         return self._callback("failure", task, args, options)
 
     def returns(self, node: Node, /) -> None:
-        """Return the result of one node from the flow, instead of a dictionary of results.
+        """Makes one node's result that of the flow, instead of a dictionary of results.
 
         If the node fails, this is the result of its fallback. It is None if the flow succeeds
         without the node, because that was skipped or its failure was handled. Raises InvalidFlow.
@@ -494,7 +498,7 @@ class Flow:
         self.about["returns"] = node.key
 
     def milestone(self, name: str, /, *, needs: Any, by: datetime | float | None = None) -> None:
-        """Add a milestone, which is reached when some nodes have succeeded.
+        """Adds a milestone, which is reached when some nodes have succeeded.
 
         Args:
             needs: Nodes or groups.
@@ -502,7 +506,7 @@ class Flow:
         """
         if not isinstance(name, str) or not name.strip():
             refuse(self.name, "", f"milestone {name!r:.60}: give it a name")
-        if any(one["name"] == name for one in self.about["milestones"]):
+        if any(milestone["name"] == name for milestone in self.about["milestones"]):
             refuse(self.name, "", f"there is a milestone {name!r} already")
         keys = [link.node.key for link in links(self, name, needs)]
         if not keys:
@@ -511,7 +515,7 @@ class Flow:
         self.about["milestones"].append({"name": name, "needs": keys, **due})
 
     def compile(self, shard: int = 0) -> CompiledFlow:
-        """Compile the flow for submission. Each result has new ids, and so is a new flow.
+        """Compiles the flow for submission. Each result has new ids, and so is a new flow.
 
         Raises:
             InvalidFlow: The flow is not valid. For a cycle, the error has its path.
@@ -530,9 +534,9 @@ class Flow:
         spec.callback_on = outcome
         for parent, edge in spec.edges.items():
             if edge.on != outcome:
-                what = "results" if outcome == "success" else "errors, such as node.error"
+                allowed = "results" if outcome == "success" else "errors, such as node.error"
                 refuse(
-                    self.name, node.key, f"from {parent.key!r} on_{outcome} may take only {what}"
+                    self.name, node.key, f"from {parent.key!r} on_{outcome} may take only {allowed}"
                 )
             edge.policy = "skip" if outcome == "success" else "ignore"
         return node
@@ -540,7 +544,7 @@ class Flow:
     # -- keys ----------------------------------------------------------------------------------
 
     def _label(self, key: str | None, task: Any) -> str:
-        """The name of a node in errors before it has a key."""
+        """Returns the name of a node in errors before it has a key."""
         return self._tasks.name_of(task) if key is None else check_key(self.name, key)
 
     def _unused_key(self, name: str, is_used: Callable[[str], bool] | None = None) -> str:
@@ -557,25 +561,26 @@ class Flow:
         return key
 
     def _map_key(self, key: str | None, task: Any, *, dynamic: bool = False) -> str:
-        """The key of a map, with which the keys of its tasks begin.
+        """Returns the key of a map, with which the keys of its tasks begin.
 
         Raises InvalidFlow if another map has it.
         """
+
+        def is_used(name: str) -> bool:
+            if name in self._map_keys:
+                return True
+            # A dynamic map is a node itself, and will create tasks with numbered keys.
+            return dynamic and (name in self._keys or name in self._numbered)
+
         if key is None:
-            key = self._unused_key(
-                self._label(None, task),
-                lambda name: (
-                    name in self._map_keys
-                    or (dynamic and (name in self._keys or name in self._numbered))
-                ),
-            )
+            key = self._unused_key(self._label(None, task), is_used)
         if check_key(self.name, key) in self._map_keys:
             refuse(self.name, key, "there is a map with this key already")
         self._map_keys.add(key)
         return key
 
     def _dynamic_map_of(self, key: str) -> str | None:
-        """The dynamic map that may create a task with this key later, if there is one."""
+        """Returns the dynamic map that may create a task with this key later, if there is one."""
         prefix = _without_number(key)
         node = self._keys.get(prefix) if prefix is not None else None
         return prefix if node is not None and node.name == EXPAND else None
@@ -591,7 +596,11 @@ class Flow:
         kind: str = "task",
         map_inputs: Mapping[str, Value] | None = None,
     ) -> Node:
-        """Create a node. map_inputs: inputs of the tasks that a dynamic map creates."""
+        """Creates a node.
+
+        Args:
+            map_inputs: Inputs of the tasks that a dynamic map creates.
+        """
         key = self._unused_key(task.name) if key is None else check_key(self.name, key)
         node = Node(self, key, task.name, kind)
         builder = EdgeBuilder(self, key, options)
@@ -605,7 +614,7 @@ class Flow:
         return node
 
     def _register(self, spec: NodeSpec) -> None:
-        """Add a node whose key must be unique, also among tasks that maps create later."""
+        """Adds a node whose key must be unique, also among tasks that maps create later."""
         key = spec.node.key
         if key in self._keys:
             refuse(self.name, key, "there is a node with this key already")
@@ -634,7 +643,7 @@ class Flow:
         *,
         signal: str = "",
     ) -> Node:
-        """Create a node that waits, without a handler."""
+        """Creates a node that waits, without a handler."""
         edge_options, task_options = _split_options(options)
         check_key(self.name, key)
         template, delay_ms = self._tasks.template(key, name, task_options)
@@ -646,7 +655,7 @@ class Flow:
     # -- fallbacks -----------------------------------------------------------------------------
 
     def _add_fallbacks(self, node: Node, fallbacks: Any, args: Any) -> None:
-        """Give a node a fallback, that one the next fallback, and so on."""
+        """Gives a node a fallback, that one the next fallback, and so on."""
         failed = node
         for part in as_list(fallbacks, tuples=False):
             fallback = part if isinstance(part, Node) else self._fallback(node, failed, part, args)
@@ -654,15 +663,19 @@ class Flow:
             failed = fallback
 
     def _fallback(self, node: Node, failed: Node, part: Any, args: Any) -> Node:
-        """Create a fallback. failed: the node that runs before it."""
+        """Creates a fallback.
+
+        Args:
+            failed: The node that runs before it.
+        """
         task, own_args, options = self._split_task(part)
         options = dict(options)
         key = options.pop("key", None) or self._unused_key(f"{node.key}.fallback")
         for name in EDGE_OPTIONS:
             if name in options:
                 refuse(self.name, key, f"a fallback has no {name}=: it runs when another failed")
-        given = args if own_args is None else own_args
-        checked = self._tasks.check(key, task, given, options, error_of=failed)
+        fallback_args = args if own_args is None else own_args
+        checked = self._tasks.check(key, task, fallback_args, options, error_of=failed)
         fallback = Node(self, check_key(self.name, key), checked.name)
         self._register(
             NodeSpec(fallback, checked.template, checked.args, checked.inputs, checked.delay_ms)
@@ -680,7 +693,7 @@ class Flow:
         spec.fallback_of = node
 
     def _split_task(self, part: Any) -> tuple[Any, Any, Mapping[str, Any]]:
-        """Split `task`, `(task, args)` or `(task, args, options)`."""
+        """Splits `task`, `(task, args)` or `(task, args, options)`."""
         match part:
             case (task,) | (task, None) | (task, None, None):
                 return task, None, {}
@@ -705,26 +718,33 @@ def _split_options(options: Mapping[str, Any]) -> tuple[EdgeOptions, dict[str, A
 
 
 def as_list(value: Any, *, tuples: bool = True) -> Iterable[Any]:
-    """A list as it is, and a single value as its only item.
+    """Returns a list as it is, and a single value as its only item.
 
-    tuples: whether a tuple is a list, too, and not a single value such as (task, args).
+    Args:
+        tuples: Whether a tuple is a list, too, and not a single value such as (task, args).
     """
     kinds = (list, tuple) if tuples or value == () else (list,)
     return value if isinstance(value, kinds) else (value,)
 
 
 def _without_number(key: str) -> str | None:
-    """The key without the number at its end: "audit" for "audit.3". None if it has no number."""
+    """Returns the key without the number at its end: "audit" for "audit.3".
+
+    None if it has no number.
+    """
     prefix, _, number = key.rpartition(".")
     return prefix if prefix and number.isdecimal() and str(int(number)) == number else None
 
 
 def new_metadata(name: str, description: Any, labels: Any) -> dict[str, Any]:
-    """The metadata of a new flow. Raises InvalidFlow."""
+    """Returns the metadata of a new flow. Raises InvalidFlow."""
     if not isinstance(description, str) or len(description) > ABOUT_MAX:
         refuse(name, "", f"description: give text of at most {ABOUT_MAX:,} characters")
-    pairs: dict[Any, Any] = dict(labels or {}) if isinstance(labels, Mapping | None) else {0: 0}
-    texts = [text for pair in pairs.items() for text in pair]
+    advice = f"labels: give texts by name, at most {ABOUT_MAX:,} characters"
+    if not isinstance(labels, Mapping | None):
+        refuse(name, "", advice)
+    pairs = dict(labels or {})
+    texts = [*pairs, *pairs.values()]
     if not all(isinstance(text, str) for text in texts) or sum(map(len, texts)) > ABOUT_MAX:
-        refuse(name, "", f"labels: give texts by name, at most {ABOUT_MAX:,} characters")
+        refuse(name, "", advice)
     return {"description": description, "labels": pairs, "milestones": [], "returns": ""}

@@ -35,5 +35,5 @@ async def store_result(engine: AsyncEngine, claim: Claim, outcome: TaskOutcome) 
                 code="result-too-large",
                 size=len(body),
             )
-    what = f"The result of task {claim.name!r}"
-    return replace(outcome, body=await store(engine, claim.id, body, what))
+    description = f"The result of task {claim.name!r}"
+    return replace(outcome, body=await store(engine, claim.id, body, description))

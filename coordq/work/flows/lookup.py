@@ -31,17 +31,17 @@ async def get_flow_view(engine: AsyncEngine, flow_id: str, *, nodes: bool) -> Fl
 
 async def _with_nodes(engine: AsyncEngine, view: FlowView) -> FlowView:
     """Adds the nodes and edges of a flow, page by page."""
-    found: list[NodeView] = []
+    node_views: list[NodeView] = []
     edges: list[EdgeView] = []
-    at = 0
+    page_number = 0
     pages = 1
-    while at < pages:
-        page = await engine.run(calls.get_graph_page(view.id, at))
-        found += await _with_tracebacks(engine, page.nodes)
+    while page_number < pages:
+        page = await engine.run(calls.get_graph_page(view.id, page_number))
+        node_views += await _with_tracebacks(engine, page.nodes)
         edges += page.edges
-        at = at + 1
+        page_number += 1
         pages = page.pages
-    whole = replace(view, nodes=tuple(found), edges=tuple(edges))
+    whole = replace(view, nodes=tuple(node_views), edges=tuple(edges))
     whole = replace(whole, cause=describe_cause(whole))
     node = whole.returned_node()
     if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
@@ -52,10 +52,12 @@ async def _with_nodes(engine: AsyncEngine, view: FlowView) -> FlowView:
 
 async def _with_tracebacks(engine: AsyncEngine, nodes: tuple[NodeView, ...]) -> list[NodeView]:
     """Completes the errors that a page has without their tracebacks, see tasks/lib/outcome."""
-    ids = [one.id for one in nodes if one.error and one.error.get("traceback", "") is None]
+    ids = [node.id for node in nodes if node.error and node.error.get("traceback", "") is None]
     records = await blobs.read_records(engine, ids)
-    errors = {one: read_task(one, record).error for one, record in records.items() if record}
-    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in nodes]
+    errors = {
+        task_id: read_task(task_id, record).error for task_id, record in records.items() if record
+    }
+    return [replace(node, error=errors[node.id]) if errors.get(node.id) else node for node in nodes]
 
 
 async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgress:

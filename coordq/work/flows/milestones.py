@@ -52,15 +52,17 @@ def milestones(
     now_ms: int,
     expected_ms: Mapping[str, int] | None = None,
 ) -> tuple[Milestone, ...]:
-    """The milestones of a flow, the earliest date first.
+    """Returns the milestones of a flow, the earliest date first.
 
-    about: the flow's metadata, see CompiledFlow. states: by task key; "skipped" for a task that a
-    condition left out. expected_ms: when each unfinished task is expected to end.
+    Args:
+        about: The flow's metadata, see CompiledFlow.
+        states: By task key; "skipped" for a task that a condition left out.
+        expected_ms: When each unfinished task is expected to end.
     """
-    given = about.get("milestones")
-    listed = given if isinstance(given, list) else []
-    found = [_milestone(milestone, states, now_ms, expected_ms or {}) for milestone in listed]
-    return tuple(sorted(found, key=lambda milestone: (milestone.by_ms == 0, milestone.by_ms)))
+    stored = about.get("milestones")
+    listed = stored if isinstance(stored, list) else []
+    reports = [_milestone(milestone, states, now_ms, expected_ms or {}) for milestone in listed]
+    return tuple(sorted(reports, key=lambda milestone: (milestone.by_ms == 0, milestone.by_ms)))
 
 
 def _milestone(

@@ -99,6 +99,6 @@ class CompiledFlow:
 
 
 def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:
-    """Raise InvalidFlow about a node, or about the whole flow if `key` is empty."""
+    """Raises InvalidFlow about a node, or about the whole flow if `key` is empty."""
     where = f"flow {flow!r}, {key!r}" if key else f"flow {flow!r}"
     raise InvalidFlow(f"{where}: {why}.", flow=flow, node=key, **facts)

@@ -46,7 +46,7 @@ class NodeResult:
     path: tuple[str, ...] = ()
 
     def __getitem__(self, part: str | int) -> NodeResult:
-        """A field, or an item of a list by its index from 0."""
+        """Returns a field, or an item of a list by its index from 0."""
         if isinstance(part, bool) or not isinstance(part, str | int):
             refuse(
                 self.node.flow.name, self.node.key, f"[{part!r}] is neither a field nor an index"
@@ -146,7 +146,7 @@ class Node:
         return NodeResult(self, "?")
 
     def __getitem__(self, part: str | int) -> NodeResult:
-        """A part of the result."""
+        """Returns a part of the result."""
         return self.result[part]
 
     __iter__ = None
@@ -166,7 +166,7 @@ class Node:
         if_failed: str | None = None,
         when: Condition | str | None = None,
     ) -> Link:
-        """A parent with conditions of its own, for the `after` of another node."""
+        """Returns a parent with conditions of its own, for the `after` of another node."""
         return Link(self, on, if_failed, when)
 
     def __repr__(self) -> str:
@@ -205,7 +205,7 @@ class NodeGroup(Sequence[Node]):
         """
         if not self:
             raise InvalidFlow(f"flow {self.flow.name!r}: an empty group has no result.")
-        return FirstResult(tuple(one.result for one in self))
+        return FirstResult(tuple(node.result for node in self))
 
     def reduce(
         self,
@@ -216,7 +216,7 @@ class NodeGroup(Sequence[Node]):
         into: str = "parts",
         **options: Unpack[JoinNodeOptionsDict],
     ) -> Node:
-        """Add a task that gets all results as the list `into`. Options as for `Flow.task`."""
+        """Adds a task that gets all results as the list `into`. Options as for `Flow.task`."""
         return self.flow.join(task, self, args, into=into, **options)
 
     def __len__(self) -> int:
@@ -228,14 +228,16 @@ class NodeGroup(Sequence[Node]):
         return iter(self._nodes)
 
     def __getitem__(self, which: Any) -> Any:
-        """A node by its index or its key."""
+        """Returns a node by its index or its key."""
         self._check_known()
         if not isinstance(which, str):
             return self._nodes[which]
-        found = [one for one in self._nodes if one.key == which or one.key.endswith(f".{which}")]
-        if len(found) != 1:
+        matches = [
+            node for node in self._nodes if node.key == which or node.key.endswith(f".{which}")
+        ]
+        if len(matches) != 1:
             refuse(self.flow.name, which, "the group has no such node, or several")
-        return found[0]
+        return matches[0]
 
     def _check_known(self) -> None:
         if self.over is not None:
@@ -255,14 +257,14 @@ Value = NodeResult | FirstResult | NodeGroup | list[NodeResult | FirstResult]
 
 
 def inputs_of(value: Value) -> tuple[NodeResult, ...]:
-    """The results that a value consists of."""
+    """Returns the results that a value consists of."""
     if isinstance(value, NodeResult):
         return (value,)
     if isinstance(value, FirstResult):
         return value.inputs
     if isinstance(value, NodeGroup):
-        return tuple(NodeResult(one, value.mark) for one in value.awaited_nodes)
-    return tuple(inner for one in value for inner in inputs_of(one))
+        return tuple(NodeResult(node, value.mark) for node in value.awaited_nodes)
+    return tuple(inner for item in value for inner in inputs_of(item))
 
 
 @dataclass(slots=True)

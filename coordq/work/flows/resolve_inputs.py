@@ -38,36 +38,39 @@ def resolve(args: bytes) -> Plan:
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
     InvalidArguments: with the code input-not-found, or as `result_refs.fill` does.
     """
-    given, inputs = split_inputs(args)
+    plain_args, inputs = split_inputs(args)
     if not inputs:
         return args
     try:
-        found = yield from resolve_outcomes(ids_in(inputs))
-        item_ids = [one for one in listed_ids(inputs, found) if one not in found]
+        outcomes = yield from resolve_outcomes(ids_in(inputs))
+        item_ids = [task_id for task_id in listed_ids(inputs, outcomes) if task_id not in outcomes]
         if item_ids:
-            found |= yield from resolve_outcomes(item_ids)
+            outcomes |= yield from resolve_outcomes(item_ids)
     except TaskNotFound as error:
         raise InvalidArguments(
             f"An input is gone: {error}", code="input-not-found", **error.facts
         ) from error
-    return _dump(fill(given, inputs, found))
+    return _dump(fill(plain_args, inputs, outcomes))
 
 
 def resolve_outcomes(
     ids: Iterable[str], *, replaced_by: dict[str, str] | None = None
 ) -> Generator[Collection[str], Records, dict[str, ParentOutcome]]:
-    """How tasks, or their fallbacks, ended. The error is always that of the task itself.
+    """Returns how tasks, or their fallbacks, ended. The error is always the task's own.
 
-    replaced_by: gets the id of the last fallback of each task that has one. Raises TaskNotFound.
+    Raises TaskNotFound.
+
+    Args:
+        replaced_by: Gets the id of the last fallback of each task that has one.
     """
-    found: dict[str, ParentOutcome] = {}
-    pending = {one: one for one in ids}
+    outcomes: dict[str, ParentOutcome] = {}
+    pending = {task_id: task_id for task_id in ids}
     for _ in range(FALLBACKS_MAX):
         if not pending:
             break
         records = yield set(pending.values())
         fallbacks: dict[str, str] = {}
-        for one, current_id in pending.items():
+        for task_id, current_id in pending.items():
             record = records.get(current_id)
             if record is None:
                 raise TaskNotFound(
@@ -76,18 +79,18 @@ def resolve_outcomes(
                     id=current_id,
                 )
             outcome, fallback = read_outcome(record)
-            first = found.get(one)
-            found[one] = replace(outcome, error=first.error) if first else outcome
+            first = outcomes.get(task_id)
+            outcomes[task_id] = replace(outcome, error=first.error) if first else outcome
             if fallback:
-                fallbacks[one] = fallback
+                fallbacks[task_id] = fallback
         pending = fallbacks
         if replaced_by is not None:
             replaced_by |= fallbacks
-    return found
+    return outcomes
 
 
 def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
-    """How a task ended, and the id of the fallback that runs in its place, or "".
+    """Returns how a task ended, and the id of the fallback that runs in its place, or "".
 
     Raises InvalidArguments for a record that coordq did not write.
     """

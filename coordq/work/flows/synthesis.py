@@ -59,7 +59,7 @@ class AnswerGroup(JSONFields):
     @property
     def evidence(self) -> tuple[str, ...]:
         """The evidence of all answers, each item once."""
-        return tuple(dict.fromkeys(item for one in self.answers for item in one.evidence))
+        return tuple(dict.fromkeys(item for answer in self.answers for item in answer.evidence))
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,9 @@ class Synthesis:
     def voters(self) -> tuple[dict[str, str | None], ...]:
         """Name (`agent`), role, owner and model of each agent that answered; None if not given."""
         fields = ("agent", *TRAITS)
-        return tuple({name: getattr(one, name) for name in fields} for one in self._one_per_agent())
+        return tuple(
+            {name: getattr(answer, name) for name in fields} for answer in self._one_per_agent()
+        )
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -121,7 +123,9 @@ class Synthesis:
         return diversity_warnings(self._one_per_agent())
 
     def _one_per_agent(self) -> list[AgentAnswer]:
-        return list({one.agent: one for group in self.opinions for one in group.answers}.values())
+        return list(
+            {answer.agent: answer for group in self.opinions for answer in group.answers}.values()
+        )
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, with the counts."""
@@ -141,7 +145,7 @@ class Synthesis:
 
 
 def same_json(value: Any) -> Hashable:
-    """A key that is equal for equal JSON values: for 1 and 1.0, and for any order of fields.
+    """Returns a key for comparing JSON values. The order of fields is ignored, and 1 is 1.0.
 
     True does not equal 1. Raises InvalidInput when `value` is not JSON.
     """
@@ -183,7 +187,7 @@ def synthesize(
     asked: Iterable[str] = (),
     same: Callable[[Any], Hashable] = same_json,
 ) -> Synthesis:
-    """Group equal answers, and count them.
+    """Groups equal answers, and counts them.
 
     Args:
         asked: Agents that were asked; those without an answer are silent.
@@ -201,10 +205,9 @@ def synthesize(
                 f"{answer!r} is not an AgentAnswer with an agent: give the agent that answered."
             )
         groups.setdefault(_answer_key(same, answer), []).append(answer)
-    opinions = [AnswerGroup(given[0].value, tuple(given)) for given in groups.values()]
-    opinions.sort(
-        key=lambda opinion: -len(opinion.agents)
-    )  # stable: keeps the order of first answers
+    opinions = [AnswerGroup(members[0].value, tuple(members)) for members in groups.values()]
+    # The sort is stable, so groups of equal size keep the order of their first answers.
+    opinions.sort(key=lambda opinion: -len(opinion.agents))
     answered = {agent for opinion in opinions for agent in opinion.agents}
     silent = tuple(agent for agent in dict.fromkeys(asked) if agent not in answered)
     return Synthesis(tuple(opinions), silent)
@@ -212,10 +215,10 @@ def synthesize(
 
 def _answer_key(same: Callable[[Any], Hashable], answer: AgentAnswer) -> Hashable:
     try:
-        found = same(answer.value)
-        hash(found)
+        comparison_key = same(answer.value)
+        hash(comparison_key)
     except InvalidInput:
         raise
     except Exception as error:
         raise InvalidInput(f"same= failed for the answer of {answer.agent!r}: {error}.") from error
-    return found
+    return comparison_key

@@ -38,20 +38,22 @@ def synthesis_args(
     if isinstance(of, NodeGroup) and of.over is not None:
         return {"asked": of.over.key, **options}, {"answers": of.settled}
     nodes: list[Node] = []
-    for one in of if isinstance(of, list | tuple | NodeGroup) else (of,):
-        if isinstance(one, NodeGroup) and one.over is None:
-            nodes += one
-        elif isinstance(one, Node):
-            nodes.append(one)
+    for source in of if isinstance(of, list | tuple | NodeGroup) else (of,):
+        if isinstance(source, NodeGroup) and source.over is None:
+            nodes += source
+        elif isinstance(source, Node):
+            nodes.append(source)
         else:
-            refuse(flow, key, f"{one!r:.60} cannot be asked: give nodes, or one map over a result")
+            refuse(
+                flow, key, f"{source!r:.60} cannot be asked: give nodes, or one map over a result"
+            )
     if not nodes:
         refuse(flow, key, "there is nobody to ask: give nodes, or a group")
     nodes = list(dict.fromkeys(nodes))
     if at_least is not None and at_least > len(nodes):
         refuse(flow, key, f"at_least={at_least}: only {len(nodes)} are asked")
-    inputs: list[Any] = [NodeResult(one, "=") for one in nodes]
-    return {"asked": [one.key for one in nodes], **options}, {"answers": inputs}
+    inputs: list[Any] = [NodeResult(node, "=") for node in nodes]
+    return {"asked": [node.key for node in nodes], **options}, {"answers": inputs}
 
 
 def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
@@ -65,22 +67,26 @@ def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
 
 
 def run_synthesis(args: Mapping[str, Any]) -> dict[str, Any]:
-    """Run the task; returns `Synthesis.to_json()`.
+    """Runs the task; returns `Synthesis.to_json()`.
 
     Raises TooFewAnswers, and InvalidArguments for a malformed answer.
     """
-    given = args.get("answers")
+    outcomes = args.get("answers")
     asked = args.get("asked")
     same = COMPARISON_KEYS.get(str(args.get("same", "json")))
-    if not isinstance(given, list) or same is None:
+    if not isinstance(outcomes, list) or same is None:
         raise InvalidArguments("There are no answers to compare, or same= is not known.")
-    names = asked if isinstance(asked, list) else [f"{asked}.{at}" for at in range(len(given))]
-    if len(names) != len(given):
-        raise InvalidArguments(f"There are {len(given)} answers from {len(names)} agents.")
+    names = (
+        asked if isinstance(asked, list) else [f"{asked}.{index}" for index in range(len(outcomes))]
+    )
+    if len(names) != len(outcomes):
+        raise InvalidArguments(f"There are {len(outcomes)} answers from {len(names)} agents.")
     ended = [
-        (str(name), one) for name, one in zip(names, given, strict=True) if not _was_skipped(one)
+        (str(name), outcome)
+        for name, outcome in zip(names, outcomes, strict=True)
+        if not _was_skipped(outcome)
     ]
-    answers = [_answer(name, one["ok"]) for name, one in ended if "ok" in one]
+    answers = [_answer(name, outcome["ok"]) for name, outcome in ended if "ok" in outcome]
     least = args.get("at_least")
     _check_enough(len(answers), len(ended), min(1, len(ended)) if least is None else least)
     return synthesize(answers, asked=[name for name, _ in ended], same=same).to_json()

@@ -57,16 +57,19 @@ class CheckedTaskBuilder:
             self.template("", "default", self._defaults)
 
     def name_of(self, task: Any) -> str:
-        """The name of a task, which is given as a name or a function. Raises InvalidFlow."""
+        """Returns the name of a task, which is given as a name or a function.
+
+        Raises InvalidFlow.
+        """
         if isinstance(task, TaskFunction):
             return task.name
         if isinstance(task, str):
             if task.startswith(RESERVED) and task != VERDICT:
                 refuse(self.flow, task, f"names that begin with {RESERVED!r} are coordq's own")
             return task
-        given = getattr(task, "__name__", repr(task))
+        shown_name = getattr(task, "__name__", repr(task))
         raise InvalidFlow(
-            f"flow {self.flow!r}: {given!r:.60} is not a task: give the name of a task, or a "
+            f"flow {self.flow!r}: {shown_name!r:.60} is not a task: give the name of a task, or a "
             "function made with @agent.task.",
             flow=self.flow,
         )
@@ -81,12 +84,13 @@ class CheckedTaskBuilder:
         error_of: Node | None = None,
         deferred: str | None = None,
     ) -> CheckedTask:
-        """Check a task. Its arguments may contain nodes, which become inputs.
-
-        error_of: the node whose error `Flow.ERROR` stands for. deferred: a parameter that a map
-        fills in later; "*" for all that are missing.
+        """Checks a task. Its arguments may contain nodes, which become inputs.
 
         Raises InvalidFlow, InvalidArguments, InvalidOption, PayloadTooLarge.
+
+        Args:
+            error_of: The node whose error `Flow.ERROR` stands for.
+            deferred: A parameter that a map fills in later; "*" for all that are missing.
         """
         name = self.name_of(task)
         values, inputs = self._split_args(key, args, error_of)
@@ -111,7 +115,7 @@ class CheckedTaskBuilder:
         inputs: dict[str, Value],
         options: Mapping[str, Any],
     ) -> CheckedTask:
-        """A task that coordq implements itself. Raises InvalidOption, InvalidFlow."""
+        """Returns a task that coordq implements itself. Raises InvalidOption, InvalidFlow."""
         template, delay_ms = self.template(key, name, {**self._defaults, **options})
         return CheckedTask(name, template, delay_ms, self.dump(name, args, key), inputs)
 
@@ -124,7 +128,10 @@ class CheckedTaskBuilder:
             raise error from None
 
     def template(self, key: str, name: str, options: Mapping[str, Any]) -> tuple[TaskTemplate, int]:
-        """The template for a task, and its delay in ms. Raises InvalidOption, InvalidFlow."""
+        """Returns the template for a task, and its delay in ms.
+
+        Raises InvalidOption, InvalidFlow.
+        """
         if not options:
             return self._templates.get_default(name), 0
         for option in options:
@@ -140,7 +147,7 @@ class CheckedTaskBuilder:
     def _split_args(
         self, key: str, args: Any, error_of: Node | None
     ) -> tuple[dict[str, Any], dict[str, Value]]:
-        """Split arguments into plain values and inputs from nodes."""
+        """Splits arguments into plain values and inputs from nodes."""
         if args is None:
             return {}, {}
         if not isinstance(args, Mapping):
@@ -148,15 +155,15 @@ class CheckedTaskBuilder:
         values: dict[str, Any] = {}
         inputs: dict[str, Value] = {}
         for name, value in args.items():
-            found = self._input(key, name, value, error_of)
-            if found is None:
+            node_input = self._input(key, name, value, error_of)
+            if node_input is None:
                 values[name] = [] if isinstance(value, NodeGroup) else value
             else:
-                inputs[name] = found
+                inputs[name] = node_input
         return values, inputs
 
     def _input(self, key: str, name: str, value: Any, error_of: Node | None) -> Value | None:
-        """The input that an argument describes; None for a plain value."""
+        """Returns the input that an argument describes; None for a plain value."""
         if isinstance(value, list | tuple):
             return self._input_list(key, name, value)
         if isinstance(value, NodeGroup):
@@ -171,16 +178,16 @@ class CheckedTaskBuilder:
     def _input_list(
         self, key: str, name: str, value: list[Any] | tuple[Any, ...]
     ) -> list[NodeResult | FirstResult] | None:
-        found = [_single_input(one) for one in value]
-        nodes = [one for one in found if one is not None]
-        if nodes and len(nodes) < len(found):
+        inputs = [_single_input(item) for item in value]
+        nodes = [item for item in inputs if item is not None]
+        if nodes and len(nodes) < len(inputs):
             refuse(self.flow, key, f"{name} mixes nodes with plain values: use two parameters")
-        if any(isinstance(one, NodeGroup) for one in value):
+        if any(isinstance(item, NodeGroup) for item in value):
             refuse(self.flow, key, f"{name} holds a group inside a list: give the group itself")
         return nodes or None
 
     def _refuse_nested_node(self, key: str, values: Mapping[str, Any]) -> None:
-        """Raise InvalidFlow if an argument is not JSON because it contains a node."""
+        """Raises InvalidFlow if an argument is not JSON because it contains a node."""
         for name, value in values.items():
             path = _find_node(value, name, 0)
             if path:
@@ -195,7 +202,7 @@ class CheckedTaskBuilder:
 def _deferred(
     task: TaskFunction[Any, Any], values: Mapping[str, Any], inputs: Any, deferred: str | None
 ) -> tuple[str, ...]:
-    """The parameters of a task that are filled in when it runs."""
+    """Returns the parameters of a task that are filled in when it runs."""
     if deferred == "*":
         task.handler.signature.resolve()
         return tuple(name for name in task.handler.signature.parameters if name not in values)
@@ -209,15 +216,15 @@ def _single_input(value: Any) -> NodeResult | FirstResult | None:
 
 
 def _find_node(value: Any, path: str, depth: int) -> str:
-    """The path of the first node inside a value; "" if there is none."""
+    """Returns the path of the first node inside a value; "" if there is none."""
     if isinstance(value, Node | NodeResult | FirstResult | NodeGroup | NodeFailure):
         return path
     inside: list[tuple[str, Any]] = []
     if isinstance(value, Mapping):
-        inside = [(f"{path}.{name}", one) for name, one in value.items()]
+        inside = [(f"{path}.{name}", item) for name, item in value.items()]
     elif isinstance(value, list | tuple):
-        inside = [(f"{path}[{at}]", one) for at, one in enumerate(value)]
+        inside = [(f"{path}[{index}]", item) for index, item in enumerate(value)]
     if depth == SEARCH_DEPTH:
         return ""
-    found = (_find_node(one, where, depth + 1) for where, one in inside)
-    return next(filter(None, found), "")
+    paths = (_find_node(item, where, depth + 1) for where, item in inside)
+    return next(filter(None, paths), "")

@@ -168,7 +168,7 @@ class Agent:
         validate_by: Any = "",
         **options: Unpack[DeclaredOptionsDict],
     ) -> Any:
-        """Make a function a task of this agent: `@agent.task` or `@agent.task(timeout=30, ...)`.
+        """Makes a function a task of this agent: `@agent.task` or `@agent.task(timeout=30, ...)`.
 
         Args:
             name: The task's name; by default the function's.
@@ -239,7 +239,7 @@ class Agent:
             ) from error
 
     def judge(self, task: str, /, *, timeout: float | timedelta = 0) -> Callable[[F], F]:
-        """Judge another agent's answer to a task with `Quorum(agree="judge")`.
+        """Judges another agent's answer to a task with `Quorum(agree="judge")`.
 
             @agent.judge("review")
             async def is_sound(patch: str, answer: str) -> bool: ...
@@ -297,7 +297,7 @@ class Agent:
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
     ) -> Callable[[F], F]:
-        """Call a function for messages: `@agent.on("orders.*")`, `@agent.on()` for the mailbox.
+        """Calls a function for messages: `@agent.on("orders.*")`, `@agent.on()` for the mailbox.
 
         Args:
             pattern: One or several topics; `*` stands for one word, `**` at the end for any number.
@@ -361,7 +361,7 @@ class Agent:
         return (*self.handlers.values(), *self.listeners.values())
 
     def prepare(self) -> None:
-        """Compile all type hints now.
+        """Compiles all type hints now.
 
         Raises:
             InvalidInput: A type hint cannot be used (`invalid-agent`).
@@ -382,49 +382,50 @@ def _check_name(kind: str, text: object) -> str:
         raise invalid_agent(str(error), name=text) from error
 
 
-def _check_capabilities(agent: str, given: Any) -> frozenset[str]:
-    if isinstance(given, str) or not isinstance(given, Collection):
+def _check_capabilities(agent: str, capabilities: Any) -> frozenset[str]:
+    if isinstance(capabilities, str) or not isinstance(capabilities, Collection):
         raise invalid_agent(
-            f"agent {agent!r}: capabilities={given!r} is not a set of names, such as {{'http'}}."
+            f"agent {agent!r}: capabilities={capabilities!r} is not a set of "
+            f"names, such as {{'http'}}."
         )
-    return frozenset(_check_name("capability", one) for one in given)
+    return frozenset(_check_name("capability", name) for name in capabilities)
 
 
-def _check_list(agent: str, what: str, given: Any) -> tuple[Any, ...]:
-    if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
-        raise invalid_agent(f"agent {agent!r}: {what}={given!r} is not a list.")
-    return tuple(given)
+def _check_list(agent: str, option: str, value: Any) -> tuple[Any, ...]:
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
+        raise invalid_agent(f"agent {agent!r}: {option}={value!r} is not a list.")
+    return tuple(value)
 
 
-def _check_task(agent: Agent, fn: Any, given: str | None) -> str:
-    """Check a function and its name, and return the name."""
+def _check_task(agent: Agent, fn: Any, explicit_name: str | None) -> str:
+    """Checks a function and its name, and returns the name."""
     where = f"agent {agent.name!r}"
     if isinstance(fn, TaskFunction):
         raise invalid_agent(f"{where}: {fn.name!r} is a task already.")
     _check_function(agent, fn, "task")
-    name = _check_name("task", fn.__name__ if given is None else given)
+    name = _check_name("task", fn.__name__ if explicit_name is None else explicit_name)
     if name in agent.handlers:
         raise invalid_agent(f"{where} has a task {name!r} already.", task=name)
     return name
 
 
-def _check_function(agent: Agent, fn: Any, what: str) -> None:
+def _check_function(agent: Agent, fn: Any, kind: str) -> None:
     where = f"agent {agent.name!r}"
     if not inspect.isfunction(fn):
         raise invalid_agent(
-            f"{where}: a {what} must be a function made with def or async def, not {fn!r:.80}."
+            f"{where}: a {kind} must be a function made with def or async def, not {fn!r:.80}."
         )
     if fn.__name__ == "<lambda>":
-        raise invalid_agent(f"{where}: a lambda cannot be a {what}: give it a name with def.")
+        raise invalid_agent(f"{where}: a lambda cannot be a {kind}: give it a name with def.")
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
         raise invalid_agent(
-            f"{where}: {fn.__name__!r} yields, but a {what} returns one result: collect them, or"
+            f"{where}: {fn.__name__!r} yields, but a {kind} returns one result: collect them, or"
             " report on the way with ctx.progress and ctx.log."
         )
 
 
 def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> str:
-    """Check the role that validates results: it must belong to another agent."""
+    """Checks the role that validates results: it must belong to another agent."""
     if role == "":
         return ""
     checked = _check_name("role", role)
@@ -439,28 +440,29 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
     return checked
 
 
-def _check_isolation(task: str, given: Any, fn: Callable[..., Any]) -> Isolation:
-    if given not in ("none", "process"):
+def _check_isolation(task: str, value: Any, fn: Callable[..., Any]) -> Isolation:
+    if value not in ("none", "process"):
         raise invalid_agent(
-            f"task {task!r}: isolation={given!r} does not exist: use 'none' or 'process'.",
+            f"task {task!r}: isolation={value!r} does not exist: use 'none' or 'process'.",
             task=task,
         )
-    if given == "process" and "<locals>" in fn.__qualname__:
+    if value == "process" and "<locals>" in fn.__qualname__:
         raise invalid_agent(
             f"task {task!r}: isolation='process' needs a function at the top level of its module,"
             " which the fresh process can import.",
             task=task,
         )
-    isolation: Isolation = given
+    isolation: Isolation = value
     return isolation
 
 
-def _check_exceptions(task: str, what: str, given: Any) -> tuple[type[Exception], ...]:
-    listed = given if isinstance(given, tuple | list | set | frozenset) else (given,)
-    for one in listed:
-        if not (isinstance(one, type) and issubclass(one, Exception)):
+def _check_exceptions(task: str, option: str, value: Any) -> tuple[type[Exception], ...]:
+    listed = value if isinstance(value, tuple | list | set | frozenset) else (value,)
+    for error_class in listed:
+        if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
             raise invalid_agent(
-                f"task {task!r}: {what} takes exception classes, not {one!r:.80}.", task=task
+                f"task {task!r}: {option} takes exception classes, not {error_class!r:.80}.",
+                task=task,
             )
     return tuple(listed)
 
@@ -468,9 +470,10 @@ def _check_exceptions(task: str, what: str, given: Any) -> tuple[type[Exception]
 def _local_names(
     fn: Callable[..., Any], frame: FrameType | None, *, bare: bool
 ) -> dict[str, Any] | None:
-    """The local names around a task that is defined in a function: its hints may use them."""
+    """Returns the local names around a nested function, because its type hints may use them."""
     if "<locals>" not in fn.__qualname__:
         return None
+    # Go up to the user's frame. Without parentheses, `Agent.task` is one more frame in between.
     for _ in range(2 if bare else 1):
         frame = frame.f_back if frame is not None else None
     return dict(frame.f_locals) if frame is not None else None

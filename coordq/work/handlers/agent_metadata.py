@@ -49,8 +49,8 @@ class AgentMetadata:
 def make_agent_metadata(
     agent: str, *, persona: Any, interests: Any, max_concurrency: Any, weight: Any, stand_ins: Any
 ) -> AgentMetadata:
-    """Check the metadata of an agent. Raises InvalidInput (invalid-agent)."""
-    given = _check_persona(agent, persona)
+    """Checks the metadata of an agent. Raises InvalidInput (invalid-agent)."""
+    definition = _check_persona(agent, persona)
     if not isinstance(interests, str):
         raise invalid_agent(f"agent {agent!r}: interests={interests!r:.80} is not text.")
     if not is_whole(max_concurrency, 0, LOAD_MAX):
@@ -65,27 +65,29 @@ def make_agent_metadata(
         )
     names = _check_stand_ins(agent, stand_ins)
     return AgentMetadata(
-        given, read_persona(given), interests, max_concurrency, float(weight), names
+        definition, read_persona(definition), interests, max_concurrency, float(weight), names
     )
 
 
-def _check_persona(agent: str, given: Any) -> str | dict[str, Any] | None:
-    if given is None or isinstance(given, str):
-        return given
-    if not (isinstance(given, Mapping) and all(isinstance(key, str) for key in given)):
+def _check_persona(agent: str, persona: Any) -> str | dict[str, Any] | None:
+    if persona is None or isinstance(persona, str):
+        return persona
+    if not (isinstance(persona, Mapping) and all(isinstance(key, str) for key in persona)):
         raise invalid_agent(f"agent {agent!r}: a persona is text or a mapping with text as keys.")
     try:
-        json.dumps(dict(given))
+        json.dumps(dict(persona))
     except (TypeError, ValueError) as error:
         raise invalid_agent(f"agent {agent!r}: the persona is not JSON: {error}.") from error
-    return dict(given)
+    return dict(persona)
 
 
-def _check_stand_ins(agent: str, given: Any) -> tuple[str, ...]:
-    if isinstance(given, str) or not isinstance(given, Collection):
-        raise invalid_agent(f"agent {agent!r}: stand_ins={given!r:.80} is not a list of agents.")
+def _check_stand_ins(agent: str, stand_ins: Any) -> tuple[str, ...]:
+    if isinstance(stand_ins, str) or not isinstance(stand_ins, Collection):
+        raise invalid_agent(
+            f"agent {agent!r}: stand_ins={stand_ins!r:.80} is not a list of agents."
+        )
     try:
-        names = tuple(check_name("agent", one) for one in given)
+        names = tuple(check_name("agent", name) for name in stand_ins)
     except InvalidInput as error:
         raise invalid_agent(f"agent {agent!r}: {error}") from error
     if agent in names or len(names) > STAND_INS_MAX:
@@ -113,24 +115,30 @@ class Persona:
     """All other fields of the definition."""
 
     def prompt(self) -> str:
-        """The persona as text for a model: one line for each field that is set."""
+        """Returns the persona as text for a model: one line for each field that is set."""
         lines = [self.text] if self.text else []
-        lines += [f"You are {self.role}."] if self.role else []
-        lines += [f"Your domain: {self.domain}."] if self.domain else []
-        lines += [f"Your voice: {self.voice}."] if self.voice else []
-        lines += [f"Your limits: {'; '.join(self.limits)}."] if self.limits else []
+        if self.role:
+            lines.append(f"You are {self.role}.")
+        if self.domain:
+            lines.append(f"Your domain: {self.domain}.")
+        if self.voice:
+            lines.append(f"Your voice: {self.voice}.")
+        if self.limits:
+            lines.append(f"Your limits: {'; '.join(self.limits)}.")
         return "\n".join(lines)
 
 
-def read_persona(given: str | Mapping[str, Any] | None) -> Persona | None:
-    """Read the persona in an agent's definition; None: it has none."""
-    if not given:
+def read_persona(definition: str | Mapping[str, Any] | None) -> Persona | None:
+    """Reads the persona in an agent's definition; None: it has none."""
+    if not definition:
         return None
-    if isinstance(given, str):
-        return Persona(text=given)
-    limits = given.get("limits", ())
+    if isinstance(definition, str):
+        return Persona(text=definition)
+    limits = definition.get("limits", ())
     return Persona(
-        **{name: str(given.get(name, "")) for name in ("role", "domain", "voice", "text")},
-        limits=(limits,) if isinstance(limits, str) else tuple(str(one) for one in limits or ()),
-        more={name: value for name, value in given.items() if name not in _FIELDS},
+        **{name: str(definition.get(name, "")) for name in ("role", "domain", "voice", "text")},
+        limits=(limits,)
+        if isinstance(limits, str)
+        else tuple(str(limit) for limit in limits or ()),
+        more={name: value for name, value in definition.items() if name not in _FIELDS},
     )

@@ -57,7 +57,7 @@ class AwaitCheck:
 
 
 def not_awaited(method: str) -> InvalidInput:
-    """The error for a call without `await`."""
+    """Returns the error for a call without `await`."""
     return InvalidInput(
         f"The handler called ctx.{method} and never awaited it. Write `await ctx.{method}(...)`.",
         code="not-awaited",

@@ -64,31 +64,31 @@ def _check(option: str, value: object, least: int, most: float) -> None:
         )
 
 
-def check_batch(task: str, given: object, isolation: str) -> Batch | None:
-    """Check a handler's batch. Raises InvalidInput (invalid-agent)."""
-    if given is None or isinstance(given, Batch):
-        if given is not None and isolation != "none":
+def check_batch(task: str, batch: object, isolation: str) -> Batch | None:
+    """Checks a handler's batch. Raises InvalidInput (invalid-agent)."""
+    if batch is None or isinstance(batch, Batch):
+        if batch is not None and isolation != "none":
             raise invalid_agent(
                 f"task {task!r}: a batch cannot run with isolation='process': its tasks are stopped"
                 " one by one.",
                 task=task,
             )
-        return given
+        return batch
     raise invalid_agent(
-        f"task {task!r}: batch={given!r:.80} is not a Batch(size=..., delay=..., bytes=...).",
+        f"task {task!r}: batch={batch!r:.80} is not a Batch(size=..., delay=..., bytes=...).",
         task=task,
     )
 
 
 def entry_hint(task: str, parameter: str, hint: Any, *, required: bool) -> Any:
-    """The hint of one entry of a batch parameter.
+    """Returns the hint of one entry of a batch parameter.
 
     Raises InvalidInput (invalid-agent) if it is not a list.
     """
     if hint is Any or hint is list:
-        found: Any = Any
+        item_hint: Any = Any
     elif typing.get_origin(hint) in _LISTS:
-        (found,) = typing.get_args(hint)
+        (item_hint,) = typing.get_args(hint)
     else:
         raise invalid_agent(
             f"task {task!r}: {parameter!r} takes one entry for each task of a batch: annotate it as"
@@ -102,11 +102,11 @@ def entry_hint(task: str, parameter: str, hint: Any, *, required: bool) -> Any:
             task=task,
             parameter=parameter,
         )
-    return found
+    return item_hint
 
 
 def result_entry_hint(hint: Any) -> Any:
-    """The hint of one task's result, without None for all, and without control exceptions."""
+    """Returns the type of one task's result, given the return type of a batch handler."""
     if typing.get_origin(hint) in _UNIONS:
         parts = [part for part in typing.get_args(hint) if part is not type(None)]
         return result_entry_hint(parts[0]) if len(parts) == 1 else Any
@@ -127,5 +127,5 @@ def _is_error(hint: Any) -> bool:
 
 
 def collect_arguments(entries: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    """The arguments of all tasks of a batch, as its handler takes them."""
-    return {name: [one[name] for one in entries] for name in entries[0]}
+    """Returns the arguments of all tasks of a batch, as its handler takes them."""
+    return {name: [entry[name] for entry in entries] for name in entries[0]}

@@ -95,7 +95,7 @@ ASK_S: Final = 30.0
 
 
 def sending_method(topic: object) -> str:
-    """The name of the method that sends to a topic, for error messages."""
+    """Returns the name of the method that sends to a topic, for error messages."""
     return "send" if str(topic).startswith("@") else "publish"
 
 
@@ -111,10 +111,10 @@ class NullReporter:
     """A reporter that does nothing: for handlers that are called outside a worker."""
 
     def progress(self, claim: Any, progress: Progress, /) -> None:
-        """Ignore the progress."""
+        """Ignores the progress."""
 
     def log(self, claim: Any, line: str, /) -> None:
-        """Ignore the line."""
+        """Ignores the line."""
 
 
 def no_client(_asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider
@@ -301,14 +301,14 @@ class Context(Generic[ClientT]):
         return self._cancelled
 
     def raise_if_cancelled(self) -> None:
-        """Raise asyncio.CancelledError if this run has to stop."""
+        """Raises asyncio.CancelledError if this run has to stop."""
         if self._cancelled:
             from asyncio import CancelledError
 
             raise CancelledError
 
     def remaining(self) -> float | None:
-        """Seconds until the deadline; 0.0: it has passed; None: there is none."""
+        """Returns seconds until the deadline; 0.0: it has passed; None: there is none."""
         if self.deadline is None:
             return None
         return max(0.0, self.deadline - clock.monotonic())
@@ -325,7 +325,7 @@ class Context(Generic[ClientT]):
         blockers: Collection[str] = (),
         remaining: float | timedelta | None = None,
     ) -> None:
-        """Report progress: `done` of `total`. This is cheap; only the last report is kept.
+        """Reports progress: `done` of `total`. This is cheap; only the last report is kept.
 
         Args:
             done: How much is done.
@@ -350,7 +350,7 @@ class Context(Generic[ClientT]):
     @overload
     def blocked(self: Context[Client], *blockers: str) -> Any: ...
     def blocked(self, *blockers: str) -> Any:
-        """Report what the task needs, and return the memory entries that may help, best first.
+        """Reports what the task needs, and returns the memory entries that may help, best first.
 
         Await it in an async handler. The rest of the progress stays; the next `progress` clears the
         blockers. See `client.memory.solutions`. Raises InvalidInput when a blocker is not text.
@@ -361,7 +361,7 @@ class Context(Generic[ClientT]):
         return self._must_be_awaited("blocked", call)
 
     def spend(self, units: float) -> None:
-        """Report units (tokens, cents) that were spent, for the task's budgets and quotas.
+        """Reports units (tokens, cents) that were spent, for the task's budgets and quotas.
 
         It does not block. The first report replaces the cost that the task declared. Call it inside
         the step that spent the units: outside a step it counts again in each run. The tasks of a
@@ -382,7 +382,7 @@ class Context(Generic[ClientT]):
                 self._on_spend(self._claim, self.spent)
 
     def log(self, text: object) -> None:
-        """Add a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
+        """Adds a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
         if self._reporter is not None and not self._over:
             self._reporter.log(self._claim, str(text)[:LINE_MAX])
 
@@ -423,7 +423,7 @@ class Context(Generic[ClientT]):
         self: Context[Client], key: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     def step(self, key: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call `fn(*args, **kwargs)` once, and return its stored result in all later runs.
+        """Calls `fn(*args, **kwargs)` once, and returns its stored result in all later runs.
 
         A step that raises stores nothing. It runs again, as does a step that was running when its
         worker died. Inside a step, `ctx.idempotency_key` is a key for that step.
@@ -465,7 +465,7 @@ class Context(Generic[ClientT]):
     @overload
     def emit(self: Context[Client], chunk: Any) -> None: ...
     def emit(self, chunk: Any) -> Any:
-        """Add a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
+        """Adds a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
 
         Returns when Redis has it. If a step runs again, readers are told to drop its earlier
         chunks. Outside steps, a chunk that an earlier run has emitted is not sent again.
@@ -487,7 +487,7 @@ class Context(Generic[ClientT]):
     @overload
     def checkpoint(self: Context[Client], state: Any) -> None: ...
     def checkpoint(self, state: Any) -> Any:
-        """Save `state` (any JSON, up to 1 MiB), so that a later run can continue from here.
+        """Saves `state` (any JSON, up to 1 MiB), so that a later run can continue from here.
 
         It replaces the checkpoint before it, and is deleted when the task has succeeded. Returns
         when Redis has it. If the claim is lost, the run is stopped here, before it does anything
@@ -542,7 +542,7 @@ class Context(Generic[ClientT]):
         detached: bool = False,
         **options: Unpack[TaskOptionsDict],
     ) -> Any:
-        """Make a task, by its name or function, and return its id.
+        """Makes a task, by its name or function, and returns its id.
 
         It is made once, however often and however late this task runs again. Its
         result is kept while this task can run again, and at least for a day (option result_ttl).
@@ -569,13 +569,18 @@ class Context(Generic[ClientT]):
         """
         check_key(key)
         _check_spawn(task, args, options)
-        after_ids = tuple(_id_of(one) for one in ((after,) if isinstance(after, str) else after))
+        parents = (after,) if isinstance(after, str) else after
+        after_ids = tuple(_id_of(parent) for parent in parents)
         waits = self._waits_of_run()
         step = self._step
-        name = key or (task if isinstance(task, str) else task.name)
-        number = waits.count(f"spawn {name}", "spawn", key, inside=step)
-        numbered = name if number == 1 else f"{name}#{number}"
-        child_key = waits.key_for_flow_end(f"{step.id}/{numbered}" if step else numbered)
+        task_name = task if isinstance(task, str) else task.name
+        name = key or task_name
+        # The child's id follows from its key, so each run has to arrive at the same key.
+        occurrence = waits.count(f"spawn {name}", "spawn", key, inside=step)
+        child_key = name if occurrence == 1 else f"{name}#{occurrence}"
+        if step:
+            child_key = f"{step.id}/{child_key}"
+        child_key = waits.key_for_flow_end(child_key)
         child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
 
         async def spawn(backend: ContextBackendProtocol) -> str:
@@ -612,7 +617,7 @@ class Context(Generic[ClientT]):
         key: str = "",
         return_errors: bool = False,
     ) -> Any:
-        """Wait until tasks have ended, without holding a slot; returns their results, in order.
+        """Waits until tasks have ended, without holding a slot; returns their results, in order.
 
         If tasks would wait for each other, one of them becomes a dead letter (`dependency-cycle`).
 
@@ -645,18 +650,21 @@ class Context(Generic[ClientT]):
                 self._waits_of_run().get_result(wait)
             else:
                 await backend.keep_tasks(self._claim, ids)
-            found = await backend.get_outcomes(ids) if ids else {}
-            unfinished = [
-                current_id for current_id, outcome in found.values() if outcome.state not in _ENDED
-            ]
+            outcomes = await backend.get_outcomes(ids) if ids else {}
+            # If a fallback runs in place of a task, its state is listed under the fallback's id.
+            states = [(task_id, outcome.state) for task_id, outcome in outcomes.values()]
+            unfinished = [task_id for task_id, state in states if state not in _ENDED]
             if unfinished:
                 wait.ids = tuple(dict.fromkeys(unfinished))
                 raise await self._suspend(backend, wait)
-            failed = [one for one, outcome in found.values() if outcome.state != "succeeded"]
+            failed = [task_id for task_id, state in states if state != "succeeded"]
             if failed and self.flow_id:  # they may have ended since the call above
                 await backend.keep_tasks(self._claim, failed)
-            outcomes = [_result(one, found[one][1], return_errors) for one in ids]
-            return outcomes[0] if single else outcomes
+            values = []
+            for task_id in ids:
+                _, outcome = outcomes[task_id]
+                values.append(_result(task_id, outcome, return_errors))
+            return values[0] if single else values
 
         return self._run_on_backend("wait_for", results)
 
@@ -679,7 +687,7 @@ class Context(Generic[ClientT]):
     def wait_approval(
         self, key: str = "", *, proposal: Any = None, timeout: float | timedelta | None = None
     ) -> Any:
-        """Wait until a person approves. Returns a `coordq.Approval` with `by`, `note` and `value`.
+        """Waits until a person approves. Returns a `coordq.Approval` with `by`, `note` and `value`.
 
         Each call needs an approval of its own, also with the same key.
 
@@ -704,7 +712,8 @@ class Context(Generic[ClientT]):
             )
         text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
         # Only the JSON has what a model's serializers write, but its sets come in any order.
-        about = digest(value_digest(proposal), sorted(re.findall(r"[^][{},:]+", text.decode())))
+        json_words = re.findall(r"[^][{},:]+", text.decode())
+        about = digest(value_digest(proposal), sorted(json_words))
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
         return self._wait_until(wait)
@@ -724,7 +733,7 @@ class Context(Generic[ClientT]):
     def wait_signal(
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
     ) -> Any:
-        """Wait for `client.tasks.signal(name, value)`. Returns the value.
+        """Waits for `client.tasks.signal(name, value)`. Returns the value.
 
         Of the signals that were sent with a `ttl`, it is the oldest that this task has not had.
 
@@ -742,7 +751,7 @@ class Context(Generic[ClientT]):
     @overload
     def sleep(self: Context[Client], seconds: float | timedelta, *, key: str = "") -> None: ...
     def sleep(self, seconds: float | timedelta, *, key: str = "") -> Any:
-        """Wait for `seconds` (or a timedelta), however long, without holding a slot."""
+        """Waits for `seconds` (or a timedelta), however long, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
     # -- messages --------------------------------------------------------------------------------
@@ -773,7 +782,7 @@ class Context(Generic[ClientT]):
     @overload
     def reply(self: Context[Client], body: Any, *, last: bool = True) -> Any: ...
     def reply(self, body: Any, *, last: bool = True) -> Any:
-        """Reply to the message that is handled, with any JSON value.
+        """Replies to the message that is handled, with any JSON value.
 
         Args:
             body: The reply, or a part of it.
@@ -806,7 +815,7 @@ class Context(Generic[ClientT]):
         self: Context[Client], topic: str, body: Any, /, *, key: str = "", **options: Any
     ) -> PublishResult: ...
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
-        """Publish to a topic as the agent, or to all with "*". Returns a `PublishResult`.
+        """Publishes to a topic as the agent, or to all with "*". Returns a `PublishResult`.
 
         The envelope names the agent (`sender`) and the message or task that is handled
         (`causation_id`), and continues its correlation and trace; if it has no correlation, the id
@@ -850,7 +859,7 @@ class Context(Generic[ClientT]):
         self: Context[Client], agent: str, body: Any, /, *, key: str = "", **options: Any
     ) -> PublishResult: ...
     def send(self: Context[Any], agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
-        """Send to an agent's mailbox, like `publish`. Raises also AgentNotFound."""
+        """Sends to an agent's mailbox, like `publish`. Raises also AgentNotFound."""
         return self.publish(f"@{check_name('agent', agent)}", body, key=key, **options)
 
     @overload
@@ -862,7 +871,7 @@ class Context(Generic[ClientT]):
         self: Context[Client], to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any
     ) -> Any: ...
     def ask(self, to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any) -> Any:
-        """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
+        """Asks an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
         so only after an error. The handler holds no slot while it waits. Raises AskFailed
@@ -873,7 +882,10 @@ class Context(Generic[ClientT]):
         return self._must_be_awaited("ask", call)
 
     def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
-        """The options of the caller, and those that follow from the run. Raises InvalidOption."""
+        """Returns the options of the caller, and those that follow from the run.
+
+        Raises InvalidOption.
+        """
         max_hops = whole("max_hops", options.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
         for option in _RESERVED:
             if option in options:
@@ -902,7 +914,7 @@ class Context(Generic[ClientT]):
         return {"causation_id": claim.id, "correlation_id": correlation or claim.id, "trace": trace}
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
-        """An id that is the same for a repeat, and differs between handlers of one message."""
+        """Returns a message id that is the same in each run, but differs between listeners."""
         waits = self._waits_of_run()
         position = f"={key}" if key else waits.next_message(str(topic), content, self._step)
         listener = waits.key_for_flow_end(getattr(self._claim, "handled_by", ""))
@@ -955,14 +967,21 @@ class Context(Generic[ClientT]):
     def _waits_of_run(self) -> Waits:
         if self._waits is None:
             self._waits = Waits(getattr(self._claim, "saved_state", None))
-        if self._asynchronous and (task := running_task()) not in (None, self._main_task):
-            self._waits.branches.add(task)
+        if self._asynchronous:
+            # Remember the asyncio tasks that the handler has started, so that a wait cancels them.
+            task = running_task()
+            if task not in (None, self._main_task):
+                self._waits.branches.add(task)
         return self._waits
 
     def _wait(
         self, method: str, key: str, *, timeout: float | timedelta | None, about: str = ""
     ) -> Suspended:
-        """Give a wait its identity. about: the signal, or a digest of the tasks or the proposal."""
+        """Gives a wait its identity.
+
+        Args:
+            about: The signal, or a digest of the tasks or the proposal.
+        """
         check_key(key)
         self._refuse_inside_step(method)
         kind = _WAIT_KINDS[method]
@@ -995,7 +1014,7 @@ class Context(Generic[ClientT]):
         return self._run_on_backend(method, value)
 
     async def _suspend(self, backend: ContextBackendProtocol, wait: Suspended) -> Suspended:
-        """Store the running steps, stop the rest of the handler, and return the wait to raise."""
+        """Stores the running steps, stop the rest of the handler, and returns the wait to raise."""
         await asyncio.sleep(0)  # steps that were started together with the wait may begin
         first = self._waits_of_run().suspend(wait)
         await self._finish_steps()
@@ -1007,11 +1026,11 @@ class Context(Generic[ClientT]):
         return first
 
     def _is_awaited(self) -> bool:
-        """Whether the caller awaits: an async handler does, except in the thread of a step."""
+        """Returns whether the caller awaits. An async handler does, except in a step's thread."""
         return self._asynchronous and (self._step is None or running_task() is not None)
 
     def _usable_backend(self, method: str) -> ContextBackendProtocol:
-        """The backend, unless the run has none, or is over."""
+        """Returns the backend, unless the run has none, or is over."""
         if self._backend is None:
             reason = self._unavailable or "the task is not running in a worker"
             raise Refused(
@@ -1026,14 +1045,14 @@ class Context(Generic[ClientT]):
         return self._backend
 
     def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
-        """Run something on the backend; returns a coroutine in an async handler."""
+        """Runs something on the backend; returns a coroutine in an async handler."""
         backend = self._usable_backend(method)
         if self._is_awaited():
             return self._must_be_awaited(method, work(backend))
         return backend.run_blocking(work(backend))
 
     def _must_be_awaited(self, method: str, call: Any) -> Any:
-        """Watch that a call is awaited. Raises InvalidInput if an earlier one was dropped."""
+        """Watches that a call is awaited. Raises InvalidInput if an earlier one was dropped."""
         if not isinstance(call, CoroutineType):
             return call  # the result of a sync client
         if self._await_check is None:
@@ -1072,10 +1091,10 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
 def _id_of(task: Any) -> str:
     if isinstance(task, Coroutine):
         raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
-    found = task if isinstance(task, str) else getattr(task, "id", None)
-    if not isinstance(found, str) or not is_id(found):
+    task_id = task if isinstance(task, str) else getattr(task, "id", None)
+    if not isinstance(task_id, str) or not is_id(task_id):
         raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")
-    return found
+    return task_id
 
 
 def _result(task_id: str, outcome: ParentOutcome, return_errors: bool) -> Any:  # noqa: FBT001

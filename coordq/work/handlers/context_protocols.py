@@ -43,42 +43,42 @@ class ContextBackendProtocol(Protocol):
     """Sends to Redis what a handler asks for, on the worker's event loop."""
 
     async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
-        """Save a state; if the claim is lost, the run is stopped."""
+        """Saves a state; if the claim is lost, the run is stopped."""
 
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
-        """The steps that earlier runs have stored."""
+        """Returns the steps that earlier runs have stored."""
 
     async def load_blob(self, text: bytes, /) -> bytes:
-        """The JSON of a stored result, which is read from the blob store if it is large."""
+        """Returns the JSON of a stored result, which is read from the blob store if it is large."""
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        """Store a step; if the claim is lost, the run is stopped."""
+        """Stores a step; if the claim is lost, the run is stopped."""
 
     async def book_spending(self, claim: Any, /) -> None:
-        """Book now what the run has reported with `spend`."""
+        """Books now what the run has reported with `spend`."""
 
     async def check_budget(self, claim: Any, what: str, /) -> None:
-        """Raise BudgetExceeded if a budget of the task is used up."""
+        """Raises BudgetExceeded if a budget of the task is used up."""
 
     async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
-        """Store a chunk of output; if the claim is lost, the run is stopped."""
+        """Stores a chunk of output; if the claim is lost, the run is stopped."""
 
     def cancel_branches(self, claim: Any, /) -> None:
-        """Cancel what a suspended handler still awaits beside the caller."""
+        """Cancels what a suspended handler still awaits beside the caller."""
 
     async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Call a blocking function outside the event loop."""
+        """Calls a blocking function outside the event loop."""
 
     def spawn(self, claim: Any, child: SpawnRequest, /) -> Coroutine[Any, Any, str]:
-        """Make a task, and return its id."""
+        """Makes a task, and returns its id."""
 
     def add_tasks(
         self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /
     ) -> Coroutine[Any, Any, None]:
-        """Add compiled nodes and edges to the claim's flow."""
+        """Adds compiled nodes and edges to the claim's flow."""
 
     def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
-        """Keep the records of tasks for as long as the claim's task can run again.
+        """Keeps the records of tasks for as long as the claim's task can run again.
 
         Those of its flow that have failed count as handled from now on.
         """
@@ -89,7 +89,7 @@ class ContextBackendProtocol(Protocol):
         """For each task its id, or that of a fallback that runs instead, and the outcome."""
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
-        """Run a coroutine on the event loop, and wait for it in a thread."""
+        """Runs a coroutine on the event loop, and waits for it in a thread."""
 
 
 @dataclass(frozen=True, slots=True)

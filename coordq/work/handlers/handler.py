@@ -142,7 +142,7 @@ class Handler:
         self.timeout_ms = round(to_seconds("timeout", options.timeout) * 1000)
 
     def prepare(self) -> None:
-        """Compile the type hints now. Raises InvalidInput (invalid-agent) for unusable ones."""
+        """Compiles the type hints now. Raises InvalidInput (invalid-agent) for unusable ones."""
         self.signature.prepare()
 
     @property
@@ -151,13 +151,13 @@ class Handler:
         return self.options.backoff or _DEFAULT_BACKOFF
 
     def may_retry(self, error: BaseException) -> bool:
-        """Whether a task may be tried again after this exception."""
+        """Returns whether a task may be tried again after this exception."""
         if isinstance(error, self.no_retry_on):
             return False
         return not self.retry_on or isinstance(error, self.retry_on)
 
     def errors_in(self, args: bytes) -> list[Any]:
-        """The errors of pydantic for which `bind_json` refuses arguments."""
+        """Returns the errors of pydantic for which `bind_json` refuses arguments."""
         return self.signature.errors_in(args)
 
     def __repr__(self) -> str:

@@ -13,14 +13,16 @@ VIA_MAX: Final = 200
 
 
 def channels_passed(message: Any) -> list[str]:
-    """The last channels on the way of a message, each once; its own comes last."""
-    return [*(one for one in message.via.split() if one != message.channel), message.channel]
+    """Returns the last channels on the way of a message, each once; its own comes last."""
+    earlier = [channel for channel in message.via.split() if channel != message.channel]
+    return [*earlier, message.channel]
 
 
 def next_hop(message: Any, to: str, max_hops: int = MAX_HOPS) -> dict[str, Any]:
     """Fields of the envelope for what a listener sends. Raises CoordqError (hop-limit-exceeded).
 
-    message: the one that the listener handles.
+    Args:
+        message: The one that the listener handles.
     """
     channels = channels_passed(message)
     if message.hops >= max_hops:

@@ -38,7 +38,7 @@ class Occurrences:
 
 
 def running_task() -> asyncio.Task[object] | None:
-    """The asyncio task that is calling, or None in a thread without an event loop."""
+    """Returns the asyncio task that is calling, or None in a thread without an event loop."""
     try:
         return asyncio.current_task()
     except RuntimeError:
@@ -46,7 +46,7 @@ def running_task() -> asyncio.Task[object] | None:
 
 
 def ambiguous_key(method: str, key: str, where: str, *, or_else: str = "") -> InvalidInput:
-    """The error for a call that a later run could mistake for another one."""
+    """Returns the error for a call that a later run could mistake for another one."""
     used = f"with the key {key!r}" if key else "without a key"
     example = f'f"{key or method} {{item}}"'
     example = example if method in {"step", "wait_approval"} else f"key={example}"

@@ -26,7 +26,7 @@ import typing
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace, TracebackType
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
@@ -49,7 +49,7 @@ class Dependency:
 
 
 def Depends(provider: Callable[..., Any], *, scope: Scope = "task") -> Any:  # noqa: N802
-    """Declare a dependency, as a default value or inside Annotated[...].
+    """Declares a dependency, as a default value or inside Annotated[...].
 
     Args:
         provider: A function, a generator that yields once, or a context manager. It may be async.
@@ -87,7 +87,7 @@ the default shows them that `enqueue` does not need this argument."""
 
 
 def function_name(fn: object) -> str:
-    """The name of a function for messages."""
+    """Returns the name of a function for messages."""
     return str(getattr(fn, "__qualname__", None) or repr(fn))
 
 
@@ -96,7 +96,7 @@ class HintMissing(Exception):
 
 
 def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any]) -> Any:
-    """Evaluate a type hint that may be text; `names` are added to the globals of `owner`.
+    """Evaluates a type hint that may be text; `names` are added to the globals of `owner`.
 
     Raises HintMissing for an unknown name, InvalidInput (invalid-agent) for what is not a type.
     """
@@ -113,7 +113,7 @@ def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any])
 
 
 def find_dependency(hint: Any, default: Any) -> Dependency | None:
-    """The dependency that a parameter with this hint and default declares, or None.
+    """Returns the dependency that a parameter with this hint and default declares, or None.
 
     Raises InvalidInput (invalid-agent) if the default is INJECTED and the hint names no provider.
     """
@@ -123,17 +123,17 @@ def find_dependency(hint: Any, default: Any) -> Dependency | None:
         with contextlib.suppress(NameError):
             hint = hint.__value__
     parts = hint.__metadata__ if typing.get_origin(hint) is Annotated else ()
-    found = next((part for part in parts if isinstance(part, Dependency)), None)
-    if found is None and default is INJECTED:
+    dependency = next((part for part in parts if isinstance(part, Dependency)), None)
+    if dependency is None and default is INJECTED:
         raise invalid_agent(
             f"a parameter of type {function_name(hint)} has the default INJECTED, but no provider:"
             " write its type as Annotated[..., Depends(provider)]."
         )
-    return found
+    return dependency
 
 
 def is_context(name: str, hint: Any) -> bool:
-    """Whether a parameter receives the run's Context."""
+    """Returns whether a parameter receives the run's Context."""
     if name == "ctx":
         return True
     if isinstance(hint, str):  # an annotation that has not been evaluated
@@ -254,7 +254,7 @@ def _parameters(
         signature = inspect.signature(provider)
     except (ValueError, TypeError):  # some functions written in C: called without arguments
         return []
-    found: list[tuple[str, Any, Any]] = []
+    declared: list[tuple[str, Any, Any]] = []
     for parameter in signature.parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
@@ -265,14 +265,14 @@ def _parameters(
                     f" {parameter.name!r}: remove the '/'."
                 )
             continue
-        found.append((parameter.name, _hint(parameter, provider, names), parameter.default))
-    return found
+        declared.append((parameter.name, _hint(parameter, provider, names), parameter.default))
+    return declared
 
 
 def _hint(
     parameter: inspect.Parameter, provider: Callable[..., Any], names: Mapping[str, Any]
 ) -> Any:
-    """The parameter's type; its text if that cannot be resolved: only Depends matters."""
+    """Returns the parameter's type; its text if that cannot be resolved: only Depends matters."""
     hint = parameter.annotation
     if hint is parameter.empty:
         return Any
@@ -285,20 +285,30 @@ def _hint(
         return hint
 
 
-def _opener(provider: Callable[..., Any]) -> tuple[Callable[..., Any], bool, bool]:
-    """What to call, whether its result is a context manager, and whether it is async."""
+class _Opener(NamedTuple):
+    """How to get the value of a dependency from its provider."""
+
+    call: Callable[..., Any]
+    is_context_manager: bool
+    is_async: bool
+
+
+def _opener(provider: Callable[..., Any]) -> _Opener:
+    """Returns how to open a provider, which is a function, a generator or a context manager."""
     inner = provider.func if isinstance(provider, functools.partial) else provider
     if inspect.isasyncgenfunction(inner):
-        return contextlib.asynccontextmanager(provider), True, True
+        return _Opener(
+            contextlib.asynccontextmanager(provider), is_context_manager=True, is_async=True
+        )
     if inspect.isgeneratorfunction(inner):
-        return contextlib.contextmanager(provider), True, False
-    original = inspect.unwrap(inner)
+        return _Opener(contextlib.contextmanager(provider), is_context_manager=True, is_async=False)
+    original = inspect.unwrap(inner)  # the generator, if it has @contextmanager already
     is_class = isinstance(inner, type)
     if inspect.isasyncgenfunction(original) or (is_class and hasattr(inner, "__aenter__")):
-        return provider, True, True
+        return _Opener(provider, is_context_manager=True, is_async=True)
     if inspect.isgeneratorfunction(original) or (is_class and hasattr(inner, "__enter__")):
-        return provider, True, False
-    return provider, False, inspect.iscoroutinefunction(inner)
+        return _Opener(provider, is_context_manager=True, is_async=False)
+    return _Opener(provider, is_context_manager=False, is_async=inspect.iscoroutinefunction(inner))
 
 
 class DependencyContainer:
@@ -312,29 +322,30 @@ class DependencyContainer:
     async def open_all(
         self, plan: DependencyPlan, ctx: Context | None, stack: contextlib.AsyncExitStack
     ) -> dict[str, Any]:
-        """Open everything in `plan`. Returns the values by parameter name.
+        """Opens everything in `plan`. Returns the values by parameter name.
 
-        stack: closes what belongs to this task. Errors of providers are raised unchanged.
+        Args:
+            stack: Closes what belongs to this task. Errors of providers are raised unchanged.
         """
         values: list[Any] = []
         for step in plan.steps:
-            given = {name: values[index] for name, index in step.arguments}
+            arguments = {name: values[index] for name, index in step.arguments}
             if step.scope == "worker":
-                values.append(await self._open_worker_value(step, given))
+                values.append(await self._open_worker_value(step, arguments))
                 continue
             if step.ctx is not None:
-                given[step.ctx] = ctx
-            values.append(await self._open(step, given, stack))
+                arguments[step.ctx] = ctx
+            values.append(await self._open(step, arguments, stack))
         return {name: values[index] for name, index in plan.parameters}
 
     async def _open(
-        self, step: DependencyStep, given: dict[str, Any], stack: contextlib.AsyncExitStack
+        self, step: DependencyStep, arguments: dict[str, Any], stack: contextlib.AsyncExitStack
     ) -> Any:
         if not step.is_context_manager:
-            return await self._call(step, given)
+            return await self._call(step, arguments)
         if step.asynchronous:
-            return await stack.enter_async_context(step.open(**given))
-        manager = await self._in_thread(step.open, **given)
+            return await stack.enter_async_context(step.open(**arguments))
+        manager = await self._in_thread(step.open, **arguments)
         entered = BackgroundTasks.start_awaited(self._in_thread(manager.__enter__))
         stack.push_async_exit(functools.partial(self._exit_in_thread, manager, entered))
         return await asyncio.shield(entered)
@@ -347,20 +358,20 @@ class DependencyContainer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
-        """Exit what was entered in a thread, even if the caller did not wait for it."""
+        """Exits what was entered in a thread, even if the caller did not wait for it."""
         await asyncio.wait([entered])
         if entered.cancelled() or entered.exception() is not None:
             return False
         return bool(await self._in_thread(manager.__exit__, kind, error, trace))
 
-    async def _call(self, step: DependencyStep, given: dict[str, Any]) -> Any:
+    async def _call(self, step: DependencyStep, arguments: dict[str, Any]) -> Any:
         if step.asynchronous:
-            return await step.open(**given)
-        value = await self._in_thread(step.open, **given)
+            return await step.open(**arguments)
+        value = await self._in_thread(step.open, **arguments)
         return await value if inspect.isawaitable(value) else value
 
-    async def _open_worker_value(self, step: DependencyStep, given: dict[str, Any]) -> Any:
-        """The value of a worker-scoped step: the first caller opens it, the others wait."""
+    async def _open_worker_value(self, step: DependencyStep, arguments: dict[str, Any]) -> Any:
+        """Returns the value of a worker-scoped step: the first caller opens it, the others wait."""
         worker_value = self._worker_values.get(step.key)
         if worker_value is None or worker_value.failed:
             if self._closed:
@@ -368,7 +379,7 @@ class DependencyContainer:
                     f"the worker is closing: {function_name(step.key)} is not opened."
                 )
             worker_value = _WorkerScopedValue(
-                functools.partial(self._open, step, given), function_name(step.key)
+                functools.partial(self._open, step, arguments), function_name(step.key)
             )
             # After a failure it moves to the end, so that they are closed in the reverse order.
             self._worker_values.pop(step.key, None)
@@ -376,9 +387,10 @@ class DependencyContainer:
         return await worker_value.value()
 
     async def close(self, timeout_s: float = 30.0) -> None:
-        """Close what lives as long as the worker, last opened first.
+        """Closes what lives as long as the worker, last opened first.
 
-        timeout_s: for each of them. Errors are logged, and the others are closed all the same.
+        Args:
+            timeout_s: For each of them. Errors are logged, and the others are closed all the same.
         """
         self._closed = True
         while self._worker_values:

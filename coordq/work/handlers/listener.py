@@ -60,8 +60,8 @@ class Listener(Handler):
         no_retry_on: tuple[type[Exception], ...] = (),
         **options: Any,
     ) -> None:
-        given = {"visibility": visibility, "max_deliveries": max_deliveries, "ordered": ordered}
-        self.explicit_settings = {option: value for option, value in given.items() if value}
+        settings = {"visibility": visibility, "max_deliveries": max_deliveries, "ordered": ordered}
+        self.explicit_settings = {option: value for option, value in settings.items() if value}
         """The settings of its group for which it does not use the default."""
         visibility = VISIBILITY_S if visibility is None else visibility
         if max_deliveries is None:
@@ -94,7 +94,7 @@ class Listener(Handler):
         self.max_deliveries: int = max_deliveries
         self.signature.ignores_extra = True
         shape = self.signature.shape
-        self._takes_body = any(one.name == BODY_PARAMETER for one in shape.parameters)
+        self._takes_body = any(parameter.name == BODY_PARAMETER for parameter in shape.parameters)
         self._takes_nothing = not shape.parameters and shape.extra is inspect.Parameter.empty
         self.bind_json = self._bind_body
 
@@ -103,10 +103,10 @@ class Listener(Handler):
         """Whether it takes messages to the agent itself."""
         return not self.patterns
 
-    def _group(self, given: Any) -> str:
-        """The consumer group. For a mailbox it is the agent, on all its workers."""
+    def _group(self, group: Any) -> str:
+        """Returns the consumer group. For a mailbox it is the agent, on all its workers."""
         if self.reads_mailbox:
-            if given is not None or self.fanout or self.ordered:
+            if group is not None or self.fanout or self.ordered:
                 raise InvalidInput(
                     "group=, fanout= and ordered= need a pattern; a mailbox belongs to its agent"
                 )
@@ -114,11 +114,11 @@ class Listener(Handler):
         if self.kind:
             raise InvalidInput("kind= is only for the mailbox; use a topic of its own instead")
         return check_name(
-            "group", f"{self.agent.name}.{self.fn.__name__}" if given is None else given
+            "group", f"{self.agent.name}.{self.fn.__name__}" if group is None else group
         )
 
     def _bind_body(self, body: bytes) -> dict[str, Any]:
-        """Validate the body of a message as arguments. Raises InvalidArguments."""
+        """Validates the body of a message as arguments. Raises InvalidArguments."""
         if self._takes_body:
             body = b'{"%b":%b}' % (BODY_PARAMETER.encode(), body)
         elif self._takes_nothing:
@@ -134,7 +134,7 @@ class Listener(Handler):
             ) from None
 
     def errors_in(self, args: bytes) -> list[Any]:
-        """The same for a body; their locations are those in the body."""
+        """Returns pydantic's errors for a message's body, with their locations in the body."""
         if not self._takes_body:
             return super().errors_in(args)
         errors = super().errors_in(b'{"%b":%b}' % (BODY_PARAMETER.encode(), args))
@@ -145,33 +145,33 @@ class Listener(Handler):
         return f"<Listener {self.name} to {topics}>"
 
 
-def make_listener(agent: Agent, fn: Any, given: Mapping[str, Any]) -> Listener:
-    """Make and check a listener. Raises InvalidInput (invalid-agent)."""
+def make_listener(agent: Agent, fn: Any, options: Mapping[str, Any]) -> Listener:
+    """Makes and checks a listener. Raises InvalidInput (invalid-agent)."""
     try:
-        return Listener(agent, fn, **given)
+        return Listener(agent, fn, **options)
     except InvalidInput as error:
         if is_error(error, "invalid-agent"):
             raise
         raise invalid_agent(f"agent {agent.name!r}, listener {fn.__name__!r}: {error}") from error
 
 
-def _check_patterns(given: Any) -> tuple[str, ...]:
-    if given is None:
+def _check_patterns(patterns: Any) -> tuple[str, ...]:
+    if patterns is None:
         return ()
-    listed = (given,) if isinstance(given, str) else given
+    listed = (patterns,) if isinstance(patterns, str) else patterns
     if not isinstance(listed, Sequence) or isinstance(listed, bytes):
         raise InvalidInput(
-            f"{given!r:.80} is neither a pattern such as 'orders.*' nor a list of them"
+            f"{patterns!r:.80} is neither a pattern such as 'orders.*' nor a list of them"
         )
-    if any(isinstance(one, str) and one[:1] == "@" for one in listed):
-        raise InvalidInput(f"{given!r:.80}: use @agent.on() for the mailbox of the agent")
-    return tuple(check_pattern(one) for one in listed)
+    if any(isinstance(pattern, str) and pattern[:1] == "@" for pattern in listed):
+        raise InvalidInput(f"{patterns!r:.80}: use @agent.on() for the mailbox of the agent")
+    return tuple(check_pattern(pattern) for pattern in listed)
 
 
-def _check_flag(option: str, given: Any) -> bool:
-    if not isinstance(given, bool):
-        raise InvalidInput(f"{option}={given!r}: use True or False")
-    return given
+def _check_flag(option: str, value: Any) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidInput(f"{option}={value!r}: use True or False")
+    return value
 
 
 class _KindProtocol(Protocol):
@@ -183,11 +183,11 @@ L = TypeVar("L", bound=_KindProtocol)
 
 
 def find_listener(listeners: Collection[L], kind: str) -> L | None:
-    """The listener of a mailbox that takes messages of this kind, or None."""
+    """Returns the listener of a mailbox that takes messages of this kind, or None."""
     fallback = None
-    for one in listeners:
-        if one.kind == kind:
-            return one
-        if not one.kind:
-            fallback = one
+    for listener in listeners:
+        if listener.kind == kind:
+            return listener
+        if not listener.kind:
+            fallback = listener
     return fallback

@@ -59,7 +59,7 @@ class OutgoingTask:
     """The options that were given; the others have their defaults."""
 
     def set_header(self, name: str, value: str) -> None:
-        """Add a short text that the handler finds in `ctx.headers`."""
+        """Adds a short text that the handler finds in `ctx.headers`."""
         self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
 
 
@@ -132,26 +132,26 @@ class Hooks:
 
     def __init__(self, middleware: Iterable[object] = ()) -> None:
         listed = list(middleware)
-        for one in listed:
-            _check_middleware(one)
+        for instance in listed:
+            _check_middleware(instance)
         self._by_name = {name: hooks for name in HOOKS if (hooks := _overrides(listed, name))}
         self.has_run_hooks = any(name not in _ENQUEUE_HOOKS for name in self._by_name)
         """Whether there is any hook around runs."""
 
     def overrides(self, name: str) -> tuple[Hook, ...]:
-        """The overrides of a hook, in the order of calling."""
+        """Returns the overrides of a hook, in the order of calling."""
         hooks = self._by_name.get(name, ())
         return hooks[::-1] if name.startswith("after_") else hooks
 
     async def call(self, name: str, *args: Any, **more: Any) -> None:
-        """Call all overrides of a hook; the first exception stops them and is raised."""
+        """Calls all overrides of a hook; the first exception stops them and is raised."""
         for hook in self.overrides(name):
             result = hook(*args, **more)
             if inspect.isawaitable(result):
                 await result
 
     async def notify(self, name: str, *args: Any, **more: Any) -> None:
-        """Call all overrides of a hook; exceptions are logged."""
+        """Calls all overrides of a hook; exceptions are logged."""
         for hook in self.overrides(name):
             try:
                 result = hook(*args, **more)
@@ -163,18 +163,18 @@ class Hooks:
                 _log.exception("%s failed", _name_of(hook))
 
     def wrap(self, ctx: Context, run: CallNext) -> CallNext:
-        """Put `run` inside every `wrap_run`."""
+        """Puts `run` inside every `wrap_run`."""
         for hook in reversed(self.overrides("wrap_run")):
             run = _bind_hook(hook, ctx, run)
         return run
 
     def before_enqueue(self, task: OutgoingTask) -> None:
-        """Let every middleware edit or refuse the task."""
+        """Lets every middleware edit or refuse the task."""
         for hook in self.overrides("before_enqueue"):
             hook(task)
 
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
-        """Tell every middleware about the task that was sent; exceptions are logged."""
+        """Tells every middleware about the task that was sent; exceptions are logged."""
         for hook in self.overrides("after_enqueue"):
             try:
                 hook(task, handle)
@@ -193,25 +193,30 @@ def _bind_hook(hook: Hook, ctx: Context, run: CallNext) -> CallNext:
 def _overrides(middleware: list[Any], name: str) -> tuple[Hook, ...]:
     default = getattr(Middleware, name)
     return tuple(
-        getattr(one, name) for one in middleware if getattr(type(one), name) is not default
+        getattr(instance, name)
+        for instance in middleware
+        if getattr(type(instance), name) is not default
     )
 
 
-def _check_middleware(one: object) -> None:
-    """Raise InvalidInput for what is not middleware, or has a method that no one would call."""
-    if isinstance(one, type) or not isinstance(one, Middleware):
+def _check_middleware(middleware: object) -> None:
+    """Raises InvalidInput for what is not middleware, or has a method that no one would call."""
+    if isinstance(middleware, type) or not isinstance(middleware, Middleware):
         raise invalid_agent(
-            f"middleware {one!r} is not an instance of a subclass of coordq.Middleware."
+            f"middleware {middleware!r} is not an instance of a subclass of coordq.Middleware."
         )
     for name in _ENQUEUE_HOOKS:
-        if inspect.iscoroutinefunction(getattr(one, name)):
+        if inspect.iscoroutinefunction(getattr(middleware, name)):
             raise invalid_agent(
-                f"{type(one).__name__}.{name} is async, but sync producers call it too: use def."
+                f"{type(middleware).__name__}.{name} is async, but sync producers "
+                f"call it too: use def."
             )
-    for name in dir(type(one)):
+    for name in dir(type(middleware)):
         meant = closest(name, HOOKS, cutoff=0.85)
-        if meant and name not in HOOKS and callable(getattr(one, name)):
-            raise invalid_agent(f"{type(one).__name__}.{name} is not a hook: did you mean {meant}?")
+        if meant and name not in HOOKS and callable(getattr(middleware, name)):
+            raise invalid_agent(
+                f"{type(middleware).__name__}.{name} is not a hook: did you mean {meant}?"
+            )
 
 
 def _name_of(hook: Hook) -> str:

@@ -32,15 +32,16 @@ class OutputWriter:
             self._serial += 1
             self._waits.emitters.add(step)
             await self._backend.emit(self._claim, self._serial, step, index, chunk)
+            next_index = index + 1 if chunk else index
             if step:
-                self._counts[step] = index + bool(chunk)
+                self._counts[step] = next_index
             else:
-                self._waits.chunks = index + bool(chunk)
+                self._waits.chunks = next_index
 
     async def restart(self, step: str, stored: Container[str]) -> None:
         """Drops the chunks of a step that is about to run, and of unfinished steps inside it."""
-        inner = [one for one in self._waits.emitters if one.startswith(f"{step}/")]
-        for one in (step, *sorted(inner)):
-            if one in self._waits.emitters and one not in stored:
-                self._counts[one] = 0
-                await self.write(one, b"")
+        inner = [step_id for step_id in self._waits.emitters if step_id.startswith(f"{step}/")]
+        for step_id in (step, *sorted(inner)):
+            if step_id in self._waits.emitters and step_id not in stored:
+                self._counts[step_id] = 0
+                await self.write(step_id, b"")

@@ -59,7 +59,7 @@ class Shape:
 
 
 def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
-    """Inspect a handler.
+    """Inspects a handler.
 
     Raises InvalidInput (invalid-agent) if JSON arguments cannot be passed to it.
     """
@@ -77,13 +77,12 @@ def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
 
 
 def _pop_context(parameters: list[inspect.Parameter]) -> bool:
-    """Remove the first parameter if it is the context. Returns whether it was."""
-    if not parameters or parameters[0].kind not in (
-        inspect.Parameter.POSITIONAL_ONLY,
-        _BY_POSITION,
-    ):
+    """Removes the first parameter if it is the context. Returns whether it was."""
+    if not parameters:
         return False
-    if not is_context(parameters[0].name, parameters[0].annotation):
+    first = parameters[0]
+    is_positional = first.kind in (inspect.Parameter.POSITIONAL_ONLY, _BY_POSITION)
+    if not is_positional or not is_context(first.name, first.annotation):
         return False
     del parameters[0]
     return True
@@ -152,7 +151,7 @@ class Signature:
     # Definition
 
     def resolve(self) -> None:
-        """Resolve the hints unless that was done.
+        """Resolves the hints unless that was done.
 
         Raises InvalidInput (invalid-agent) if one is missing.
         """
@@ -167,7 +166,7 @@ class Signature:
         self._names = {}
 
     def prepare(self) -> None:
-        """Compile the hints now, instead of on first use.
+        """Compiles the hints now, instead of on first use.
 
         Raises InvalidInput (invalid-agent) for unusable ones.
         """
@@ -200,15 +199,19 @@ class Signature:
                 for name, parameter in inspect.signature(fn).parameters.items()
                 if name not in hints and parameter.kind in (_BY_POSITION, parameter.KEYWORD_ONLY)
             )
-        arguments = [one for one in shape.parameters if one.name in hints]
-        self.required = frozenset(one.name for one in arguments if one.default is _EMPTY)
-        self._positional = tuple(one.name for one in arguments if one.kind is _BY_POSITION)
+        arguments = [parameter for parameter in shape.parameters if parameter.name in hints]
+        self.required = frozenset(
+            parameter.name for parameter in arguments if parameter.default is _EMPTY
+        )
+        self._positional = tuple(
+            parameter.name for parameter in arguments if parameter.kind is _BY_POSITION
+        )
         if self.batched:
             self._unbatch_hints()
         self._resolved = True
 
     def _unbatch_hints(self) -> None:
-        """Replace the hints of a batch function by those of a single task."""
+        """Replaces the hints of a batch function by those of a single task."""
         from coordq.work.handlers.batch import entry_hint, result_entry_hint
 
         if not self.parameters or self.extra is not _EMPTY:
@@ -224,16 +227,17 @@ class Signature:
     # The producer's side
 
     def bind(
-        self, args: Sequence[Any], given: Mapping[str, Any], *, deferred: Collection[str] = ()
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, deferred: Collection[str] = ()
     ) -> dict[str, Any]:
-        """Convert the arguments of a call to JSON values by parameter name, without defaults.
-
-        deferred: parameters that get their value when the task runs.
+        """Converts the arguments of a call to JSON values by parameter name, without defaults.
 
         Raises InvalidArguments with the facts task, parameter and problem.
+
+        Args:
+            deferred: Parameters that get their value when the task runs.
         """
         codec = self._codec_without(frozenset(deferred)) if deferred else self._codec()
-        named = self._by_name(args, given)
+        named = self._by_name(args, kwargs)
         try:
             values = codec.from_python(named) if codec.simple else named
             for name, value in values.items():
@@ -259,7 +263,10 @@ class Signature:
         return self._arguments
 
     def _codec_without(self, later: frozenset[str]) -> ArgumentCodec:
-        """The codec for the other arguments. Raises InvalidArguments for an unknown parameter."""
+        """Returns the codec for the parameters that are not deferred.
+
+        Raises InvalidArguments for an unknown parameter.
+        """
         known = self._codec()
         for name in later:
             if name not in self.parameters and self._is_internal(name):
@@ -275,13 +282,13 @@ class Signature:
             )
         return self._partial[later]
 
-    def _by_name(self, args: Sequence[Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    def _by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         if len(args) > len(self._positional):
             raise self._invalid(
                 "", f"it takes {len(self._positional)} by position, but {len(args)} were given"
             )
         named = dict(zip(self._positional, args, strict=False))
-        for name, value in given.items():
+        for name, value in kwargs.items():
             if name in named:
                 raise self._invalid(name, "it is given twice, by position and by name")
             named[name] = value
@@ -294,7 +301,7 @@ class Signature:
         return named
 
     def _is_internal(self, name: str) -> bool:
-        return any(one.name == name for one in self.shape.parameters)
+        return any(parameter.name == name for parameter in self.shape.parameters)
 
     def _check(self, name: str, value: object, *, exact: bool) -> None:
         try:
@@ -303,7 +310,7 @@ class Signature:
             raise self._invalid(name, str(error)) from None
 
     def _find_culprit(self, values: Mapping[str, Any]) -> str:
-        """The name of the first argument that cannot be written."""
+        """Returns the name of the first argument that cannot be written."""
         for name, value in values.items():
             try:
                 self._codec_without(self.required - {name}).to_jsonable({name: value})
@@ -314,7 +321,9 @@ class Signature:
     # The worker's side
 
     def bind_json(self, args: bytes) -> dict[str, Any]:
-        """Validate the arguments of a task. Takes a few microseconds at most for common signatures.
+        """Validates the arguments of a task.
+
+        Takes a few microseconds at most for common signatures.
 
         Raises InvalidArguments with the facts task, parameter and problem.
         """
@@ -329,7 +338,10 @@ class Signature:
         return arguments
 
     def errors_in(self, args: bytes) -> list[ErrorDetails]:
-        """All that the hints refuse in the arguments of a task. Raises what validators raise."""
+        """Returns all that the hints refuse in the arguments of a task.
+
+        Raises what validators raise.
+        """
         from pydantic_core import ValidationError
 
         try:
@@ -339,7 +351,7 @@ class Signature:
         return []
 
     def dump_result(self, value: Any) -> bytes:
-        """Write a result as JSON, by the return annotation.
+        """Writes a result as JSON, by the return annotation.
 
         Raises InvalidInput (result-not-json).
         """
@@ -360,7 +372,7 @@ class Signature:
         return body
 
     def load_result(self, value: Any) -> Any:
-        """Convert a result from JSON to the type of the return annotation, for the producer.
+        """Converts a result from JSON to the type of the return annotation, for the producer.
 
         Raises UnrecognizedData if it does not fit: another version of the code may have run.
         """
@@ -382,9 +394,9 @@ class Signature:
         get_details = getattr(error, "errors", None)
         if get_details is None:
             return self._invalid("", f"they cannot be checked: {first_line(error)}")
-        found: list[ErrorDetails] = get_details(include_url=False, include_context=False)
-        first = found[0]
-        more = len(found) - 1
+        problems: list[ErrorDetails] = get_details(include_url=False, include_context=False)
+        first = problems[0]
+        more = len(problems) - 1
         path = ".".join(str(part) for part in first["loc"])
         name = str(first["loc"][0]) if first["loc"] else ""
         problem = self._describe(first, nested=len(first["loc"]) > 1)

@@ -27,11 +27,14 @@ T = TypeVar("T")
 def as_spawn(
     call: Call[T], claim_key: str, child: SpawnRequest, task_id: str, *, strict: bool = False
 ) -> Call[T]:
-    """Turn a call that enqueues one task, or adds it to a flow, into one that spawns it.
+    """Turns a call that enqueues one task, or adds it to a flow, into one that spawns it.
 
-    claim_key: `id|fence` of the parent. strict: another task that holds the child's unique key
-    does not count as the child. The reply also raises InvalidInput (spawn-key-reused), StaleClaim,
-    and TaskCancelled when the parent is being cancelled.
+    The reply also raises InvalidInput (spawn-key-reused), StaleClaim, and TaskCancelled when the
+    parent is being cancelled.
+
+    Args:
+        claim_key: `id|fence` of the parent.
+        strict: Another task that holds the child's unique key does not count as the child.
     """
     mode = SPAWN_MODE.DETACHED if child.detached else SPAWN_MODE.ATTACHED
     if strict:
@@ -68,12 +71,12 @@ def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[st
 
 
 def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
-    """Keep some tasks while the claim's task can run again. False: the claim is lost."""
+    """Keeps some tasks while the claim's task can run again. False: the claim is lost."""
     return Call("tasks/retain_awaited_tasks", shard_of(claim_key), (claim_key, *ids), bool)
 
 
 def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
-    """The error for a key that belongs to a child with another name or other arguments."""
+    """Returns the error for a key that belongs to a child with another name or other arguments."""
     return InvalidInput(
         f"ctx.spawn: in an earlier run the key {child.key!r} made task {first_id}, which has "
         "another name or other arguments. Compute values that differ from run to run, such as the "
@@ -85,12 +88,12 @@ def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
 
 
 def spawn_digest(child: SpawnRequest) -> str:
-    """A digest of the child's name and arguments that is the same in every process."""
+    """Returns a digest of the child's name and arguments that is the same in every process."""
     return value_digest([_name_of(child), child.args or {}])
 
 
 def value_digest(value: Any) -> str:
-    """A digest of a value that is the same in every process."""
+    """Returns a digest of a value that is the same in every process."""
     try:
         text = _canonical(value)
     except Exception:  # noqa: BLE001 - the arguments of a step may be any objects
@@ -99,7 +102,10 @@ def value_digest(value: Any) -> str:
 
 
 def _name_of(child: SpawnRequest) -> object:
-    """The name of a child. All verdicts have the same, so they add that of the judges' task."""
+    """Returns the name of a child.
+
+    All verdicts have the same, so they add that of the judges' task.
+    """
     name = child.task if isinstance(child.task, str) else getattr(child.task, "name", None)
     headers = child.options.get("headers")
     if name == VERDICT and isinstance(headers, Mapping):
@@ -113,7 +119,9 @@ def _canonical(value: Any) -> bytes:
     if pydantic is not None and isinstance(value, pydantic.BaseModel):
         value = dict(iter(value))
     elif dataclasses.is_dataclass(value):
-        value = {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+        value = {
+            field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)
+        }
     if isinstance(value, Mapping):
         return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
     if isinstance(value, set | frozenset):

@@ -89,7 +89,7 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
     __slots__ = ()
 
     def result(self, timeout: float | None = None) -> R:
-        """Wait for the result, `timeout` seconds (None: for ever).
+        """Waits for the result, `timeout` seconds (None: for ever).
 
         Raises:
             TaskFailed: The task has used up its attempts.
@@ -104,19 +104,19 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
     def stream(
         self, *, after: str | None = None, children: bool = False, timeout: float | None = None
     ) -> Iterator[OutputItem]:
-        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._raw.stream(after=after, children=children, timeout=timeout)
 
     def follow(self, timeout: float | None = None) -> Iterator[Task]:
-        """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
+        """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
     def get(self) -> Task:
-        """Read the task. Raises TaskNotFound."""
+        """Reads the task. Raises TaskNotFound."""
         return self._raw.get()
 
     def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancel the task, or ask its worker to stop it."""
+        """Cancels the task, or asks its worker to stop it."""
         return self._raw.cancel(reason)
 
 
@@ -126,26 +126,29 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
     __slots__ = ()
 
     async def result(self, timeout: float | None = None) -> R:
-        """Wait for the result, `timeout` seconds (None: for ever). Raises as TypedHandle.result."""
+        """Waits for the result, `timeout` seconds (None: for ever).
+
+        Raises as TypedHandle.result.
+        """
         value: R = self._handler.load_result(await self._raw.result(timeout))
         return value
 
     def stream(
         self, *, after: str | None = None, children: bool = False, timeout: float | None = None
     ) -> AsyncIterator[OutputItem]:
-        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._raw.stream(after=after, children=children, timeout=timeout)
 
     def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
-        """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
+        """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
     async def get(self) -> Task:
-        """Read the task. Raises TaskNotFound."""
+        """Reads the task. Raises TaskNotFound."""
         return await self._raw.get()
 
     async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancel the task, or ask its worker to stop it."""
+        """Cancels the task, or asks its worker to stop it."""
         return await self._raw.cancel(reason)
 
 
@@ -166,7 +169,7 @@ class TaskFunction(Generic[P, R]):
         return self.handler.name
 
     def options(self, **changes: Unpack[TaskOptionsDict]) -> TaskFunction[P, R]:
-        """The same task with other options, as in coordq.TaskOptions.
+        """Returns the same task with other options, as in coordq.TaskOptions.
 
         Raises:
             InvalidOption: An option is not valid.
@@ -179,7 +182,7 @@ class TaskFunction(Generic[P, R]):
     def item(
         self, /, *args: P.args, **kwargs: P.kwargs
     ) -> tuple[str, dict[str, Any], dict[str, Any]]:
-        """A call as `client.tasks.enqueue_many` takes it: name, arguments, options.
+        """Returns a call as `client.tasks.enqueue_many` takes it: name, arguments, options.
 
         Raises:
             InvalidArguments: The arguments do not fit the handler.
@@ -189,9 +192,9 @@ class TaskFunction(Generic[P, R]):
         return task.name, task.arguments, task.options
 
     def flow_item(
-        self, given: Mapping[str, Any], *, deferred: Collection[str] = ()
+        self, arguments: Mapping[str, Any], *, deferred: Collection[str] = ()
     ) -> tuple[str, dict[str, Any], dict[str, Any]]:
-        """A call as a flow takes it: name, arguments, options.
+        """Returns a call as a flow takes it: name, arguments, options.
 
         Args:
             deferred: Parameters that get their value when the task runs.
@@ -200,17 +203,17 @@ class TaskFunction(Generic[P, R]):
             InvalidArguments: The arguments do not fit the handler.
             Exception: Whatever a `before_enqueue` hook raises.
         """
-        task = self._make_task((), given, deferred=deferred)
+        task = self._make_task((), arguments, deferred=deferred)
         return task.name, task.arguments, task.options
 
-    def schedule_item(self, given: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
-        """A call as a schedule takes it: name, arguments, options. Raises InvalidArguments.
+    def schedule_item(self, arguments: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
+        """Returns a call as a schedule takes it: name, arguments, options. Raises InvalidArguments.
 
         No `before_enqueue` hook runs: what it adds, such as a trace id, belongs to one task.
         """
-        if not isinstance(given, Mapping):
-            raise InvalidArguments(f"task {self.name!r}: args={given!r:.80} is not a mapping.")
-        return self.name, self.handler.signature.bind((), given), dict(self._options)
+        if not isinstance(arguments, Mapping):
+            raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
+        return self.name, self.handler.signature.bind((), arguments), dict(self._options)
 
     @overload
     def enqueue(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]: ...
@@ -219,7 +222,7 @@ class TaskFunction(Generic[P, R]):
         self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, AsyncTypedHandle[R]]: ...
     def enqueue(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Enqueue a call with these arguments.
+        """Enqueues a call with these arguments.
 
         Raises:
             InvalidArguments: The arguments do not fit the handler. Nothing was sent.
@@ -246,7 +249,7 @@ class TaskFunction(Generic[P, R]):
         self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     def run(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Enqueue a call and wait for its result, without a timeout.
+        """Enqueues a call and waits for its result, without a timeout.
 
         Raises:
             CoordqError: Any error of `enqueue` and of `TypedHandle.result`.
@@ -288,7 +291,7 @@ class TaskFunction(Generic[P, R]):
         return task
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the plain function: no queue, no validation, no dependencies.
+        """Calls the plain function: no queue, no validation, no dependencies.
 
         A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.
         """

@@ -66,7 +66,7 @@ def check_pattern(pattern: object) -> str:
 
 
 def matches(pattern: str, topic: str) -> bool:
-    """Whether `topic` matches `pattern`."""
+    """Returns whether `topic` matches `pattern`."""
     expected = pattern.split(".")
     words = topic.split(".")
     if expected[-1] == "**":
@@ -78,5 +78,5 @@ def matches(pattern: str, topic: str) -> bool:
 
 
 def includes_events(pattern: str) -> bool:
-    """Whether a pattern matches topics of coordq's events."""
+    """Returns whether a pattern matches topics of coordq's events."""
     return pattern.partition(".")[0] in RESERVED

@@ -40,9 +40,9 @@ class AmbiguousValue:
 
 def from_yaml(data: Any) -> Any:
     """Returns an argument of a flow file; an AmbiguousValue if it contains an `UnquotedScalar`."""
-    found = dict(_unquoted_in(data, ()))
-    others = {path: str(one) for path, one in found.items() if one != json.dumps(one.value)}
-    return AmbiguousValue(as_value(data), others) if found else data
+    unquoted = dict(_unquoted_in(data, ()))
+    others = {path: str(word) for path, word in unquoted.items() if word != json.dumps(word.value)}
+    return AmbiguousValue(as_value(data), others) if unquoted else data
 
 
 def _unquoted_in(data: Any, path: tuple[str, ...]) -> Iterator[tuple[str, UnquotedScalar]]:
@@ -60,8 +60,10 @@ def split_readings(
 
     A parameter for which the headers have no room keeps its first reading only.
     """
-    ambiguous = {name: one for name, one in args.items() if isinstance(one, AmbiguousValue)}
-    plain = {**args, **{name: one.value for name, one in ambiguous.items()}}
+    ambiguous = {
+        name: argument for name, argument in args.items() if isinstance(argument, AmbiguousValue)
+    }
+    plain = {**args, **{name: argument.value for name, argument in ambiguous.items()}}
     headers = options.get("headers") or {}
     room = HEADERS_MAX - len(HEADER) - len(str(headers))
     kept: dict[str, Any] = {}
@@ -98,7 +100,7 @@ def with_other_readings(args: bytes, header: str, errors: Iterable[ErrorDetails]
 
 
 def _is_spelling_of(text: Any, value: Any) -> bool:
-    """Whether `text` is a way to write `value` in JSON or YAML."""
+    """Returns whether `text` is a way to write `value` in JSON or YAML."""
     if not isinstance(text, str):
         return False
     try:

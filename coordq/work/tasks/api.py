@@ -212,9 +212,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 results = await self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
-                for at, request in enumerate(requests):
+                for index, request in enumerate(requests):
                     if len(request.args) > PAYLOAD_MAX:
-                        requests[at] = await blobs.store_args(self._engine, request)
+                        requests[index] = await blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 calls = batch_calls(requests, batches)
                 shards = {shard_of(requests[places[0]].id) for _, places in batches}
@@ -225,7 +225,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 results = await operations.collect_results(self._engine, requests, batches, replies)
                 enqueue.check_replicated(results)
             note(results)
-        return [AsyncTaskHandle(self, one) for one in results]
+        return [AsyncTaskHandle(self, result) for result in results]
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -321,8 +321,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         stored = await operations.get_steps(self._engine, queries.check_task_id(task_id))
         if not load_blobs:
-            return [one.record(one.body) for one in stored]
-        return [one.record(await blobs.load(self._engine, one.body)) for one in stored]
+            return [step.record(step.body) for step in stored]
+        return [step.record(await blobs.load(self._engine, step.body)) for step in stored]
 
     async def children(self, task_id: str) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
@@ -726,7 +726,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 reply = await self._engine.run(
                     approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
-                woken = woken + reply.woken
+                woken += reply.woken
                 more = reply.more
         return woken
 

@@ -44,7 +44,7 @@ _JITTER_OF: Final[dict[str, Jitter]] = {"f": "full", "e": "equal", "n": "none"}
 
 
 def _seconds(name: str, value: object) -> float:
-    """Convert to seconds, rounded to milliseconds as in the record."""
+    """Converts to seconds, rounded to milliseconds as in the record."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if not is_number(number, 0, DELAY_MAX_S):
         raise InvalidOption(
@@ -88,7 +88,7 @@ class Backoff:
         self._reset_unused()
 
     def _reset_unused(self) -> None:
-        """Reset the fields that this kind does not use, so that equal policies are equal values."""
+        """Resets the fields that this kind does not use, so that equal policies compare equal."""
         unused: dict[str, float] = {"factor": 2.0, "max": 600.0, "base": 1.0}
         for name in _USES[self.kind]:
             del unused[name]
@@ -127,12 +127,12 @@ class Backoff:
 
     @classmethod
     def steps(cls, delays: Sequence[Seconds], *, jitter: Jitter = "none") -> Backoff:
-        """The listed delays in seconds, one after the other; the last one repeats."""
+        """Returns a backoff with these delays in seconds, in order. The last one repeats."""
         listed = tuple(_seconds("delays", delay) for delay in delays)
         return cls(jitter=jitter, kind="steps", delays=listed)
 
     def ceiling(self, attempt: int) -> float:
-        """The longest delay in seconds after failed attempt number `attempt` (from 1)."""
+        """Returns the longest delay in seconds after failed attempt number `attempt` (from 1)."""
         failures = max(attempt, 1) - 1
         if self.kind == "steps":
             return self.delays[min(failures, len(self.delays) - 1)]
@@ -144,7 +144,7 @@ class Backoff:
             return self.max if self.base else 0.0
 
     def delay(self, attempt: int, chance: Callable[[], float] = random.random) -> float:
-        """The delay in seconds after failed attempt number `attempt` (from 1).
+        """Returns the delay in seconds after failed attempt number `attempt` (from 1).
 
         Args:
             chance: Returns a random number from 0 up to, but not including, 1.
@@ -157,7 +157,7 @@ class Backoff:
         return ceiling * chance()
 
     def encode(self) -> str:
-        """The policy as text without spaces, for the task's record."""
+        """Returns the policy as text without spaces, for the task's record."""
         jitter = _JITTERS[self.jitter]
         if self.kind == "steps":
             return f"s:{','.join(map(_write_ms, self.delays))}:{jitter}"
@@ -168,7 +168,7 @@ class Backoff:
 
     @classmethod
     def decode(cls, text: str) -> Backoff:
-        """Read what `encode` wrote. Raises InvalidOption for anything else."""
+        """Reads what `encode` wrote. Raises InvalidOption for anything else."""
         try:
             return _decode(text)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
@@ -179,7 +179,7 @@ class Backoff:
 
 
 def _read_ms(text: str) -> float:
-    """Read milliseconds as seconds. Only digits are allowed: no sign, no `nan`, no `1_0`."""
+    """Reads milliseconds as seconds. Only digits are allowed: no sign, no `nan`, no `1_0`."""
     if not (text.isascii() and text.isdecimal()):
         raise ValueError(text)
     return int(text) / 1000

@@ -18,7 +18,7 @@ WAIT_MAX_S: Final = 366 * 86_400.0
 
 
 def _to_seconds(name: str, value: object) -> float:
-    """Convert to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
+    """Converts to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if not is_number(number, 0, WAIT_MAX_S):
         raise InvalidOption(

@@ -116,7 +116,7 @@ class Task(JSONFields):
         return None if self.error is None else self.error.get("reason")
 
     def to_json(self) -> dict[str, Any]:
-        """All fields, and what the task's options say about routing and its schedule."""
+        """Returns all fields, and what the task's options say about routing and its schedule."""
         return {
             **JSONFields.to_json(self),
             "parent": self.spec.parent or None,
@@ -141,9 +141,10 @@ def _json(text: bytes) -> Any:
 
 
 def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra: Any) -> Task:
-    """Read a task's record. Raises UnrecognizedData when coordq did not write it.
+    """Reads a task's record. Raises UnrecognizedData when coordq did not write it.
 
-    args: the arguments, when they are stored apart from the record.
+    Args:
+        args: The arguments, when they are stored apart from the record.
     """
     try:
         return _read_task(task_id, record, args, extra)
@@ -152,14 +153,14 @@ def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra
 
 
 def task_not_found(task_id: str) -> TaskNotFound:
-    """The error for an id that no record belongs to."""
+    """Returns the error for an id that no record belongs to."""
     return TaskNotFound(
         f"There is no task {task_id}: it never existed, or its record has expired.", id=task_id
     )
 
 
 def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
-    """The error for a record that coordq did not write."""
+    """Returns the error for a record that coordq did not write."""
     start = f": {record[:60]!r}" if record else ""
     return UnrecognizedData(
         f"The record of task {task_id} was not written by coordq{start}. Unless a newer version of "
@@ -200,7 +201,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
 
 
 def unrecognized_task(task_id: str, record: bytes) -> Task:
-    """The dead letter that stands for a record that coordq did not write."""
+    """Returns the dead letter that stands for a record that coordq did not write."""
     return Task(
         id=task_id,
         name="?",

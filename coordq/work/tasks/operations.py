@@ -93,9 +93,9 @@ async def collect_results(
     Raises QueueFull, DuplicateTask.
     """
     without_room = [
-        requests[at]
+        requests[index]
         for (_, places), reply in zip(batches, replies, strict=True)
-        for at, result in zip(places, reply, strict=True)
+        for index, result in zip(places, reply, strict=True)
         if result.no_room
     ]
     await _refuse_oversized(engine, without_room)  # before any of the others waits
@@ -103,16 +103,16 @@ async def collect_results(
     for (_, places), first_reply in zip(batches, replies, strict=True):
         reply = first_reply
         if engine.shards > 1:
-            batch = [requests[at] for at in places]
+            batch = [requests[index] for index in places]
             reply = await enqueue_rest(engine, batch, reply)
-        for at, result in zip(places, reply, strict=True):
-            results[at] = result
+        for index, result in zip(places, reply, strict=True):
+            results[index] = result
             if result.no_room:
-                results[at] = await _retry_until_room(engine, requests[at])
-    for at, result in results.items():  # last, so that one refusal keeps no other task out
+                results[index] = await _retry_until_room(engine, requests[index])
+    for index, result in results.items():  # last, so that one refusal keeps no other task out
         if not result.created:
-            enqueue_calls.check_duplicate(requests[at], result)
-    return [results[at] for at in range(len(requests))]
+            enqueue_calls.check_duplicate(requests[index], result)
+    return [results[index] for index in range(len(requests))]
 
 
 # -- inspect -----------------------------------------------------------------------------------
@@ -120,12 +120,12 @@ async def collect_results(
 
 async def get_steps(engine: AsyncEngine, task_id: str) -> list[steps.StoredStep]:
     """Reads all steps of a task. Raises TaskNotFound, UnrecognizedData."""
-    found: list[steps.StoredStep] = []
+    stored_steps: list[steps.StoredStep] = []
     more = True
     while more:
-        page, more = await engine.run(steps.get_steps(task_id, len(found)))
-        found += page
-    return found
+        page, more = await engine.run(steps.get_steps(task_id, len(stored_steps)))
+        stored_steps += page
+    return stored_steps
 
 
 async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
@@ -135,12 +135,12 @@ async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
     fields = await scan_pairs(engine, shard, "HSCAN", keys.spawned(root, task_id))
     if not await engine.execute(shard, "EXISTS", keys.task(root, task_id)):
         raise task_not_found(task_id)
-    found = {  # the fields of children are `k:<key>`, with `<digest> <id>`
+    children = {  # the fields of children are `k:<key>`, with `<digest> <id>`
         field.removeprefix("k:"): value.decode(errors="replace").rpartition(" ")[2]
         for field, value in fields.items()
         if field.startswith("k:")
     }
-    return {key: found[key] for key in sorted(found, key=lambda key: (len(key), key))}
+    return {key: children[key] for key in sorted(children, key=lambda key: (len(key), key))}
 
 
 async def list_approvals(
@@ -151,11 +151,11 @@ async def list_approvals(
         bound = f"[{queries.check_task_id(task_id)}"
         call = approvals_and_signals.list_approvals(shard_of(task_id), bound, bound)
         return (await engine.run(call))[1]
-    found = []
+    requests = []
     for shard in range(engine.shards):
         first = "-"
         while first:
             after, page = await engine.run(approvals_and_signals.list_approvals(shard, first, "+"))
-            found += page
+            requests += page
             first = f"({after}" if after else ""
-    return sorted(found, key=lambda one: one.since_ms)
+    return sorted(requests, key=lambda request: request.since_ms)

@@ -125,7 +125,7 @@ class TaskOptions:
         _check(self)
 
     def merge(self, **changes: Any) -> TaskOptions:
-        """A copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
+        """Returns a copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
         if not changes:
             return self
         _refuse_unknown(changes)
@@ -151,8 +151,8 @@ INSTEAD_OF: Final = {
 """Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
 
 
-def _refuse_unknown(given: Mapping[str, Any]) -> None:
-    for name in given:
+def _refuse_unknown(options: Mapping[str, Any]) -> None:
+    for name in options:
         if name not in NAMES:
             hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
             if name in INSTEAD_OF:
@@ -161,7 +161,7 @@ def _refuse_unknown(given: Mapping[str, Any]) -> None:
 
 
 def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
-    """Convert a length of time to seconds.
+    """Converts a length of time to seconds.
 
     Raises InvalidOption (invalid-time) when it makes no sense.
     """
@@ -286,12 +286,14 @@ def _check_headers(headers: object) -> None:
         ) from error
     size = sum(len(key) + len(value) for key, value in headers.items())
     if size > HEADERS_MAX or len(write_headers(dict(headers))) > 4 * HEADERS_MAX:
-        most = f"{HEADERS_MAX} characters, or {4 * HEADERS_MAX} bytes as percent-encoded JSON"
-        raise InvalidOption(f"headers hold over {most}. Use arguments instead.", option="headers")
+        size_limit = f"{HEADERS_MAX} characters, or {4 * HEADERS_MAX} bytes as percent-encoded JSON"
+        raise InvalidOption(
+            f"headers hold over {size_limit}. Use arguments instead.", option="headers"
+        )
 
 
 def to_unix_ms(at: object, option: str = "at") -> int:
-    """Convert a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
+    """Converts a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
     if isinstance(at, datetime):
         if at.tzinfo is None:
             advice = "use datetime.now(timezone.utc) or astimezone()"
@@ -305,7 +307,7 @@ def to_unix_ms(at: object, option: str = "at") -> int:
 
 
 def unique_digest(name: str, key: str) -> str:
-    """The form in which Redis stores a unique key: 22 characters, different for each task name."""
+    """Returns the 22 characters that Redis stores for a unique key of tasks called `name`."""
     text = f"{name}\0{key}".encode(errors="surrogatepass")
     return hashlib.blake2b(text, digest_size=11).hexdigest()
 
@@ -338,7 +340,11 @@ class TaskTemplate:
         return self.durable, self.force
 
     def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
-        """A copy for a task that `parent` spawns. inherits: the parent's spec."""
+        """Returns a copy for a task that `parent` spawns.
+
+        Args:
+            inherits: The parent's spec.
+        """
         tenant = self.spec.tenant or inherits.tenant
         owners = inherits.budget_owners(parent)
         spec = replace(self.spec, parent=parent, tenant=tenant, inherited_budgets=owners)
@@ -372,7 +378,7 @@ class TaskTemplate:
 
 
 def make_template(name: str, options: TaskOptions) -> TaskTemplate:
-    """Make the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
+    """Makes the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
     if callable(name):
         raise InvalidInput(
             f"{name!r:.80} is not the name of a task: give the name as text, or enqueue an "
@@ -426,11 +432,10 @@ def _unique_duration(options: TaskOptions) -> Seconds:
 
 def _limit_slots(options: TaskOptions, unique: str) -> tuple[str, ...]:
     slots = tuple(encode_limit_name(limit) for limit in options.limits)
-    return (
-        (*slots, f"{UNIQUE_KEY_LIMIT}:{unique}")
-        if unique and options.on_duplicate == "keep-last"
-        else slots
-    )
+    if unique and options.on_duplicate == "keep-last":
+        # The task that waits must not start while another one with its key is still running.
+        return (*slots, f"{UNIQUE_KEY_LIMIT}:{unique}")
+    return slots
 
 
 def _ms(value: Seconds) -> int:
@@ -445,31 +450,31 @@ class TaskTemplateCache:
         self._by_options: dict[Any, TaskTemplate] = {}
 
     def get_default(self, name: str) -> TaskTemplate:
-        """The template for tasks called `name` without options.
+        """Returns the template for tasks called `name` without options.
 
         Raises InvalidInput (invalid-name).
         """
-        found = self._by_name.get(name) if type(name) is str else None
-        return found or self._remember(self._by_name, name, make_template(name, DEFAULTS))
+        cached = self._by_name.get(name) if type(name) is str else None
+        return cached or self._remember(self._by_name, name, make_template(name, DEFAULTS))
 
     def get(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
-        """The template for a task name and options.
+        """Returns the template for a task name and options.
 
         Raises InvalidOption, InvalidInput (invalid-name).
         """
         try:
             # with the types, since 1 == True: an invalid value must not find a valid one
             cache_key = (name, *options.items(), *map(type, options.values()))
-            found = self._by_options.get(cache_key)
+            cached = self._by_options.get(cache_key)
         except TypeError:  # an option is not hashable, such as a mapping
             return make_template(name, DEFAULTS.merge(**options))
-        return found or self._remember(
+        return cached or self._remember(
             self._by_options, cache_key, make_template(name, DEFAULTS.merge(**options))
         )
 
     @staticmethod
-    def _remember(cache: dict[Any, TaskTemplate], key: Any, made: TaskTemplate) -> TaskTemplate:
+    def _remember(cache: dict[Any, TaskTemplate], key: Any, template: TaskTemplate) -> TaskTemplate:
         if len(cache) >= _CACHE_MAX:
             cache.clear()
-        cache[key] = made
-        return made
+        cache[key] = template
+        return template

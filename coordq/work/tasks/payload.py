@@ -24,7 +24,7 @@ FLAT: Final = frozenset({str, int, bool, type(None)})
 
 
 def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
-    """Write `args`, a mapping of parameter names to values, as compact JSON.
+    """Writes `args`, a mapping of parameter names to values, as compact JSON.
 
     Raises InvalidArguments, PayloadTooLarge.
     """
@@ -68,34 +68,43 @@ def _reason(error: Exception) -> str:
 
 
 def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for each kind of value
-    """Why JSON would change a value without a word, or fail on it; "" if it would not.
+    """Returns why JSON would silently change or refuse a value, or "" if it would not.
 
-    path: what the answer calls the value.
+    Args:
+        path: What the answer calls the value.
     """
     stack = [(path, value, 1)]
     values_left = VALUES_MAX
     seen: set[int] = set()
     while stack:
-        at, item, depth = stack.pop()
+        item_path, item, depth = stack.pop()
         if isinstance(item, dict):
             if keys := [key for key in item if not isinstance(key, str)]:
-                return f"{at} has the key {keys[0]!r}, which is not text"
-            inside = [(f"{at}.{key}", one) for key, one in item.items() if type(one) not in FLAT]
+                return f"{item_path} has the key {keys[0]!r}, which is not text"
+            inside = [
+                (f"{item_path}.{key}", child)
+                for key, child in item.items()
+                if type(child) not in FLAT
+            ]
         elif isinstance(item, list | tuple):
-            inside = [(f"{at}[{n}]", one) for n, one in enumerate(item) if type(one) not in FLAT]
+            inside = [
+                (f"{item_path}[{n}]", child)
+                for n, child in enumerate(item)
+                if type(child) not in FLAT
+            ]
         elif isinstance(item, float) and not math.isfinite(item):
-            return f"{at} is {item}: NaN and infinity are not JSON"
+            return f"{item_path} is {item}: NaN and infinity are not JSON"
         elif isinstance(item, str | int | float):
             continue
         else:
-            return f"{at} is {type(item).__name__}, which is not JSON"
+            return f"{item_path} is {type(item).__name__}, which is not JSON"
         values_left -= len(item) if id(item) in seen else 0
         seen.add(id(item))
         if depth > DEPTH_MAX:
-            return f"{at[:60]} is nested more than {DEPTH_MAX} levels deep"
+            return f"{item_path[:60]} is nested more than {DEPTH_MAX} levels deep"
         if values_left < 0:
             return f"{path} holds more than {VALUES_MAX:,} values in repeated parts"
-        stack += [(inner_path, one, depth + 1) for inner_path, one in inside]
+        stack += [(inner_path, child, depth + 1) for inner_path, child in inside]
     return ""
 
 

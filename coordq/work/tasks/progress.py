@@ -52,7 +52,7 @@ class Progress:
         return facts | {name: value for name, value in more.items() if value not in ("", [], None)}
 
     def left_s(self, spent_s: float) -> float | None:
-        """Seconds until it is done: the handler's estimate, else derived from the pace so far.
+        """Returns the seconds left, from the handler's estimate or else the pace so far.
 
         None while it is unknown.
         """
@@ -71,9 +71,12 @@ def make_progress(
     blockers: Collection[str] = (),
     remaining: float | timedelta | None = None,
 ) -> Progress:
-    """Check a handler's report. remaining: seconds or a timedelta.
+    """Checks a handler's report.
 
     Raises InvalidInput for numbers that are not finite, and for texts that are not text.
+
+    Args:
+        remaining: Seconds or a timedelta.
     """
     if isinstance(remaining, timedelta):
         remaining = remaining.total_seconds()
@@ -86,7 +89,7 @@ def make_progress(
         raise InvalidInput(f"progress remaining={remaining!r} is negative.", parameter="remaining")
     if not isinstance(unit, str):
         raise InvalidInput(f"progress unit={unit!r} is not text.", parameter="unit")
-    if isinstance(blockers, str) or not all(isinstance(one, str) for one in blockers):
+    if isinstance(blockers, str) or not all(isinstance(blocker, str) for blocker in blockers):
         raise InvalidInput(
             f"progress blockers={blockers!r}: give a list of texts.", parameter="blockers"
         )
@@ -95,13 +98,13 @@ def make_progress(
         total,
         str(message)[:MESSAGE_MAX],
         unit[:UNIT_MAX],
-        tuple(one[:MESSAGE_MAX] for one in blockers)[:BLOCKERS_MAX],
+        tuple(blocker[:MESSAGE_MAX] for blocker in blockers)[:BLOCKERS_MAX],
         remaining,
     )
 
 
 def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
-    """Parse what Redis keeps. Invalid fields count as not reported."""
+    """Parses what Redis keeps. Invalid fields count as not reported."""
     if not facts or not _is_number(facts.get("done")):
         return None
     total = facts.get("total")
@@ -118,7 +121,7 @@ def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
 
 
 def parse_progress(text: bytes | None) -> Progress | None:
-    """Parse the JSON that Redis keeps. Invalid text counts as not reported."""
+    """Parses the JSON that Redis keeps. Invalid text counts as not reported."""
     try:
         facts = read_json(text or b"null")
     except ValueError:

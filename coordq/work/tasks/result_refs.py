@@ -55,15 +55,15 @@ class Ref:
     path: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.id}{self.mark}{''.join(f'/{_escape(step)}' for step in self.path)}"
+        return f"{self.id}{self.mark}{''.join(f'/{_escape(segment)}' for segment in self.path)}"
 
 
-def _escape(step: str) -> str:
-    return step.replace("~", "~0").replace("/", "~1").replace("|", "~2")
+def _escape(segment: str) -> str:
+    return segment.replace("~", "~0").replace("/", "~1").replace("|", "~2")
 
 
-def _unescape(step: str) -> str:
-    return step.replace("~2", "|").replace("~1", "/").replace("~0", "~")
+def _unescape(segment: str) -> str:
+    return segment.replace("~2", "|").replace("~1", "/").replace("~0", "~")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,11 @@ class ParentOutcome:
 
 
 def attach_inputs(args: bytes, inputs: Mapping[str, Any]) -> bytes:
-    """Returns what is stored for a node with these inputs. args: a compact JSON object."""
+    """Returns what is stored for a node with these inputs.
+
+    Args:
+        args: A compact JSON object.
+    """
     if not inputs:
         return args
     separator = b"" if args == b"{}" else b","
@@ -97,7 +101,7 @@ def split_inputs(stored: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def read(text: object) -> tuple[Ref, ...]:
-    """Parse a reference, or alternatives separated by `|`. Raises InvalidArguments."""
+    """Parses a reference, or alternatives separated by `|`. Raises InvalidArguments."""
     return tuple(map(_read_ref, text.split("|") if isinstance(text, str) else (text,)))
 
 
@@ -114,30 +118,30 @@ def _read_ref(text: object) -> Ref:
 
 
 def refs_in(inputs: Mapping[str, Any]) -> Iterator[Ref]:
-    """All references in inputs, in order. Raises InvalidArguments."""
+    """Yields all references in inputs, in order. Raises InvalidArguments."""
     for value in inputs.values():
-        for one in value if isinstance(value, list) else (value,):
-            yield from read(one)
+        for reference in value if isinstance(value, list) else (value,):
+            yield from read(reference)
 
 
 def ids_in(inputs: Mapping[str, Any]) -> list[str]:
-    """The ids of the tasks that inputs refer to, each once. Raises InvalidArguments."""
+    """Returns the ids of the tasks that inputs refer to, each once. Raises InvalidArguments."""
     return list(dict.fromkeys(ref.id for ref in refs_in(inputs)))
 
 
-def listed_ids(inputs: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> list[str]:
-    """The ids in results that references with a `*` refer to, each once."""
+def listed_ids(inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome]) -> list[str]:
+    """Returns the ids in results that references with a `*` refer to, each once."""
     every: Iterable[str] = (
-        one
+        task_id
         for ref in refs_in(inputs)
-        if ref.mark in LIST_MARKS and ref.id in found
-        for one in _task_ids(ref, found[ref.id])
+        if ref.mark in LIST_MARKS and ref.id in outcomes
+        for task_id in _task_ids(ref, outcomes[ref.id])
     )
     return list(dict.fromkeys(every))
 
 
 def fill(
-    args: Mapping[str, Any], inputs: Mapping[str, Any], found: Mapping[str, ParentOutcome]
+    args: Mapping[str, Any], inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome]
 ) -> dict[str, Any]:
     """Arguments with the values of all inputs.
 
@@ -148,36 +152,40 @@ def fill(
     filled = dict(args)
     for name, value in inputs.items():
         if isinstance(value, list):
-            filled[name] = [_resolve(name, read(one), found) for one in value]
+            filled[name] = [_resolve(name, read(reference), outcomes) for reference in value]
         else:
-            filled[name] = _resolve(name, read(value), found)
+            filled[name] = _resolve(name, read(value), outcomes)
     return filled
 
 
-def _resolve(name: str, refs: tuple[Ref, ...], found: Mapping[str, ParentOutcome]) -> Any:
+def _resolve(name: str, refs: tuple[Ref, ...], outcomes: Mapping[str, ParentOutcome]) -> Any:
     if len(refs) == 1:
-        return _value(name, refs[0], found)
+        return _value(name, refs[0], outcomes)
     optional = (Ref(ref.id, ref.mark or "?", ref.path) for ref in refs)
-    values = (_value(name, ref, found) for ref in optional)
+    values = (_value(name, ref, outcomes) for ref in optional)
     return next((value for value in values if value is not None), None)
 
 
 _UNKNOWN: Final = ParentOutcome("unknown")
 
 
-def _value(name: str, ref: Ref, found: Mapping[str, ParentOutcome]) -> Any:
-    outcome = found.get(ref.id, _UNKNOWN)
+def _value(name: str, ref: Ref, outcomes: Mapping[str, ParentOutcome]) -> Any:
+    outcome = outcomes.get(ref.id, _UNKNOWN)
     if ref.mark == "!":
         return _part(name, ref, outcome.error) if outcome.error is not None else None
     if ref.mark == "*":
-        ended = [found.get(one, _UNKNOWN) for one in _task_ids(ref, outcome)]
-        return [_part(name, ref, one.result) if _succeeded(one) else None for one in ended]
+        ended = [outcomes.get(task_id, _UNKNOWN) for task_id in _task_ids(ref, outcome)]
+        return [_part(name, ref, item.result) if _succeeded(item) else None for item in ended]
     if ref.mark == "=":
         return _part(name, ref, _outcome(outcome))
     if ref.mark == "*=":
         ids = _task_ids(ref, outcome)
-        every = [found.get(one, _UNKNOWN) for one in ids] if _succeeded(outcome) else [outcome]
-        return [_part(name, ref, _outcome(one)) for one in every]
+        every = (
+            [outcomes.get(task_id, _UNKNOWN) for task_id in ids]
+            if _succeeded(outcome)
+            else [outcome]
+        )
+        return [_part(name, ref, _outcome(item)) for item in every]
     if not _succeeded(outcome):
         if ref.mark == "?":
             return None
@@ -203,17 +211,19 @@ def _task_ids(ref: Ref, outcome: ParentOutcome) -> list[str]:
     ids = outcome.result
     if not _succeeded(outcome):
         return []
-    if not isinstance(ids, list) or not all(isinstance(one, str) and is_id(one) for one in ids):
+    if not isinstance(ids, list) or not all(
+        isinstance(task_id, str) and is_id(task_id) for task_id in ids
+    ):
         raise InvalidArguments(f"the result of task {ref.id} is not a list of tasks.", id=ref.id)
     return ids
 
 
 def _part(name: str, ref: Ref, value: Any) -> Any:
-    for depth, step in enumerate(ref.path, 1):
-        if isinstance(value, Mapping) and step in value:
-            value = value[step]
-        elif isinstance(value, list) and step.isdecimal() and int(step) < len(value):
-            value = value[int(step)]
+    for depth, segment in enumerate(ref.path, 1):
+        if isinstance(value, Mapping) and segment in value:
+            value = value[segment]
+        elif isinstance(value, list) and segment.isdecimal() and int(segment) < len(value):
+            value = value[int(segment)]
         elif ref.mark in ("?", "=", "*="):
             return None
         else:

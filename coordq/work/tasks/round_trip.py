@@ -71,7 +71,10 @@ class RoundTrip:
                 raise error from None
 
     def _dump_as(self, value: Any, *, expected: Any) -> bytes:
-        """The first JSON form of `value` that is read as `expected`. Raises ValueChanged."""
+        """Returns the first JSON form of `value` that is read as `expected`.
+
+        Raises ValueChanged.
+        """
         tried: list[bytes] = []
         changed = ValueChanged((), "it cannot be written as JSON")
         for options in self._forms(value):
@@ -102,7 +105,7 @@ class RoundTrip:
 
 
 def is_secret(value: object) -> bool:
-    """Whether it is one of pydantic's secrets, which are written as stars."""
+    """Returns whether it is one of pydantic's secrets, which are written as stars."""
     return hasattr(type(value), "get_secret_value")
 
 
@@ -111,14 +114,16 @@ def _failure(error: Exception) -> ValueChanged:
 
     if isinstance(error, ValidationError):
         first = error.errors()[0]
-        at = first["loc"][1:] if first["loc"][:1] == (0,) else first["loc"]  # results are in a list
-        return ValueChanged(at, f"its JSON cannot be read back: {first['msg']}")
+        location = (
+            first["loc"][1:] if first["loc"][:1] == (0,) else first["loc"]
+        )  # results are in a list
+        return ValueChanged(location, f"its JSON cannot be read back: {first['msg']}")
     reason = str(error).partition("\n")[0]
     return ValueChanged((), f"it cannot be written as JSON and read back: {reason}")
 
 
 def _duplicate(value: Any) -> Any:
-    """A copy that is as deep as possible: locks, connections and views of dicts have none."""
+    """Returns a deep copy, except of what cannot be copied, such as locks and connections."""
     with suppress(Exception):  # objects of the user may raise anything
         return copy.deepcopy(value)
     if type(value) is dict:
@@ -131,28 +136,29 @@ def _duplicate(value: Any) -> Any:
 
 
 def _derived_fields(value: Any, *, defaults: bool = False) -> dict[Any, Any]:
-    """The `init=False` fields of all dataclasses in a value, as pydantic's `exclude` takes them.
+    """Returns the `init=False` fields of the dataclasses in a value, for pydantic's `exclude`.
 
-    defaults: also the fields that hold their constant default. A factory may give the reader
-    another value.
+    Args:
+        defaults: Also the fields that hold their constant default. A factory may give the reader
+            another value.
     """
     parts = _parts(value) or {}
-    found: dict[Any, Any] = {
+    excluded: dict[Any, Any] = {
         key: inner
         for key, part in parts.items()
         if (inner := _derived_fields(part, defaults=defaults))
     }
     if dataclasses.is_dataclass(value):
-        found |= {field.name: True for field in dataclasses.fields(value) if not field.init}
+        excluded |= {field.name: True for field in dataclasses.fields(value) if not field.init}
     if defaults and (names := _field_names(value.__class__)):
         fields = getattr(value, "__pydantic_fields__", None) or value.__dataclass_fields__
-        found |= {name: True for name in names if parts[name] is fields[name].default}
-    return found
+        excluded |= {name: True for name in names if parts[name] is fields[name].default}
+    return excluded
 
 
 @lru_cache(maxsize=1024)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
-    """The fields of a dataclass or model; None for other classes."""
+    """Returns the fields of a dataclass or model; None for other classes."""
     if dataclasses.is_dataclass(kind):
         return tuple(field.name for field in dataclasses.fields(kind))
     fields = getattr(kind, "__pydantic_fields__", None)
@@ -160,7 +166,7 @@ def _field_names(kind: Any) -> tuple[str, ...] | None:
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
-    """The values in a container, dataclass or model, by key, index or name; else None."""
+    """Returns the values in a container, dataclass or model, by key, index or name; else None."""
     if type(value) is dict:
         return value
     names = _field_names(value.__class__)
@@ -174,71 +180,75 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 @lru_cache(maxsize=1024)
 def _kind(kind: Any) -> Any:
-    """The class that must arrive. JSON has one kind of sequence, and one of mapping."""
+    """Returns the class that must arrive. JSON has one kind of sequence, and one of mapping."""
     if _field_names(kind) is None:
         return list if issubclass(kind, _SEQUENCES) else dict
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
-def _compare(sent: Any, got: Any, at: Location, *, objects_only: bool = False) -> None:
-    """Raise ValueChanged for the first difference. Classes may define `==` to overlook fields.
+def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool = False) -> None:
+    """Raises ValueChanged for the first difference. Classes may define `==` to overlook fields.
 
-    objects_only: compare only the models and dataclasses in it, which are valid already.
+    Args:
+        objects_only: Compare only the models and dataclasses in it, which are valid already.
     """
     sent_parts = _parts(sent)
     if sent_parts is None:
-        _compare_single(sent, got, at, converted=objects_only)
+        _compare_single(sent, received, location, converted=objects_only)
         return
-    if isinstance(got, Iterator) and not objects_only:  # the hint is Iterable
-        got = list(got)
-    got_parts = _parts(got)
+    if isinstance(received, Iterator) and not objects_only:  # the hint is Iterable
+        received = list(received)
+    got_parts = _parts(received)
     kind = _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
-    objects_only = objects_only and not (is_object and isinstance(sent, type(got)))
+    objects_only = objects_only and not (is_object and isinstance(sent, type(received)))
     if (
         got_parts is None
-        or kind is not _kind(got.__class__)
+        or kind is not _kind(received.__class__)
         or sent_parts.keys() != got_parts.keys()
     ):
         if not objects_only:
-            raise ValueChanged(at, _describe(sent, got))
+            raise ValueChanged(location, _describe(sent, received))
         return
     for key, part in sent_parts.items():
         if type(part) not in _SCALARS or part != got_parts[key]:
-            _compare(part, got_parts[key], (*at, key), objects_only=objects_only)
+            _compare(part, got_parts[key], (*location, key), objects_only=objects_only)
     if is_object:
-        _compare_private(sent, got, at)
+        _compare_private(sent, received, location)
 
 
-def _compare_single(sent: Any, got: Any, at: Location, *, converted: bool) -> None:
-    if not converted and not _equal(sent, got):
-        raise ValueChanged(at, _describe(sent, got))
-    if isinstance(sent, str) and isinstance(got, bytes) and sent.encode() != got:
-        raise ValueChanged(at, "text would be read as base64: give bytes")
+def _compare_single(sent: Any, received: Any, location: Location, *, converted: bool) -> None:
+    if not converted and not _equal(sent, received):
+        raise ValueChanged(location, _describe(sent, received))
+    if isinstance(sent, str) and isinstance(received, bytes) and sent.encode() != received:
+        raise ValueChanged(location, "text would be read as base64: give bytes")
 
 
-def _compare_private(sent: Any, got: Any, at: Location) -> None:
-    """Compare the private attributes of models, except those without `==`, such as locks."""
+def _compare_private(sent: Any, received: Any, location: Location) -> None:
+    """Compares the private attributes of models, except those without `==`, such as locks."""
     for name, part in (getattr(sent, "__pydantic_private__", None) or {}).items():
         kind: Any = type(part)
-        if kind.__eq__ is not object.__eq__ and part != getattr(got, name, None):
-            raise ValueChanged((*at, name), "a private attribute is not sent: make it a field")
+        if kind.__eq__ is not object.__eq__ and part != getattr(received, name, None):
+            raise ValueChanged(
+                (*location, name), "a private attribute is not sent: make it a field"
+            )
 
 
-def _equal(sent: Any, got: Any) -> bool:
-    if isinstance(sent, datetime) and isinstance(got, datetime):
+def _equal(sent: Any, received: Any) -> bool:
+    if isinstance(sent, datetime) and isinstance(received, datetime):
         # `==` between time zones is always false in the hour in which the clocks change.
-        return sent == got or sent.isoformat() == got.isoformat()
-    same = sent == got
+        return sent == received or sent.isoformat() == received.isoformat()
+    same = sent == received
     return bool(same.all() if hasattr(same, "all") else same)  # arrays compare by element
 
 
-def _describe(sent: Any, got: Any) -> str:
+def _describe(sent: Any, received: Any) -> str:
     if is_secret(sent):
         return MASKED
-    if type(sent) is not type(got) and got is not None:
+    if type(sent) is not type(received) and received is not None:
         return (
-            f"it would arrive as {type(got).__name__}, not as {type(sent).__name__}: name its type"
+            f"it would arrive as {type(received).__name__}, not as "
+            f"{type(sent).__name__}: name its type"
             " in the hint, and give the members of a union a field that tells them apart"
         )
     if isinstance(sent, Mapping):

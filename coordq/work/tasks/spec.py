@@ -94,7 +94,7 @@ class TaskSpec:
     """The id of the task that spawned it."""
 
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
-        """Ids of all tasks whose budgets the task with this spec counts against."""
+        """Returns ids of all tasks whose budgets the task with this spec counts against."""
         return self.inherited_budgets + (() if self.budget is None else (task_id,))
 
     @property
@@ -121,7 +121,7 @@ def route(name: str, role: str = "", capabilities: tuple[str, ...] = ()) -> str:
 
 
 def write_spec(spec: TaskSpec) -> str:
-    """Write `spec` as a line."""
+    """Writes `spec` as a line."""
     options = {
         OPTION.PRIORITY: "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
         OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities),
@@ -152,24 +152,24 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.DEPENDS_ON: ",".join(spec.depends_on),
         OPTION.SPAWNED_BY: spec.parent,
     }
-    given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
-    return f"{spec.queue} {spec.name}{given}"
+    option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    return f"{spec.queue} {spec.name}{option_words}"
 
 
 def write_headers(headers: Mapping[str, str]) -> str:
-    """Write the value of the option `h`."""
+    """Writes the value of the option `h`."""
     return quote(json.dumps(headers, separators=(",", ":")))
 
 
 def read_spec(line: bytes) -> TaskSpec:
-    """Read a line. Raises one of READ_ERRORS when coordq did not write it."""
+    """Reads a line. Raises one of READ_ERRORS when coordq did not write it."""
     # only lines without a flow are cached: the others name ids, so no two are equal
     return _parse(line) if _FLOW_OPTION in line else _parse_cached(line)
 
 
 def _parse(line: bytes) -> TaskSpec:
-    queue, name, *given = line.decode().split(" ")
-    options = dict(option.split("=", 1) for option in given)
+    queue, name, *option_words = line.decode().split(" ")
+    options = dict(option.split("=", 1) for option in option_words)
     role, *capabilities = options.get(OPTION.REQUIREMENT, "").split("+")
     schedule, _, occurrence = options.get(OPTION.SCHEDULE, "").partition("@")
     return TaskSpec(

@@ -31,7 +31,7 @@ class Cancelled(Exception):
 
 
 def error_body(error: BaseException, reason: str) -> bytes:
-    """An exception as bounded JSON: {"type", "message", "traceback", "reason"}.
+    """Returns an exception as bounded JSON: {"type", "message", "traceback", "reason"}.
 
     An error of coordq also has its "code".
     """
@@ -58,13 +58,13 @@ def _clean(text: str) -> str:
 
 
 def _plain(reason: str) -> str:
-    """A reason on one line, without the characters that JSON would escape."""
+    """Returns a reason on one line, without the characters that JSON would escape."""
     text = _clean(reason)[:REASON_MAX].translate({ord('"'): "'", ord("\\"): "/"})
     return "".join(letter if letter.isprintable() else " " for letter in text)
 
 
 def _trace(error: BaseException) -> str:
-    """The last frames of the user's code, at most 8 KiB; empty for a control exception."""
+    """Returns the last frames of the user's code, at most 8 KiB; empty for a control exception."""
     if isinstance(error, ControlException) or error.__traceback__ is None:
         return ""
     own = own_frames(error.__traceback__)
@@ -77,16 +77,16 @@ def _trace(error: BaseException) -> str:
 
 
 def is_own_frame(frame: FrameType) -> bool:
-    """Whether a frame runs coordq's code."""
+    """Returns whether a frame runs coordq's code."""
     return frame.f_code.co_filename.startswith(_OURS)
 
 
 def own_frames(trace: TracebackType) -> TracebackType | None:
-    """The traceback without coordq's own frames, which lead to the handler."""
-    found: TracebackType | None = trace
-    while found is not None and is_own_frame(found.tb_frame):
-        found = found.tb_next
-    return found
+    """Returns the traceback without coordq's own frames, which lead to the handler."""
+    frame_link: TracebackType | None = trace
+    while frame_link is not None and is_own_frame(frame_link.tb_frame):
+        frame_link = frame_link.tb_next
+    return frame_link
 
 
 def _tail(text: str) -> str:

@@ -23,6 +23,8 @@ from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
+Lane = tuple[int, str, BatchKey]
+"""The shard, the `on_full` and the batch key, which all tasks of one call have in common."""
 
 
 class TaskBuilder:
@@ -39,7 +41,9 @@ class TaskBuilder:
         """Builds the request for one task. Raises InvalidInput and its subclasses.
 
         Pass it through `blobs.store_args` before it is sent.
-        near: the id of a task whose shard it shares, if it can.
+
+        Args:
+            near: The id of a task whose shard it shares, if it can.
         """
         templates = self._templates
         template = templates.get(name, options) if options else templates.get_default(name)
@@ -112,35 +116,41 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
     A call has about 256 KiB and 250 requests, or fewer if they have timers or differ in their
     options. With on_full="reject", which refuses a call as a whole, it has up to 500 of any kind.
     """
-    done: list[tuple[str, list[int]]] = []
-    open_: dict[tuple[int, str, BatchKey], list[int]] = {}
-    sizes: dict[tuple[int, str, BatchKey], int] = {}
-    costs: dict[tuple[int, str, BatchKey], int] = {}
+    batches: list[tuple[str, list[int]]] = []
+    # Only requests of one lane can share a call. Each lane has one batch that is still growing.
+    open_batches: dict[Lane, list[int]] = {}
+    sizes: dict[Lane, int] = {}
+    costs: dict[Lane, int] = {}
     template = None
-    key = (0, "", (False, False))
-    for at, request in enumerate(requests):
-        if (
-            shards > 1 or request.template is not template
-        ):  # most bulks share one template, on one shard
+    on_full = ""
+    lane: Lane = (0, on_full, (False, False))
+    for position, request in enumerate(requests):
+        # Most bulks share one template on one shard, so their lane is computed only once.
+        if shards > 1 or request.template is not template:
             template = request.template
+            on_full = template.on_full
             shard = 0 if shards == 1 else shard_of(request.id)
-            key = shard, template.on_full, template.batch_key
-        places = open_.get(key)
-        if places is None or costs[key] >= BULK_MAX or sizes[key] >= PAGE_BYTES:
-            places = open_[key] = []
-            sizes[key] = costs[key] = 0
-            done.append((key[1], places))
-        is_charged = places and key[1] != "reject"
-        costs[key] += EnqueueCalls.redis_cost(request, requests[places[-1]]) if is_charged else 1
-        places.append(at)
-        sizes[key] += len(request.args) + len(request.template.spec_line)
-    return done
+            lane = shard, on_full, template.batch_key
+        positions = open_batches.get(lane)
+        if positions is None or costs[lane] >= BULK_MAX or sizes[lane] >= PAGE_BYTES:
+            positions = open_batches[lane] = []
+            sizes[lane] = 0
+            costs[lane] = 0
+            batches.append((on_full, positions))
+        if positions and on_full != "reject":
+            previous = requests[positions[-1]]
+            costs[lane] += EnqueueCalls.redis_cost(request, previous)
+        else:
+            costs[lane] += 1
+        positions.append(position)
+        sizes[lane] += len(request.args) + len(request.template.spec_line)
+    return batches
 
 
 class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
     """The calls that enqueue tasks: those of a shard, mode and durability share one."""
 
-    def lane(self, request: TaskRequest) -> tuple[int, str, BatchKey]:
+    def lane(self, request: TaskRequest) -> Lane:
         """Returns shard, mode and durability."""
         template = request.template
         return shard_of(request.id), _shared_mode(template.on_full), template.batch_key
@@ -168,7 +178,10 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
 
 
 def _shared_mode(on_full: str) -> str:
-    """Tasks to be rejected travel with those that wait: each is then refused by itself."""
+    """Returns the `on_full` for a call that carries the tasks of several callers.
+
+    "reject" would refuse the whole call. With "wait", each task without room is reported by itself.
+    """
     return "wait" if on_full == "reject" else on_full
 
 
@@ -177,4 +190,4 @@ def batch_calls(
 ) -> Iterator[Call[list[EnqueueResult]]]:
     """Makes a call for each batch."""
     for mode, places in batches:
-        yield enqueue.enqueue_many([requests[at] for at in places], on_full=mode)
+        yield enqueue.enqueue_many([requests[index] for index in places], on_full=mode)

@@ -55,9 +55,10 @@ class NotJSONSerializable(ValueError):
 
 
 def check_json(value: object, *, exact: bool) -> None:
-    """Raise NotJSONSerializable if `value` holds what JSON cannot represent, at any depth.
+    """Raises NotJSONSerializable if `value` holds what JSON cannot represent, at any depth.
 
-    exact: no hint will restore the value, so refuse all types that JSON does not have.
+    Args:
+        exact: No hint will restore the value, so refuse all types that JSON does not have.
     """
     other_type = ""
     stack = [(value, 1)]
@@ -87,7 +88,7 @@ def check_json(value: object, *, exact: bool) -> None:
 
 
 def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
-    """Check one value. Returns the values in it, or None if it is no container."""
+    """Checks one value. Returns the values in it, or None if it is no container."""
     if item is None or item is True or item is False:
         return None
     if isinstance(item, str | int | float):
@@ -141,7 +142,7 @@ def _check_keys(mapping: Mapping[object, object], *, exact: bool) -> None:
 
 
 def _field_values(item: object) -> Collection[object] | None:
-    """The values of the fields of a model or dataclass."""
+    """Returns the values of the fields of a model or dataclass."""
     if isinstance(item, type):
         return None
     if hasattr(type(item), "__pydantic_fields__") and hasattr(item, "__dict__"):
@@ -154,7 +155,10 @@ def _field_values(item: object) -> Collection[object] | None:
 def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> bytes:
     """`value` as JSON. Raises InvalidInput, PayloadTooLarge.
 
-    what: the subject of the error messages. size_max: bytes. exact: see `check_json`.
+    Args:
+        what: The subject of the error messages.
+        size_max: Bytes.
+        exact: See `check_json`.
     """
     from pydantic_core import to_json
 
@@ -188,7 +192,7 @@ def short_repr(value: object, most: int = 80) -> str:
 
 
 def simple_schema(hint: Any) -> CoreSchema | None:
-    """The pydantic-core schema of a simple hint; None if pydantic is needed."""
+    """Returns the pydantic-core schema of a simple hint; None if pydantic is needed."""
     from pydantic_core import core_schema
 
     simple: dict[Any, Callable[[], CoreSchema]] = {
@@ -210,7 +214,7 @@ def simple_schema(hint: Any) -> CoreSchema | None:
 
 
 def _plain_generic(hint: Any) -> CoreSchema | None:
-    """The schema of list, dict and union with simple parts."""
+    """Returns the schema of list, dict and union with simple parts."""
     from pydantic_core import core_schema
 
     origin = typing.get_origin(hint)
@@ -253,12 +257,13 @@ def compile_arguments(
     *,
     ignores_extra: bool = False,
 ) -> ArgumentCodec:
-    """Make the codec for an object with these parameters.
-
-    extra: the hint of **kwargs, or Parameter.empty.
-    ignores_extra: without **kwargs, ignore other fields instead of refusing them.
+    """Makes the codec for an object with these parameters.
 
     Raises InvalidInput (invalid-agent), with the parameter, for a hint that cannot be used.
+
+    Args:
+        extra: The hint of **kwargs, or Parameter.empty.
+        ignores_extra: Without **kwargs, ignore other fields instead of refusing them.
     """
     schemas = {name: simple_schema(hint) for name, hint in parameters.items()}
     extra_schema = None if extra is Parameter.empty else simple_schema(extra)
@@ -284,7 +289,7 @@ def compile_arguments(
 
 
 def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: Any) -> bytes:
-    """Write one value with the serializer for lists of its type."""
+    """Writes one value with the serializer for lists of its type."""
     text: bytes = serializer.to_json(
         [value], exclude=exclude and {0: exclude}, warnings="none", **options
     )
@@ -293,7 +298,7 @@ def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: 
 
 @cache
 def _serializer(shape: Any) -> Any:
-    """Make the function that writes arguments; workers do not need it.
+    """Makes the function that writes arguments; workers do not need it.
 
     It writes a list, because pydantic takes no config for a bare TypedDict, and ignores the one in
     a TypedDict when it writes the fields of that directly.
@@ -335,7 +340,7 @@ def _typed_arguments(
     *,
     ignores_extra: bool,
 ) -> tuple[Any, Any]:
-    """A TypedDict with these parameters as keys, and its TypeAdapter."""
+    """Returns a TypedDict with these parameters as keys, and its TypeAdapter."""
     from typing_extensions import TypedDict
 
     fields = {
@@ -362,7 +367,7 @@ def _typed_arguments(
 
 
 def is_usable(hint: Any) -> bool:
-    """Whether pydantic can read values of this type."""
+    """Returns whether pydantic can read values of this type."""
     try:
         make_adapter(hint)
     except Exception:  # noqa: BLE001 - the question is whether, not why
@@ -371,7 +376,7 @@ def is_usable(hint: Any) -> bool:
 
 
 def first_line(error: BaseException) -> str:
-    """The first line of an error's message."""
+    """Returns the first line of an error's message."""
     lines = str(error).splitlines()
     return lines[0] if lines else type(error).__name__
 
@@ -388,7 +393,7 @@ class ResultCodec:
 
 
 def compile_result(task: str, hint: Any) -> ResultCodec:
-    """Make the codec for results with this hint.
+    """Makes the codec for results with this hint.
 
     A result that does not fit the hint is written as plain JSON: the work is done, and a typed
     reader gets an error. One that fits, but would be read as another value, is refused.
@@ -436,7 +441,7 @@ def _typed_result(adapter: Any) -> ResultCodec:
 
 
 def dump_plain(value: Any) -> bytes:
-    """Write a value without a hint. Raises ValueChanged if it holds a secret."""
+    """Writes a value without a hint. Raises ValueChanged if it holds a secret."""
     if value is None:
         return b"null"
     import pydantic_core  # `from ... import` would cost more than the call
@@ -452,7 +457,7 @@ def _holds_secret(value: object) -> bool:
 
 
 def check_result(body: bytes) -> None:
-    """Raise NotJSONSerializable for JSON text with NaN, infinity or too many levels.
+    """Raises NotJSONSerializable for JSON text with NaN, infinity or too many levels.
 
     Raises ValueError for an integer that is too long to be read.
     """

@@ -140,7 +140,7 @@ def test_a_million_numbers_are_a_valid_value(client: Client) -> None:
 
 
 def test_flows_pass_large_arguments_inputs_and_results(client: Client) -> None:
-    """Steps are encoded by the flow's compiler, and inputs are read from records."""
+    """Nodes are encoded by the flow's compiler, and inputs are read from records."""
     flow = Flow("large")
     items = flow.task("echo", {"value": [LARGE, "ab"]}, key="items")
     flow.map("length", over=items, into="value", key="lengths")

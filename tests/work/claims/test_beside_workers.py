@@ -119,7 +119,7 @@ def test_the_registry_reads_only_its_own_totals(client: Client) -> None:
 
 
 def test_a_map_waits_while_redis_is_full(new_server: Callable[..., Server]) -> None:
-    """Its step must not stay claimed: three expired leases would fail the flow as poison."""
+    """Its node must not stay claimed: three expired leases would fail the flow as poison."""
     server = new_server()
     with coordq.connect(server.url) as client:
         flow = Flow("sums")

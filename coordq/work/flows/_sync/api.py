@@ -164,9 +164,9 @@ class FlowsAPI(APIBase):
                 self._completions.get().wait(flow_id, left_s)
             except WaitTimeout:  # it names what was left of the timeout
                 raise FLOWS.too_late(flow_id, limit or 0) from None
-            found = self._results(flow_id)
-            if found is not None:  # else the flow was retried meanwhile
-                return found[0]
+            results = self._results(flow_id)
+            if results is not None:  # else the flow was retried meanwhile
+                return results[0]
 
     def _results(self, flow_id: str) -> tuple[Any] | None:
         """Returns the result of a flow in a tuple, or None if the flow runs again after a retry.
@@ -185,13 +185,13 @@ class FlowsAPI(APIBase):
             for key, node in view.last_nodes().items()
             if node.state == TaskState.SUCCEEDED
         }
-        found: dict[str, Any] = {}
+        results: dict[str, Any] = {}
         records = blobs.read_records(self._engine, wanted.values())
         for key, task_id in wanted.items():
             if (record := records.pop(task_id)) is None:
                 raise task_not_found(task_id)
-            found[key] = blobs.load_value(self._engine, read_task(task_id, record).result)
-        return (found,)
+            results[key] = blobs.load_value(self._engine, read_task(task_id, record).result)
+        return (results,)
 
     def get(self, flow_id: str, *, nodes: bool = True) -> FlowView:
         """Returns a flow as it is now, with its nodes or without. Raises FlowNotFound."""
@@ -207,7 +207,7 @@ class FlowsAPI(APIBase):
         name = arguments.wanted("flow", name)
         if state:
             check_choice("state", state, STATES)
-        found: list[FlowView] = []
+        flows: list[FlowView] = []
         for shard in range(self._shards):
             fitting: list[FlowView] = []
             offset = 0
@@ -215,12 +215,14 @@ class FlowsAPI(APIBase):
             while looked_at and len(fitting) < limit:
                 page = self._engine.run(status_calls.list_flows(shard, offset=offset))
                 fitting += [
-                    one for one in page.flows if state in ("", one.state) and name in ("", one.name)
+                    flow
+                    for flow in page.flows
+                    if state in ("", flow.state) and name in ("", flow.name)
                 ]
                 offset = offset + page.scanned
                 looked_at = page.scanned
-            found += fitting
-        return sorted(found, key=lambda view: view.created_ms, reverse=True)[:limit]
+            flows += fitting
+        return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 
     def progress(self, flow_id: str) -> FlowProgress:
         """Returns running tasks and how far they are, milestones, and the expected end.
@@ -283,17 +285,18 @@ class FlowsAPI(APIBase):
             InvalidFlow: One of the keys exists already.
         """
         view = get_flow_view(self._engine, flow_id, nodes=True)
-        made = flow.compile(shard_of(flow_id))
+        compiled = flow.compile(shard_of(flow_id))
         roots = tuple(
-            Edge(_member(view, one)) for one in ((after,) if isinstance(after, str) else after)
+            Edge(_member(view, parent))
+            for parent in ((after,) if isinstance(after, str) else after)
         )
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
-        added = sum(bool(node.callback_on) for node in made.nodes)
+        added = sum(bool(node.callback_on) for node in compiled.nodes)
         if added and added + sum(node.is_callback for node in view.nodes) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
         taken = {node.key for node in view.nodes}
-        for node in made.nodes:
+        for node in compiled.nodes:
             if node.key in taken:
                 raise InvalidFlow(
                     f"Flow {view.name!r} ({flow_id}) has a task {node.key!r} already.",
@@ -302,7 +305,7 @@ class FlowsAPI(APIBase):
                 )
         nodes = [
             node if node.parents or node.is_fallback else replace(node, parents=roots)
-            for node in made.nodes
+            for node in compiled.nodes
         ]
         for call in calls.add_tasks(flow_id, blobs.store_flow_args(self._engine, nodes)):
             self._engine.run(call)
@@ -363,17 +366,17 @@ class FlowPoller(ProgressPoller[FlowProgress]):
     """Follows flows."""
 
     def _snapshots(self, ids: Sequence[str]) -> dict[str, FlowProgress | CoordqError]:
-        found: dict[str, FlowProgress | CoordqError] = {}
-        for one in ids:
+        snapshots: dict[str, FlowProgress | CoordqError] = {}
+        for flow_id in ids:
             try:
-                found[one] = read_flow_progress(
-                    self._engine, get_flow_view(self._engine, one, nodes=True)
+                snapshots[flow_id] = read_flow_progress(
+                    self._engine, get_flow_view(self._engine, flow_id, nodes=True)
                 )
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise
             except CoordqError as error:
-                found[one] = error
-        return found
+                snapshots[flow_id] = error
+        return snapshots
 
     def _change_key(self, snapshot: FlowProgress) -> object:
         nodes = [(node.state, node.attempt) for node in snapshot.flow.nodes]

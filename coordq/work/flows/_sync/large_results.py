@@ -34,5 +34,5 @@ def store_result(engine: Engine, claim: Claim, outcome: TaskOutcome) -> TaskOutc
                 code="result-too-large",
                 size=len(body),
             )
-    what = f"The result of task {claim.name!r}"
-    return replace(outcome, body=store(engine, claim.id, body, what))
+    description = f"The result of task {claim.name!r}"
+    return replace(outcome, body=store(engine, claim.id, body, description))

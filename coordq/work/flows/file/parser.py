@@ -71,21 +71,23 @@ _INPUT_DOTS_MAX: Final = 100
 
 
 def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
-    """Read a flow file; `parameters` are the values of its `${name}`s. Raises InvalidInput."""
+    """Reads a flow file; `parameters` are the values of its `${name}`s. Raises InvalidInput."""
     return parse_file(read_text(path), path, parameters)
 
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
-    """Parse the text of the flow file at `path`, as `read_file` does."""
+    """Parses the text of the flow file at `path`, as `read_file` does."""
     return _FlowFileParser(path, {}).parse(_load(text, path, parameters or {}))
 
 
 def parse_standalone(
     content: str | dict[str, Any], source: str, options: Mapping[str, Any] | None = None
 ) -> Flow:
-    """Build a flow from the text or the data of a flow file. Raises InvalidInput.
+    """Builds a flow from the text or the data of a flow file. Raises InvalidInput.
 
-    source: its name in errors. options: for its nodes, unless it has its own.
+    Args:
+        source: Its name in errors.
+        options: For its nodes, unless it has its own.
     """
     path = Path(source)
     data = _load(content, path, {}) if isinstance(content, str) else content
@@ -105,7 +107,7 @@ def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any
 def _arguments(data: Any) -> Any:
     """Arguments by name, whose types the handler decides."""
     return (
-        {name: from_yaml(one) for name, one in data.items()}
+        {name: from_yaml(value) for name, value in data.items()}
         if isinstance(data, dict)
         else as_value(data)
     )
@@ -151,13 +153,13 @@ class _FlowFileParser(FieldReader):
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
-        """Add callbacks and milestones, which refer to tasks, and say what the flow returns."""
+        """Adds callbacks and milestones, which refer to tasks, and say what the flow returns."""
         for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
             if name in data:
                 with self.errors_at(name):
                     self._add_callback(add, name, data[name])
-        for at, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
-            self._add_milestone(flow, f"milestones[{at}]", milestone)
+        for index, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
+            self._add_milestone(flow, f"milestones[{index}]", milestone)
         if data.get("returns") is not None:
             returned: Any = self.nodes[self._key("returns", data["returns"])]
             with self.errors_at("returns"):
@@ -175,21 +177,23 @@ class _FlowFileParser(FieldReader):
         return task
 
     def _parents(self, key: str, task: Mapping[str, Any]) -> list[str]:
-        """The keys of all tasks that must be added to the flow before this one."""
+        """Returns the keys of all tasks that must be added to the flow before this one."""
         place = f"tasks.{key}"
-        found = [self._link_key(place, one) for one in as_list(task.get("after", ()))]
-        found += [self._key(place, task["of"])] if "of" in task else []
-        found += self._input_keys(place, task.get("inputs", {}))
-        for one in as_list(task.get("fallback", ())):
-            if isinstance(one, str) and one in self.tasks:
-                found.append(one)
-            elif isinstance(one, dict):
-                found += self._input_keys(place, one.get("inputs", {}))
-        found += [self._key(place, one) for one in as_list(self._synthesis(place, task)["of"])]
+        parent_keys = [self._link_key(place, link) for link in as_list(task.get("after", ()))]
+        parent_keys += [self._key(place, task["of"])] if "of" in task else []
+        parent_keys += self._input_keys(place, task.get("inputs", {}))
+        for fallback in as_list(task.get("fallback", ())):
+            if isinstance(fallback, str) and fallback in self.tasks:
+                parent_keys.append(fallback)
+            elif isinstance(fallback, dict):
+                parent_keys += self._input_keys(place, fallback.get("inputs", {}))
+        parent_keys += [
+            self._key(place, source) for source in as_list(self._synthesis(place, task)["of"])
+        ]
         over = task["map"].get("over") if isinstance(task.get("map"), dict) else None
         if isinstance(over, str):
-            found.append(self._split_input(f"{place}.map.over", over)[0])
-        return found
+            parent_keys.append(self._split_input(f"{place}.map.over", over)[0])
+        return parent_keys
 
     def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Node | NodeGroup:
         place = f"tasks.{key}"
@@ -199,7 +203,7 @@ class _FlowFileParser(FieldReader):
             if name in task
         }
         if "after" in edges:
-            edges["after"] = [self._link(place, one) for one in as_list(edges["after"])]
+            edges["after"] = [self._link(place, link) for link in as_list(edges["after"])]
         if "of" in edges:
             edges["of"] = self.nodes[self._key(place, edges["of"])]
         options = {**edges, **self.options(place, task, _TASK_KEYS)}
@@ -208,7 +212,7 @@ class _FlowFileParser(FieldReader):
             return builtin
         name = task.get("task", key)
         args = self._args(place, task)
-        fallback = [self._fallback(place, one) for one in as_list(task.get("fallback", ()))]
+        fallback = [self._fallback(place, entry) for entry in as_list(task.get("fallback", ()))]
         if fallback:
             options["fallback"] = fallback
         if "map" not in task:
@@ -227,7 +231,7 @@ class _FlowFileParser(FieldReader):
     def _add_builtin(
         self, flow: Flow, key: str, task: Mapping[str, Any], options: dict[str, Any]
     ) -> Node | None:
-        """Add a node that needs no handler; None if the task is not one."""
+        """Adds a node that needs no handler; None if the task is not one."""
         place = f"tasks.{key}"
         if "approval" in task:
             return flow.approval(key, task["approval"], **options)
@@ -238,12 +242,15 @@ class _FlowFileParser(FieldReader):
         if "synthesize" not in task:
             return None
         synthesis = self._synthesis(place, task)
-        nodes = [self.nodes[one] for one in as_list(synthesis.pop("of"))]
+        nodes = [self.nodes[source] for source in as_list(synthesis.pop("of"))]
         of = nodes[0] if len(nodes) == 1 else nodes
         return flow.synthesize(key, of, **synthesis, **options)
 
     def _synthesis(self, place: str, task: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of `Flow.synthesize`; `of` is empty if the task does not synthesize."""
+        """Returns the arguments of `Flow.synthesize`.
+
+        `of` is empty if the task does not synthesize.
+        """
         value = task.get("synthesize", ())
         args: dict[str, Any] = value if isinstance(value, dict) else {"of": value}
         self.check_keys(f"{place}.synthesize", args, _SYNTHESIZE_KEYS)
@@ -274,7 +281,9 @@ class _FlowFileParser(FieldReader):
     def _add_milestone(self, flow: Flow, place: str, value: Any) -> None:
         milestone = self.mapping(place, value)
         self.check_keys(place, milestone, _MILESTONE_KEYS)
-        needs = [self.nodes[self._key(place, one)] for one in as_list(milestone.get("needs", ()))]
+        needs = [
+            self.nodes[self._key(place, needed)] for needed in as_list(milestone.get("needs", ()))
+        ]
         by = as_value(milestone.get("by"))
         if isinstance(by, str):
             try:
@@ -294,21 +303,24 @@ class _FlowFileParser(FieldReader):
                 self.refuse(f"{place}.inputs.{name}", "it is in args as well")
         return {
             **_arguments(args),
-            **{name: self._input(f"{place}.inputs.{name}", one) for name, one in inputs.items()},
+            **{
+                name: self._input(f"{place}.inputs.{name}", source)
+                for name, source in inputs.items()
+            },
         }
 
     def _input(self, place: str, value: Any) -> Any:
         if isinstance(value, list):
-            return [self._input(place, one) for one in value]
+            return [self._input(place, item) for item in value]
         if value == _ERROR_INPUT:
             return ERROR
-        found = [self._single_input(place, one) for one in str(value).split("|")]
-        if len(found) == 1:
-            return found[0]
-        inputs = [one.result if isinstance(one, Node) else one for one in found]
-        if not all(isinstance(one, NodeResult) for one in inputs):
+        sources = [self._single_input(place, alternative) for alternative in str(value).split("|")]
+        if len(sources) == 1:
+            return sources[0]
+        inputs = [source.result if isinstance(source, Node) else source for source in sources]
+        if not all(isinstance(source, NodeResult) for source in inputs):
             self.refuse(place, "a map cannot stand beside others: give it alone")
-        return FirstResult(tuple(one for one in inputs if isinstance(one, NodeResult)))
+        return FirstResult(tuple(source for source in inputs if isinstance(source, NodeResult)))
 
     def _single_input(self, place: str, text: str) -> Node | NodeGroup | NodeResult:
         key, mark, path = self._split_input(place, text)
@@ -340,15 +352,15 @@ class _FlowFileParser(FieldReader):
 
     def _input_keys(self, place: str, inputs: Any) -> list[str]:
         return [
-            self._split_input(f"{place}.inputs.{name}", one)[0]
+            self._split_input(f"{place}.inputs.{name}", alternative)[0]
             for name, value in self.mapping(f"{place}.inputs", inputs or {}).items()
             for text in as_list(value)
-            for one in str(text).split("|")
-            if one != _ERROR_INPUT
+            for alternative in str(text).split("|")
+            if alternative != _ERROR_INPUT
         ]
 
     def _key(self, place: str, key: Any) -> str:
-        """Return `key` if a task has it."""
+        """Returns `key` if a task has it."""
         if not isinstance(key, str) or key not in self.tasks:
             self._refuse_key(place, key)
         return key
@@ -362,7 +374,7 @@ class _FlowFileParser(FieldReader):
         return self._key(f"{place}.after", key)
 
     def _link(self, place: str, value: Any) -> Any:
-        """A parent in `after`, perhaps with conditions of its own."""
+        """Returns a parent in `after`, perhaps with conditions of its own."""
         key = self._link_key(place, value)
         node = self.nodes[key]
         if not isinstance(value, dict):

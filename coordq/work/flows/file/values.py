@@ -35,20 +35,24 @@ class FieldReader:
         self.path = path
 
     def check_choice(self, place: str, value: Any, choices: Iterable[str]) -> None:
-        """Refuse `value` unless it is one of `choices`, or None."""
+        """Refuses `value` unless it is one of `choices`, or None."""
         if value is not None and value not in choices:
             self.refuse(place, f"write one of {', '.join(choices)}")
 
     def check_keys(self, place: str, table: Mapping[str, Any], known: Iterable[str]) -> None:
-        """Refuse keys that are not known."""
+        """Refuses keys that are not known."""
         for key in table:
             if key not in known:
                 self.refuse(place, unknown_key(key, known))
 
     def options(self, place: str, task: Mapping[str, Any], known: Iterable[str]) -> dict[str, Any]:
-        """The options of a task, as `enqueue` takes them. known: all keys that it may have."""
+        """Returns the options of a task, as `enqueue` takes them.
+
+        Args:
+            known: All keys that it may have.
+        """
         self.check_keys(place, task, known)
-        found: dict[str, Any] = {}
+        parsed: dict[str, Any] = {}
         for name in NAMES:
             value = as_text(task.get(name)) if name in _TEXT_OPTIONS else as_value(task.get(name))
             if value is None:
@@ -57,14 +61,14 @@ class FieldReader:
                 value = self.duration(f"{place}.{name}", value)
             elif name == "backoff":
                 value = self._backoff(f"{place}.{name}", value)
-            found[name] = tuple(value) if isinstance(value, list) else value
-        return found
+            parsed[name] = tuple(value) if isinstance(value, list) else value
+        return parsed
 
     def _backoff(self, place: str, value: Any) -> Any:
         from coordq.work.tasks.backoff import Backoff
 
         with self.errors_at(place):
-            return Backoff.steps([self.duration(place, one) for one in as_list(value)])
+            return Backoff.steps([self.duration(place, delay) for delay in as_list(value)])
 
     def duration(self, place: str, value: Any) -> float:
         """`value` as seconds."""
@@ -74,20 +78,20 @@ class FieldReader:
         return seconds
 
     def mapping(self, place: str, value: Any) -> dict[str, Any]:
-        """Return `value` if it is a mapping."""
+        """Returns `value` if it is a mapping."""
         if not isinstance(value, dict):
             self.refuse(place, f"write a mapping, not {as_value(value)!r:.40}")
         return value
 
     def sequence(self, place: str, value: Any) -> list[Any]:
-        """Return `value` if it is a list."""
+        """Returns `value` if it is a list."""
         if not isinstance(value, list):
             self.refuse(place, f"write a list, not {as_value(value)!r:.40}")
         return value
 
     @contextmanager
     def errors_at(self, place: str) -> Iterator[None]:
-        """Add the file and a place in it to errors that do not name a file."""
+        """Adds the file and a place in it to errors that do not name a file."""
         try:
             yield
         except CoordqError as error:
@@ -98,17 +102,17 @@ class FieldReader:
             raise type(error)(f"{where}: {error.message}", code=error.code, **facts) from error
 
     def refuse(self, place: str, why: str) -> NoReturn:
-        """Raise InvalidFlow about a place in the file."""
+        """Raises InvalidFlow about a place in the file."""
         refuse(self.path, f"{place}: {why}" if place else why, place=place)
 
 
 def refuse(path: Path, why: str, **facts: Any) -> NoReturn:
-    """Raise InvalidFlow about a file."""
+    """Raises InvalidFlow about a file."""
     raise InvalidFlow(f"{path}: {why}.", file=str(path), **facts)
 
 
 def read_text(path: Path) -> str:
-    """The text of a file. Raises InvalidFlow."""
+    """Returns the text of a file. Raises InvalidFlow."""
     try:
         return file_reader.read_text(path)
     except ValueError as error:
@@ -116,7 +120,7 @@ def read_text(path: Path) -> str:
 
 
 def check_size(characters: int, path: Path) -> None:
-    """Raise InvalidFlow if a flow has too many characters."""
+    """Raises InvalidFlow if a flow has too many characters."""
     if characters > file_reader.SIZE_MAX:
         refuse(
             path,
@@ -126,7 +130,7 @@ def check_size(characters: int, path: Path) -> None:
 
 
 def read_data(text: str, path: Path) -> dict[str, Any]:
-    """Parse JSON if the file is named `.json`, else YAML. Raises InvalidFlow."""
+    """Parses JSON if the file is named `.json`, else YAML. Raises InvalidFlow."""
     try:
         data = file_reader.parse(text, ".json" if path.suffix.lower() == ".json" else ".yaml")
     except ValueError as error:
@@ -139,8 +143,10 @@ def read_data(text: str, path: Path) -> dict[str, Any]:
 def fill_parameters(data: Any, parameters: Mapping[str, str], path: Path, *, size: int) -> Any:
     """`data` with the values of parameters in place of each `${name}` in its texts, not in keys.
 
-    size: of the file, in characters. Raises InvalidFlow for a parameter
-    without a value, and for one that the file does not use.
+    Raises InvalidFlow for a parameter without a value, and for one that the file does not use.
+
+    Args:
+        size: Of the file, in characters.
     """
     used = Counter(_variables(data))
     added = sum(len(parameters.get(name, "")) * uses for name, uses in used.items())
@@ -171,5 +177,7 @@ def _fill(value: Any, parameters: Mapping[str, str], depth: int = 0) -> Any:
 def _variables(value: Any) -> list[str]:
     if isinstance(value, str):
         return variables_in(value)
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    if not isinstance(value, dict | list):
+        return []
+    items = value.values() if isinstance(value, dict) else value
     return [name for item in items for name in _variables(item)]

@@ -120,27 +120,29 @@ class Graph:
     edges: tuple[RenderEdge, ...]
 
     def parents(self) -> dict[str, list[RenderEdge]]:
-        """The edges into each node, by id."""
-        found: dict[str, list[RenderEdge]] = {node.id: [] for node in self.nodes}
+        """Returns the edges into each node, by id."""
+        edges_into: dict[str, list[RenderEdge]] = {node.id: [] for node in self.nodes}
         for edge in self.edges:
-            found[edge.child].append(edge)
-        return found
+            edges_into[edge.child].append(edge)
+        return edges_into
 
     def parent_ids(self) -> dict[str, list[str]]:
-        """The ids of the parents of each node."""
-        return {one: [edge.parent for edge in edges] for one, edges in self.parents().items()}
+        """Returns the ids of the parents of each node."""
+        return {
+            node_id: [edge.parent for edge in edges] for node_id, edges in self.parents().items()
+        }
 
     def order(self) -> tuple[str, ...]:
-        """The ids, each after its parents. Raises InvalidFlow for a graph with a cycle."""
+        """Returns the ids, each after its parents. Raises InvalidFlow for a graph with a cycle."""
         keys = {node.id: node.key for node in self.nodes}
         return ordered(self.name, self.parent_ids(), keys.__getitem__)
 
     def depths(self) -> dict[str, int]:
-        """The layer of each node: 0 without parents, else one below the lowest parent."""
+        """Returns the layer of each node: 0 without parents, else one below the lowest parent."""
         return layers(self.parent_ids(), self.order())
 
     def folded(self, min_size: int = FOLD_MIN) -> Graph:
-        """The graph with one node for similar tasks, such as those of a map.
+        """Returns the graph with one node for similar tasks, such as those of a map.
 
         Tasks are similar if they have the same name, similar parents and children, and equal edges.
         """
@@ -152,9 +154,9 @@ class Graph:
                 nodes += group
                 continue
             node = _folded_node(group)
-            folded_ids.update({one.id: node.id for one in group})
+            folded_ids.update({member.id: node.id for member in group})
             nodes.append(node)
-        place = {node.id: at for at, node in enumerate(self.nodes)}
+        place = {node.id: index for index, node in enumerate(self.nodes)}
         nodes.sort(key=lambda node: place[node.id])
         moved = (
             replace(
@@ -177,25 +179,30 @@ class Graph:
         return groups.values()
 
     def _shape_numbers(self, order: tuple[str, ...], *, up: bool) -> dict[str, int]:
-        """A number for each node; equal numbers mean equal paths above, or below.
+        """Returns a number for each node; equal numbers mean equal paths above, or below.
 
         Nodes with equal paths above them are in one layer. So two that are folded never come after
         each other, and the folded graph has no cycle.
         """
         nodes = {node.id: node for node in self.nodes}
-        around: dict[str, list[RenderEdge]] = {one: [] for one in order}
+        around: dict[str, list[RenderEdge]] = {node_id: [] for node_id in order}
         for edge in self.edges:
             around[edge.child if up else edge.parent].append(edge)
         numbers: dict[object, int] = {}
-        found: dict[str, int] = {}
-        for one in order:
+        shape_numbers: dict[str, int] = {}
+        for node_id in order:
             seen = frozenset(
-                (found[edge.parent if up else edge.child], edge.on, edge.policy, edge.condition)
-                for edge in around[one]
+                (
+                    shape_numbers[edge.parent if up else edge.child],
+                    edge.on,
+                    edge.policy,
+                    edge.condition,
+                )
+                for edge in around[node_id]
             )
-            shape = nodes[one].name, nodes[one].kind, seen
-            found[one] = numbers.setdefault(shape, len(numbers))
-        return found
+            shape = nodes[node_id].name, nodes[node_id].kind, seen
+            shape_numbers[node_id] = numbers.setdefault(shape, len(numbers))
+        return shape_numbers
 
 
 def _folded_node(group: list[RenderNode]) -> RenderNode:
@@ -204,16 +211,16 @@ def _folded_node(group: list[RenderNode]) -> RenderNode:
     state = next((state for state in _STATE_ORDER if state in states), group[0].state)
     first = group[0]
     stem, dot, number = first.key.rpartition(".")
-    is_one_map = dot and number.isdecimal() and all(one.key.startswith(stem) for one in group)
+    is_one_map = dot and number.isdecimal() and all(node.key.startswith(stem) for node in group)
     key = stem if is_one_map else first.name
     members = tuple(node.id for node in group)
     return replace(first, key=key, state=state, states=dict(states), members=members)
 
 
 def graph_of_compiled(compiled: CompiledFlow) -> Graph:
-    """The graph of a flow that has not been submitted."""
+    """Returns the graph of a flow that has not been submitted."""
     nodes = tuple(
-        RenderNode(one.id, one.key, one.template.spec.name, one.kind) for one in compiled.nodes
+        RenderNode(node.id, node.key, node.template.spec.name, node.kind) for node in compiled.nodes
     )
     edges = [
         RenderEdge(
@@ -228,15 +235,17 @@ def graph_of_compiled(compiled: CompiledFlow) -> Graph:
         for edge in node.parents
     ]
     edges += [
-        RenderEdge(one.id, one.fallback, "fallback") for one in compiled.nodes if one.fallback
+        RenderEdge(node.id, node.fallback, "fallback") for node in compiled.nodes if node.fallback
     ]
     return Graph(compiled.name, nodes, tuple(edges))
 
 
 def graph_of_view(view: FlowView) -> Graph:
-    """The graph of a submitted flow, which must have been read with its nodes and edges."""
-    nodes = tuple(RenderNode(one.id, one.key, one.name, one.kind, one.state) for one in view.nodes)
-    known = {one.id: one for one in view.nodes}
+    """Returns the graph of a submitted flow, which must have been read with its nodes and edges."""
+    nodes = tuple(
+        RenderNode(node.id, node.key, node.name, node.kind, node.state) for node in view.nodes
+    )
+    known = {node.id: node for node in view.nodes}
     edges = [
         RenderEdge(
             edge.parent,
@@ -250,13 +259,15 @@ def graph_of_view(view: FlowView) -> Graph:
         if edge.parent in known and edge.child in known
     ]
     edges += [
-        RenderEdge(one.id, one.fallback, "fallback") for one in view.nodes if one.fallback in known
+        RenderEdge(node.id, node.fallback, "fallback")
+        for node in view.nodes
+        if node.fallback in known
     ]
     return Graph(view.name, nodes, tuple(_connect_maps(nodes, edges)))
 
 
 def _connect_maps(nodes: Iterable[RenderNode], edges: list[RenderEdge]) -> Iterable[RenderEdge]:
-    """Connect each map over a result with its tasks, and remove edges that bypass them."""
+    """Connects each map over a result with its tasks, and remove edges that bypass them."""
     maps = {node.key: node.id for node in nodes if node.name == EXPAND}
     creators: dict[str, str] = {}
     for node in nodes if maps else ():
@@ -264,5 +275,5 @@ def _connect_maps(nodes: Iterable[RenderNode], edges: list[RenderEdge]) -> Itera
         if stem in maps and number.isdecimal() and node.id == child_id(maps[stem], number):
             creators[node.id] = maps[stem]
     shortcuts = {(creators[edge.parent], edge.child) for edge in edges if edge.parent in creators}
-    yield from (RenderEdge(creator, one) for one, creator in creators.items())
+    yield from (RenderEdge(creator, node_id) for node_id, creator in creators.items())
     yield from (edge for edge in edges if (edge.parent, edge.child) not in shortcuts)

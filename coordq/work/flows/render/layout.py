@@ -61,7 +61,11 @@ class Layout:
 
 
 def lay_out(graph: Graph, widths: Mapping[str, float]) -> Layout:
-    """The positions of all nodes, and the points of all edges. widths: of the nodes, by id."""
+    """Returns the positions of all nodes, and the points of all edges.
+
+    Args:
+        widths: Of the nodes, by id.
+    """
     depths = graph.depths()
     sizes = dict(widths)
     routes = [
@@ -104,22 +108,23 @@ def _neighbours(
 def _sort(
     layers: list[list[str]], above: Mapping[str, list[str]], below: Mapping[str, list[str]]
 ) -> None:
-    """Sort each layer by the mean position of its neighbours, going down and up in turn."""
+    """Sorts each layer by the mean position of its neighbours, going down and up in turn."""
     for sweep in range(SWEEPS):
         down = sweep % 2 == 0
         order = range(1, len(layers)) if down else range(len(layers) - 2, -1, -1)
         for depth in order:
             before = layers[depth - 1 if down else depth + 1]
-            position = {one: float(index) for index, one in enumerate(before)}
+            position = {node_id: float(index) for index, node_id in enumerate(before)}
             neighbours = above if down else below
-            current = {one: index for index, one in enumerate(layers[depth])}
+            current = {node_id: index for index, node_id in enumerate(layers[depth])}
             centre = {
-                one: _mean(
-                    [position[n] for n in neighbours.get(one, ()) if n in position], current[one]
+                node_id: _mean(
+                    [position[n] for n in neighbours.get(node_id, ()) if n in position],
+                    current[node_id],
                 )
-                for one in layers[depth]
+                for node_id in layers[depth]
             }
-            layers[depth].sort(key=lambda one: (centre[one], current[one]))
+            layers[depth].sort(key=lambda node_id: (centre[node_id], current[node_id]))
 
 
 def _mean(values: Sequence[float], otherwise: float) -> float:
@@ -132,17 +137,20 @@ def _centres(
     below: Mapping[str, list[str]],
     sizes: Mapping[str, float],
 ) -> dict[str, float]:
-    """The centre of each node, so that none overlap and edges are as vertical as possible."""
+    """Returns the centre of each node, so that none overlap and edges are nearly vertical."""
     centre: dict[str, float] = {}
     for layer in layers:
         _pack(
             layer,
-            {one: _mean([centre[n] for n in above.get(one, ())], 0) for one in layer},
+            {node_id: _mean([centre[n] for n in above.get(node_id, ())], 0) for node_id in layer},
             sizes,
             centre,
         )
     for layer in reversed(layers[:-1]):
-        wanted = {one: _mean([centre[n] for n in below.get(one, ())], centre[one]) for one in layer}
+        wanted = {
+            node_id: _mean([centre[n] for n in below.get(node_id, ())], centre[node_id])
+            for node_id in layer
+        }
         _pack(layer, wanted, sizes, centre)
     return centre
 
@@ -153,17 +161,17 @@ def _pack(
     sizes: Mapping[str, float],
     centre: dict[str, float],
 ) -> None:
-    """Place the nodes of a layer as close as possible to their wanted positions, in order."""
+    """Places the nodes of a layer as close as possible to their wanted positions, in order."""
     right = left = None
     leftmost: dict[str, float] = {}
-    for one in layer:
-        x = wanted[one] if right is None else max(wanted[one], right + sizes[one] / 2)
-        leftmost[one] = x
-        right = x + sizes[one] / 2 + GAP_ACROSS
-    for one in reversed(layer):
-        x = wanted[one] if left is None else min(wanted[one], left - sizes[one] / 2)
-        centre[one] = (x + leftmost[one]) / 2
-        left = x - sizes[one] / 2 - GAP_ACROSS
+    for node_id in layer:
+        x = wanted[node_id] if right is None else max(wanted[node_id], right + sizes[node_id] / 2)
+        leftmost[node_id] = x
+        right = x + sizes[node_id] / 2 + GAP_ACROSS
+    for node_id in reversed(layer):
+        x = wanted[node_id] if left is None else min(wanted[node_id], left - sizes[node_id] / 2)
+        centre[node_id] = (x + leftmost[node_id]) / 2
+        left = x - sizes[node_id] / 2 - GAP_ACROSS
 
 
 def _finish(
@@ -173,18 +181,18 @@ def _finish(
     centre: Mapping[str, float],
     sizes: Mapping[str, float],
 ) -> Layout:
-    """The finished layout, moved to begin at the margin."""
-    left = min((centre[one] - sizes[one] / 2 for one in centre), default=0.0)
-    right = max((centre[one] + sizes[one] / 2 for one in centre), default=0.0)
+    """Returns the finished layout, moved to begin at the margin."""
+    left = min((centre[node_id] - sizes[node_id] / 2 for node_id in centre), default=0.0)
+    right = max((centre[node_id] + sizes[node_id] / 2 for node_id in centre), default=0.0)
     down = BOX_HEIGHT + GAP_DOWN
     positions = {
-        one: Position(
-            round(centre[one] - left + MARGIN, 1),
+        node_id: Position(
+            round(centre[node_id] - left + MARGIN, 1),
             round(MARGIN + BOX_HEIGHT / 2 + depth * down, 1),
-            round(sizes[one], 1),
+            round(sizes[node_id], 1),
         )
         for depth, layer in enumerate(layers)
-        for one in layer
+        for node_id in layer
     }
     points = [
         (
@@ -203,7 +211,7 @@ def _finish(
 
 
 def curve(points: Points) -> str:
-    """The data of an SVG path that runs smoothly through the points of an edge."""
+    """Returns the data of an SVG path that runs smoothly through the points of an edge."""
     x, y = points[0]
     path = [f"M{x:g} {y:g}"]
     for to_x, to_y in points[1:]:
@@ -215,16 +223,16 @@ def curve(points: Points) -> str:
 
 
 def place_labels(layout: Layout) -> list[tuple[float, float, str, str]]:
-    """The centre, short text and whole text of each label, close to the child if there is room."""
+    """Returns x, y, the shortened text and the whole text of each edge's label."""
     labels = _Labels()
-    found = []
+    placed = []
     for edge, points in layout.routes:
         if not edge.label:
             continue
         short = edge.label if len(edge.label) <= LABEL_MAX else f"{edge.label[: LABEL_MAX - 1]}…"
         x, y = labels.place(points, len(short) * LABEL_CHARACTER, layout.width)
-        found.append((x, y, short, edge.label))
-    return found
+        placed.append((x, y, short, edge.label))
+    return placed
 
 
 class _Labels:
@@ -234,7 +242,7 @@ class _Labels:
         self._cells: dict[tuple[int, int], list[Label]] = {}
 
     def place(self, points: Points, width: float, picture_width: float) -> tuple[float, float]:
-        """The first position on an edge that overlaps no other label, else close to the child."""
+        """Places a label on its edge, as close to the child as other labels allow."""
         positions: list[Label] = []
         for (x0, y0), (x1, y1) in reversed(list(pairwise(points))):
             for part in LABEL_PARTS:
@@ -247,8 +255,9 @@ class _Labels:
         return x, y
 
     def _is_free(self, label: Label) -> bool:
-        x = int(label[0] / CELL)
-        y = int(label[1] / CELL)
+        centre_x, centre_y, _ = label
+        x = int(centre_x / CELL)
+        y = int(centre_y / CELL)
         return not any(
             _overlap(label, other)
             for row in (y - 1, y, y + 1)
@@ -257,6 +266,9 @@ class _Labels:
         )
 
 
-def _overlap(one: Label, other: Label) -> bool:
-    beside = abs(one[0] - other[0]) > (one[2] + other[2]) / 2 + 4
-    return not beside and abs(one[1] - other[1]) < LABEL_HEIGHT
+def _overlap(label: Label, other: Label) -> bool:
+    x, y, width = label
+    other_x, other_y, other_width = other
+    gap = 4
+    is_beside = abs(x - other_x) > (width + other_width) / 2 + gap
+    return not is_beside and abs(y - other_y) < LABEL_HEIGHT

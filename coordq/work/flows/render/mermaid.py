@@ -22,14 +22,14 @@ _COLOURS: Final = {
     "skipped": "fill:#f4f4f4,stroke:#9aa0a6,stroke-dasharray:4 3",
 }
 _SPECIAL: Final = str.maketrans(
-    {one: f"#{ord(one)};" for one in '"#<>&`%\\'} | {"\n": " ", "\r": " "}
+    {character: f"#{ord(character)};" for character in '"#<>&`%\\'} | {"\n": " ", "\r": " "}
 )
 
 
 def mermaid(graph: Graph) -> str:
-    """The Mermaid text of a graph, in which similar tasks share one node."""
+    """Returns the Mermaid text of a graph, in which similar tasks share one node."""
     graph = graph.folded()
-    names = {node.id: f"n{at}" for at, node in enumerate(graph.nodes)}
+    names = {node.id: f"n{index}" for index, node in enumerate(graph.nodes)}
     lines = ["flowchart TD"]
     lines += (f"    {names[node.id]}{_node(node)}" for node in graph.nodes)
     lines += (

@@ -31,14 +31,17 @@ class Row:
 
 
 def rows(graph: Graph, *, fold: bool = True) -> list[Row]:
-    """The rows of a flow. fold: whether similar tasks share one row.
+    """Returns the rows of a flow.
 
     A task with several parents is shown below the lowest one; its note names the others.
+
+    Args:
+        fold: Whether similar tasks share one row.
     """
     graph = graph.folded() if fold else graph
     depths = graph.depths()
     parents = graph.parents()
-    place = {node.id: at for at, node in enumerate(graph.nodes)}
+    place = {node.id: index for index, node in enumerate(graph.nodes)}
     nodes = {node.id: node for node in graph.nodes}
     children: dict[str, list[str]] = {}
     for child, edges in parents.items():
@@ -47,15 +50,18 @@ def rows(graph: Graph, *, fold: bool = True) -> list[Row]:
         )
         children.setdefault("" if parent_edge is None else parent_edge.parent, []).append(child)
     result: list[Row] = []
-    stack = [(one, "", "", "") for one in reversed(children.get("", ()))]
+    stack = [(root, "", "", "") for root in reversed(children.get("", ()))]
     while stack:
         node, parent, indent, branch = stack.pop()
         result.append(_row(nodes, nodes[node], parents[node], parent, branch))
         siblings = children.get(node, [])
         for child in reversed(siblings):
-            last = child == siblings[-1]
-            deeper = indent if len(indent) >= INDENT_MAX else indent + ("   " if last else "│  ")
-            stack.append((child, node, deeper, indent + ("└─ " if last else "├─ ")))
+            is_last = child == siblings[-1]
+            child_branch = indent + ("└─ " if is_last else "├─ ")
+            child_indent = indent
+            if len(indent) < INDENT_MAX:
+                child_indent += "   " if is_last else "│  "
+            stack.append((child, node, child_indent, child_branch))
     return result
 
 
@@ -81,5 +87,5 @@ def _named(node: RenderNode, edge: RenderEdge) -> str:
 
 
 def text(graph: Graph) -> str:
-    """The rows as plain text."""
+    """Returns the rows as plain text."""
     return "\n".join(str(row) for row in rows(graph))

@@ -38,20 +38,21 @@ class Blocker:
 
 
 def has_active_node(view: FlowView) -> bool:
-    """Whether a task of the flow runs, or is scheduled to run."""
+    """Returns whether a task of the flow runs, or is scheduled to run."""
     return any(node.state in (TaskState.RUNNING, TaskState.SCHEDULED) for node in view.nodes)
 
 
 def oldest_nodes(view: FlowView, state: TaskState) -> list[NodeView]:
-    """The oldest nodes in a state, as many as a message names, and one more."""
-    found = [node for node in view.nodes if node.state == state]
-    return sorted(found, key=lambda node: node.since_ms)[: NAMED_MAX + 1]
+    """Returns the oldest nodes in a state, as many as a message names, and one more."""
+    matching = [node for node in view.nodes if node.state == state]
+    return sorted(matching, key=lambda node: node.since_ms)[: NAMED_MAX + 1]
 
 
 def describe_wait(view: FlowView, node: NodeView, fields: Mapping[str, bytes]) -> str | None:
-    """What a suspended task waits for; None if the wait ends by itself.
+    """Returns what a suspended task waits for; None if the wait ends by itself.
 
-    fields: the HASH checkpoint:<id> of the task.
+    Args:
+        fields: The HASH checkpoint:<id> of the task.
     """
     since = _moment(node.since_ms)
     if node.kind == "approval":
@@ -71,9 +72,11 @@ def describe_wait(view: FlowView, node: NodeView, fields: Mapping[str, bytes]) -
 
 
 def _keys_of(view: FlowView, ids: Iterable[str]) -> str:
-    """The keys of the first unfinished nodes among `ids`."""
-    unfinished = [one for one in ids if one not in view.by_id or not view.by_id[one].ended]
-    keys = [view.by_id[one].key if one in view.by_id else one for one in unfinished]
+    """Returns the keys of the first unfinished nodes among `ids`."""
+    unfinished = [
+        task_id for task_id in ids if task_id not in view.by_id or not view.by_id[task_id].ended
+    ]
+    keys = [view.by_id[task_id].key if task_id in view.by_id else task_id for task_id in unfinished]
     return join_names(keys, NAMED_MAX)
 
 
@@ -82,9 +85,10 @@ def _moment(ms: int) -> str:
 
 
 def find_blockers(view: FlowView, held: Sequence[tuple[NodeView, str]]) -> Blocker | None:
-    """Find out why a flow is stuck; None if it may continue by itself.
+    """Finds out why a flow is stuck; None if it may continue by itself.
 
-    held: the nodes that wait for something, each with the reason.
+    Args:
+        held: The nodes that wait for something, each with the reason.
     """
     if view.state == RETRYING:
         return _blocker(
@@ -104,7 +108,7 @@ def find_blockers(view: FlowView, held: Sequence[tuple[NodeView, str]]) -> Block
 
 
 def restart_loop(view: FlowView, node: NodeView, times: int) -> Blocker:
-    """The reason for a flow in which a task restarts again and again, and none ends."""
+    """Returns the reason for a flow in which a task restarts again and again, and none ends."""
     last = f"; its last error: {_error(node)}" if node.error else ""
     words = (
         f"{node.key} restarted {times} times since a task of the flow ended last, at "
@@ -129,11 +133,13 @@ def _blocker(kind: str, nodes: Sequence[NodeView], words: str) -> Blocker:
 def mark_stuck(
     flow_id: str, progressed_ms: int, blocker: Blocker, *, epoch: int | None = None
 ) -> Call[bool]:
-    """Record why a flow is stuck, with an event `flow-stuck`.
+    """Records why a flow is stuck, with an event `flow-stuck`.
 
-    False if that was done already, or if a node has ended since. progressed_ms:
-    `FlowView.progressed_ms`.
-    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    False if that was done already, or if a node has ended since. The reply raises StaleEpoch.
+
+    Args:
+        progressed_ms: `FlowView.progressed_ms`.
+        epoch: The epoch of the leader; None for other callers.
     """
     words = " ".join(blocker.reason.split())
     args: NamedArguments = {
@@ -162,12 +168,12 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
     ]
     cancelled = [node for node in cancelled if node.id in needed] or last
     gone = (node for node in view.nodes if node.state == GONE)
-    found = [node for node in (*view.failures(), *cancelled, *gone) if not node.is_callback]
-    return sorted(found, key=lambda node: node.id in handled and node.id not in needed)
+    causes = [node for node in (*view.failures(), *cancelled, *gone) if not node.is_callback]
+    return sorted(causes, key=lambda node: node.id in handled and node.id not in needed)
 
 
 def describe_cause(view: FlowView) -> str | None:
-    """Why a flow failed or was cancelled; None if it did neither."""
+    """Returns why a flow failed or was cancelled; None if it did neither."""
     if view.outcome not in (TaskState.FAILED, TaskState.CANCELLED):
         return None
     nodes = causing_nodes(view)
@@ -175,7 +181,7 @@ def describe_cause(view: FlowView) -> str | None:
     if len(nodes) > CAUSES_NAMED_MAX:
         reasons.append(f"and {len(nodes) - CAUSES_NAMED_MAX} more")
     if view.outcome == TaskState.CANCELLED:
-        last = max(filter(_was_cancelled, view.nodes), key=lambda one: one.since_ms, default=None)
+        last = max(filter(_was_cancelled, view.nodes), key=lambda node: node.since_ms, default=None)
         return "; ".join([_message(last), *reasons] if last else reasons) or None
     unmet = (f"{node.key}: {_why(node)}" for node in view.nodes if node.reason == "parent-failed")
     return "; ".join(reasons) or next(unmet, "the node that failed has been requeued since")

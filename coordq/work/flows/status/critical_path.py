@@ -88,16 +88,18 @@ class Forecast(JSONFields):
 
 
 def _rounded(values: dict[str, Any]) -> dict[str, Any]:
-    return {name: round(one) if isinstance(one, float) else one for name, one in values.items()}
+    return {
+        name: round(value) if isinstance(value, float) else value for name, value in values.items()
+    }
 
 
 def read_durations(fields: Mapping[bytes, bytes]) -> dict[str, float]:
     """Mean durations in ms by task name, from HASH task-durations. Invalid fields are ignored."""
     sums: dict[str, dict[str, float]] = {}
     for field, value in fields.items():
-        name, _, what = field.decode(errors="replace").rpartition(":")
+        name, _, measure = field.decode(errors="replace").rpartition(":")
         try:
-            sums.setdefault(name, {})[what] = float(value)
+            sums.setdefault(name, {})[measure] = float(value)
         except ValueError:
             continue
     return {
@@ -117,9 +119,10 @@ def compute_forecast(
 ) -> Forecast:
     """Forecasts the course of a flow. Before its start, with now_ms=0, `finish_ms` is its duration.
 
-    durations_ms: mean durations in ms by task name. since_ms: when each task entered its state, by
-    id.
-    given_ms: durations of single nodes, such as their estimates, by key.
+    Args:
+        durations_ms: Mean durations in ms by task name.
+        since_ms: When each task entered its state, by id.
+        given_ms: Durations of single nodes, such as their estimates, by key.
     """
     return _Forecaster(graph, durations_ms, now_ms, since_ms or {}, given_ms or {}).forecast()
 
@@ -143,27 +146,29 @@ class _Forecaster:
         self.nodes = {node.id: node for node in graph.nodes}
         self.edges = graph.parents()
         self.expected = self._expected()
-        self.pending = [one for one in self.order if one in self.expected]
+        self.pending = [node_id for node_id in self.order if node_id in self.expected]
         self.parents = {
-            one: [edge.parent for edge in self.edges[one] if edge.parent in self.expected]
-            for one in self.pending
+            node_id: [edge.parent for edge in self.edges[node_id] if edge.parent in self.expected]
+            for node_id in self.pending
         }
         self.average = sum(durations_ms.values()) / len(durations_ms) if durations_ms else 0.0
 
     def _expected(self) -> set[str]:
-        """The ids of the unfinished tasks that are going to run."""
-        found: set[str] = set()
-        for one in self.order:
-            node = self.nodes[one]
-            edges = self.edges[one]
+        """Returns the ids of the unfinished tasks that are going to run."""
+        expected_ids: set[str] = set()
+        for node_id in self.order:
+            node = self.nodes[node_id]
+            edges = self.edges[node_id]
             started = node.state not in UNSTARTED
-            reached = not edges or any(self._is_expected_to_count(edge, found) for edge in edges)
+            reached = not edges or any(
+                self._is_expected_to_count(edge, expected_ids) for edge in edges
+            )
             if node.state not in ENDED and (started or reached):
-                found.add(one)
-        return found
+                expected_ids.add(node_id)
+        return expected_ids
 
     def _is_expected_to_count(self, edge: RenderEdge, expected: set[str]) -> bool:
-        """Whether an edge is expected to be met. Only failures that have happened count."""
+        """Returns whether an edge is expected to be met. Only failures that have happened count."""
         state = self.nodes[edge.parent].state
         if edge.on in ("failure", "fallback"):
             return state == "failed"
@@ -172,7 +177,7 @@ class _Forecaster:
         return edge.on == "always" or state == "succeeded" or edge.policy in ("continue", "ignore")
 
     def _remaining_ms(self, node: RenderNode) -> float:
-        """How long a task will run, from now or from its start."""
+        """Returns how long a task will run, from now or from its start."""
         known = self.given_ms.get(node.key)
         if known is None:
             known = self.pace.get(node.name)
@@ -184,24 +189,28 @@ class _Forecaster:
     def forecast(self) -> Forecast:
         finish: dict[str, float] = {}
         timings: dict[str, Timing] = {}
-        remaining_ms = {one: self._remaining_ms(self.nodes[one]) for one in self.pending}
-        for one in self.pending:
-            node = self.nodes[one]
-            start = max((finish[parent] for parent in self.parents[one]), default=self.now_ms)
-            finish[one] = start + remaining_ms[one]
-            timings[node.key] = Timing(node.key, node.name, remaining_ms[one], start, finish[one])
+        remaining_ms = {
+            node_id: self._remaining_ms(self.nodes[node_id]) for node_id in self.pending
+        }
+        for node_id in self.pending:
+            node = self.nodes[node_id]
+            start = max((finish[parent] for parent in self.parents[node_id]), default=self.now_ms)
+            finish[node_id] = start + remaining_ms[node_id]
+            timings[node.key] = Timing(
+                node.key, node.name, remaining_ms[node_id], start, finish[node_id]
+            )
         end = max(finish.values(), default=self.now_ms)
         path = self._path(finish)
         guessed = self._guessed()
         waits = tuple(
-            self.nodes[one].key
-            for one in self.pending
-            if self.nodes[one].name in (APPROVAL, SIGNAL)
+            self.nodes[node_id].key
+            for node_id in self.pending
+            if self.nodes[node_id].name in (APPROVAL, SIGNAL)
         )
         unknown = bool(waits) or (bool(guessed) and not self.pace)
         return Forecast(
             finish_ms=None if unknown and self.pending else end,
-            path=tuple(self.nodes[one].key for one in path),
+            path=tuple(self.nodes[node_id].key for node_id in path),
             timings=timings,
             bottlenecks=self._bottlenecks(path, remaining_ms),
             estimated=guessed,
@@ -209,18 +218,18 @@ class _Forecaster:
         )
 
     def _path(self, finish: Mapping[str, float]) -> list[str]:
-        """The critical path, found from its end: each task after the parent that ends last."""
+        """Returns the critical path, by going back to the parent that ends last each time."""
         path: list[str] = []
         ends: Iterable[str] = self.pending
         while True:
-            last = max(ends, key=lambda one: finish[one], default=None)
+            last = max(ends, key=lambda node_id: finish[node_id], default=None)
             if last is None:
                 return path[::-1]
             path.append(last)
             ends = self.parents[last]
 
     def _guessed(self) -> tuple[str, ...]:
-        nodes = [self.nodes[one] for one in self.pending]
+        nodes = [self.nodes[node_id] for node_id in self.pending]
         return tuple(
             dict.fromkeys(
                 node.name
@@ -234,25 +243,27 @@ class _Forecaster:
     def _bottlenecks(
         self, path: Iterable[str], remaining_ms: Mapping[str, float]
     ) -> tuple[Bottleneck, ...]:
-        by_name: dict[str, list[str]] = {}
-        for one in path:
-            by_name.setdefault(self.nodes[one].name, []).append(one)
-        longest = sorted(
-            ((sum(remaining_ms[one] for one in ids), name, ids) for name, ids in by_name.items()),
-            key=lambda found: (-found[0], found[1]),
-        )
-        return tuple(
-            Bottleneck(
-                name, tuple(self.nodes[one].key for one in ids), holds, self._count_after(ids[0])
-            )
-            for holds, name, ids in longest[:BOTTLENECKS_MAX]
-            if holds > 0
-        )
+        """Returns the task names that take the most time on the critical path, longest first."""
+        ids_by_name: dict[str, list[str]] = {}
+        for node_id in path:
+            ids_by_name.setdefault(self.nodes[node_id].name, []).append(node_id)
+        total_ms = {
+            name: sum(remaining_ms[node_id] for node_id in ids) for name, ids in ids_by_name.items()
+        }
+        longest_first = sorted(total_ms, key=lambda name: (-total_ms[name], name))
+        bottlenecks = []
+        for name in longest_first[:BOTTLENECKS_MAX]:
+            if total_ms[name] > 0:
+                ids = ids_by_name[name]
+                keys = tuple(self.nodes[node_id].key for node_id in ids)
+                followers = self._count_after(ids[0])
+                bottlenecks.append(Bottleneck(name, keys, total_ms[name], followers))
+        return tuple(bottlenecks)
 
     def _count_after(self, first: str) -> int:
-        """How many expected tasks come after one, directly or not."""
+        """Returns how many expected tasks come after one, directly or not."""
         after = {first}
-        for one in self.pending:
-            if not after.isdisjoint(self.parents[one]):
-                after.add(one)
+        for node_id in self.pending:
+            if not after.isdisjoint(self.parents[node_id]):
+                after.add(node_id)
         return len(after) - 1

@@ -63,7 +63,9 @@ class FlowProgress(JSONFields):
         if self.flow.ended or forecast.waits_for:
             return None
         by_speed = None if self.tasks_per_s is None else self.flow.left / self.tasks_per_s
-        if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.nodes):
+        if forecast.finish_ms and any(
+            node.estimate_ms and not node.ended for node in self.flow.nodes
+        ):
             path_ms = sum(forecast.timings[key].duration_ms for key in forecast.path)
             return max(path_ms / 1000, by_speed or 0)
         return by_speed
@@ -82,9 +84,11 @@ def compute_progress(
     progress: Mapping[str, Progress | None],
     now_ms: int,
 ) -> FlowProgress:
-    """The progress of a flow that was read with its nodes and edges.
+    """Returns the progress of a flow that was read with its nodes and edges.
 
-    durations_ms: mean durations in ms by task name. progress: what active tasks reported, by id.
+    Args:
+        durations_ms: Mean durations in ms by task name.
+        progress: What active tasks reported, by id.
     """
     since_ms = {node.id: float(node.since_ms) for node in view.nodes if node.since_ms}
     estimates_ms = {

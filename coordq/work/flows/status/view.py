@@ -141,7 +141,7 @@ class FlowView(JSONFields):
         return 1.0 if not self.total else (self.total - self.left) / self.total
 
     def node(self, key: str) -> NodeView:
-        """The node with this key. Raises KeyError."""
+        """Returns the node with this key. Raises KeyError."""
         return {node.key: node for node in self.nodes}[key]
 
     @cached_property
@@ -155,22 +155,25 @@ class FlowView(JSONFields):
         return str(self.about.get("returns", ""))
 
     def returned_node(self) -> NodeView | None:
-        """The node whose result the flow returns, or its fallback; None if there is none."""
-        found = (node for node in self.nodes if node.key == self.returns)
-        return next((self.effective_node(node) for node in found), None)
+        """Returns the node whose result the flow returns, or its fallback.
+
+        None if there is none.
+        """
+        matches = (node for node in self.nodes if node.key == self.returns)
+        return next((self.effective_node(node) for node in matches), None)
 
     def failures(self) -> tuple[NodeView, ...]:
-        """The nodes that failed with no retries left, and were not replaced by a fallback."""
+        """Returns the nodes that have failed, and were not replaced by a fallback."""
         failed = (node for node in self.nodes if node.state == TaskState.FAILED)
         return tuple(node for node in failed if self.effective_node(node) is node)
 
     def parents_of(self, task_id: str) -> tuple[NodeView, ...]:
-        """The parents of a node, or their fallbacks."""
+        """Returns the parents of a node, or their fallbacks."""
         parents = (self.by_id.get(edge.parent) for edge in self.edges if edge.child == task_id)
         return tuple(self.effective_node(node) for node in parents if node is not None)
 
     def last_nodes(self) -> dict[str, NodeView]:
-        """The last nodes of the flow, after which no other one runs on success, by key.
+        """Returns the last nodes of the flow, after which no other one runs on success, by key.
 
         A node that was replaced by its fallback keeps its key. Callbacks and maps over a result are
         left out.
@@ -187,7 +190,7 @@ class FlowView(JSONFields):
         return {node.key: self.effective_node(node) for node in ends if node.id not in before}
 
     def effective_node(self, node: NodeView) -> NodeView:
-        """The node itself, or the fallback that replaced it."""
+        """Returns the node itself, or the fallback that replaced it."""
         while node.state == TaskState.FAILED and node.fallback is not None:
             other = self.by_id.get(node.fallback)
             if other is None:
@@ -201,7 +204,9 @@ class FlowView(JSONFields):
 
 
 def _null_times(values: dict[str, Any]) -> dict[str, Any]:
-    return {name: one or None if name.endswith("_ms") else one for name, one in values.items()}
+    return {
+        name: value or None if name.endswith("_ms") else value for name, value in values.items()
+    }
 
 
 def _count_succeeded(texts: Mapping[str, bytes]) -> int:
@@ -211,14 +216,14 @@ def _count_succeeded(texts: Mapping[str, bytes]) -> int:
 
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
-    """Why the flow is stuck, unless a node ended since. See lua/flows/mark_stuck.lua."""
+    """Returns why the flow is stuck, unless a node ended since. See lua/flows/mark_stuck.lua."""
     moved, _, rest = texts.get("stuck", b"").decode().partition(" ")
     stuck = moved and moved == texts.get("moved", b"").decode()
     return rest.partition(" ")[2] if stuck else None
 
 
 def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
-    """Read the fields of HASH flow:<id>. Raises UnrecognizedData if coordq did not write it."""
+    """Reads the fields of HASH flow:<id>. Raises UnrecognizedData if coordq did not write it."""
     texts = {name.decode(): value for name, value in fields.items()}
     try:
         return FlowView(
@@ -250,7 +255,7 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
 
 
 def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -> NodeView:
-    """Read a node from its row of the graph and the lines of its task record.
+    """Reads a node from its row of the graph and the lines of its task record.
 
     Raises UnrecognizedData if coordq did not write them.
     """
@@ -290,5 +295,5 @@ _CALLBACK_ON = {CALLBACK.ON_SUCCESS: "success", CALLBACK.ON_FAILURE: "failure"}
 
 
 def _spec_option(spec: bytes, option: str) -> str | None:
-    _, found, rest = spec.partition(f" {option}=".encode())
-    return rest.split(b" ", 1)[0].decode() if found else None
+    _, separator, rest = spec.partition(f" {option}=".encode())
+    return rest.split(b" ", 1)[0].decode() if separator else None

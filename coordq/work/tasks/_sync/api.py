@@ -212,9 +212,9 @@ class TasksAPI(APIBase):
                 results = self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
-                for at, request in enumerate(requests):
+                for index, request in enumerate(requests):
                     if len(request.args) > PAYLOAD_MAX:
-                        requests[at] = blobs.store_args(self._engine, request)
+                        requests[index] = blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 calls = batch_calls(requests, batches)
                 shards = {shard_of(requests[places[0]].id) for _, places in batches}
@@ -225,7 +225,7 @@ class TasksAPI(APIBase):
                 results = operations.collect_results(self._engine, requests, batches, replies)
                 enqueue.check_replicated(results)
             note(results)
-        return [TaskHandle(self, one) for one in results]
+        return [TaskHandle(self, result) for result in results]
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -321,8 +321,8 @@ class TasksAPI(APIBase):
         """
         stored = operations.get_steps(self._engine, queries.check_task_id(task_id))
         if not load_blobs:
-            return [one.record(one.body) for one in stored]
-        return [one.record(blobs.load(self._engine, one.body)) for one in stored]
+            return [step.record(step.body) for step in stored]
+        return [step.record(blobs.load(self._engine, step.body)) for step in stored]
 
     def children(self, task_id: str) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
@@ -720,7 +720,7 @@ class TasksAPI(APIBase):
                 reply = self._engine.run(
                     approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
-                woken = woken + reply.woken
+                woken += reply.woken
                 more = reply.more
         return woken
 

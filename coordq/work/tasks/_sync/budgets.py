@@ -19,8 +19,8 @@ from coordq.work.tasks.model import Task, TaskState
 
 def get_budgets(engine: Engine, task: Task) -> list[Budget]:
     """Reads the budgets that a task counts against, the outermost first."""
-    found = engine.run_many(map(update_budget, task.spec.budget_owners(task.id)))
-    return [budget for budget in found if budget]
+    budgets = engine.run_many(map(update_budget, task.spec.budget_owners(task.id)))
+    return [budget for budget in budgets if budget]
 
 
 def set_budget(engine: Engine, task: Task, cap: float) -> None:
@@ -30,14 +30,14 @@ def set_budget(engine: Engine, task: Task, cap: float) -> None:
         advice = f"retry task {owners[-1]}, whose budget it shares" if owners else "leave it out"
         raise InvalidOption(f"Task {task.id} has no budget to change: {advice}.", option="budget")
     failed = _failed_descendants(engine, task.id)
-    stopped = [one for one in failed.values() if one.reason == "budget-exceeded"]
-    for one in stopped:  # the list grows by the parents that failed because they waited for these
-        parent = failed.get(one.spec.parent)
+    stopped = [child for child in failed.values() if child.reason == "budget-exceeded"]
+    for child in stopped:  # the list grows by the parents that failed because they waited for these
+        parent = failed.get(child.spec.parent)
         if parent and parent.reason == "task-failed":
             stopped.append(failed.pop(parent.id))
-    parents = {one.id: one.spec.parent for one in stopped}
+    parents = {child.id: child.spec.parent for child in stopped}
     # children first, or a parent would find them failed again
-    for task_id in sorted(parents, key=lambda one: _depth(one, parents), reverse=True):
+    for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
         requeue_and_warn(engine, [task_id], frozenset({TaskState.FAILED}))
 
 
@@ -47,14 +47,14 @@ def _failed_descendants(engine: Engine, task_id: str) -> dict[str, Task]:
     Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
     """
     shard = shard_of(task_id)
-    found = {}
+    failed = {}
     key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
     for member in scan_pairs(engine, shard, "ZSCAN", key):
         with suppress(TaskNotFound):
             task = (engine.run(get_task(member))).task
             if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
-                found[task.id] = task
-    return found
+                failed[task.id] = task
+    return failed
 
 
 def _depth(task_id: str, parents: dict[str, str]) -> int:

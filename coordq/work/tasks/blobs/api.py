@@ -70,10 +70,11 @@ async def store(
 ) -> bytes:
     """Returns `body` if it fits into Redis. Otherwise stores it, and returns its reference.
 
-    what: names the value in an error.
-    wait_s: how long the caller may wait for room in a queue before it creates the task.
-
     Raises PayloadTooLarge, InvalidSetting, BlobStoreUnavailable.
+
+    Args:
+        what: Names the value in an error.
+        wait_s: How long the caller may wait for room in a queue before it creates the task.
     """
     if len(body) <= INLINE_MAX:
         return body
@@ -105,19 +106,20 @@ async def store_flow_args(
 ) -> tuple[CompiledNode, ...]:
     """Returns nodes of a flow whose arguments fit into Redis. Raises the errors of `store`."""
     stored = list(nodes)
-    for at, node in enumerate(nodes):
+    for index, node in enumerate(nodes):
         if len(node.args) > INLINE_MAX:
             what = f"The arguments of node {node.key!r}"
-            stored[at] = replace(node, args=await store(engine, node.id, node.args, what))
+            stored[index] = replace(node, args=await store(engine, node.id, node.args, what))
     return tuple(stored)
 
 
 async def load(engine: AsyncEngine, text: bytes, *, patient: bool = True) -> bytes:
     """Returns the JSON that a reference stands for, and any other text as it is.
 
-    patient: waits for a store that is unavailable as long as the engine waits for Redis.
-
     Raises BlobStoreUnavailable, InvalidSetting (no-blob-store), CoordqError (blob-lost).
+
+    Args:
+        patient: Waits for a store that is unavailable as long as the engine waits for Redis.
     """
     return await _get(engine, read_json(text), patient=patient) if text.startswith(MARK) else text
 
@@ -125,7 +127,10 @@ async def load(engine: AsyncEngine, text: bytes, *, patient: bool = True) -> byt
 async def load_value(engine: AsyncEngine, value: Any, *, from_store: bool = True) -> Any:
     """Returns the value that a reference stands for, and any other value as it is.
 
-    from_store: False leaves values in the blob store. Raises as `load`, and TaskNotFound.
+    Raises as `load`, and TaskNotFound.
+
+    Args:
+        from_store: False leaves values in the blob store.
     """
     if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = await _read_outcomes(engine, [task_id])
@@ -147,26 +152,28 @@ async def load_task(engine: AsyncEngine, task: Task, *, from_store: bool = True)
 
 async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:
     """Returns the records of tasks on any shards, with their outcomes; None for missing ones."""
-    found: dict[str, bytes | None] = {}
+    records: dict[str, bytes | None] = {}
     for group in by_shard(sorted(ids)):
         shard = shard_of(group[0])
         root = keys.root(engine.namespace, shard)
-        texts = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
-        found |= await with_outcomes(engine, dict(zip(group, texts, strict=True)))
-    return found
+        texts = await engine.execute(
+            shard, "MGET", *(keys.task(root, task_id) for task_id in group)
+        )
+        records |= await with_outcomes(engine, dict(zip(group, texts, strict=True)))
+    return records
 
 
 async def with_outcomes(
     engine: AsyncEngine, records: dict[str, bytes | None]
 ) -> dict[str, bytes | None]:
     """Puts the outcomes that are stored outside records of one shard into these, by id."""
-    marks = ((one, _OUTCOME_SIZE.search(record or b"")) for one, record in records.items())
-    sizes = {one: int(mark[1]) for one, mark in marks if mark}
+    marks = ((task_id, _OUTCOME_SIZE.search(record or b"")) for task_id, record in records.items())
+    sizes = {task_id: int(mark[1]) for task_id, mark in marks if mark}
     for ids in chunks(sizes, size_of=sizes.__getitem__):
         texts = await _read_outcomes(engine, ids)
-        for one, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
+        for task_id, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
             mark = _OUTCOME_SIZE.search(record or b"")
-            records[one] = record[: mark.start() + 1] + outcome if mark and outcome else record
+            records[task_id] = record[: mark.start() + 1] + outcome if mark and outcome else record
     return records
 
 
@@ -174,7 +181,7 @@ async def _read_outcomes(engine: AsyncEngine, ids: Sequence[str]) -> Any:
     """Reads the record and the outcome of each task in one command, so that they agree."""
     shard = shard_of(ids[0])
     root = keys.root(engine.namespace, shard)
-    names = (key(root, one) for one in ids for key in (keys.task, keys.outcome))
+    names = (key(root, task_id) for task_id in ids for key in (keys.task, keys.outcome))
     return await engine.execute(shard, "MGET", *names)
 
 
@@ -182,12 +189,14 @@ async def read_with_results(
     engine: AsyncEngine, ids: Collection[str], *, patient: bool = True
 ) -> dict[str, bytes | None]:
     """Returns records with their large results in place of the references. Raises as `load`."""
-    found = await read_records(engine, ids)
-    for task_id, record in found.items():
+    records = await read_records(engine, ids)
+    for task_id, record in records.items():
         lines = record.split(b"\n", 3) if record and MARK in record else []
         if lines[3:]:
-            found[task_id] = b"\n".join([*lines[:3], await load(engine, lines[3], patient=patient)])
-    return found
+            records[task_id] = b"\n".join(
+                [*lines[:3], await load(engine, lines[3], patient=patient)]
+            )
+    return records
 
 
 async def sweep(engine: AsyncEngine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:

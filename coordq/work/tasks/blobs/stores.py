@@ -94,7 +94,7 @@ class S3Store:
 
 
 def has_store(address: RedisURL) -> bool:
-    """Whether this process has a blob store."""
+    """Returns whether this process has a blob store."""
     return bool(settings.get("BLOB_URL")) or address.kind in {"embedded", "fake"}
 
 

@@ -16,7 +16,7 @@ RETRYABLE: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED, TaskState.S
 def requeue_tasks(
     ids: Sequence[str], *, states: frozenset[TaskState] = RETRYABLE
 ) -> Call[list[tuple[str, str]]]:
-    """Make a page of tasks of one shard ready again, with no attempts and crashes counted.
+    """Makes a page of tasks of one shard ready again, with no attempts and crashes counted.
 
     The reply gives "ok", "missing" or "foreign" for each id, or the state from which it is not
     allowed. Each answer comes with the flow that does not go on at once, or "".
@@ -26,21 +26,23 @@ def requeue_tasks(
     def read(reply: Any) -> list[tuple[str, str]]:
         answers = [answer.decode(errors="replace").partition(" ") for answer in reply]
         return [
-            (BY_LETTER[one].value if one in BY_LETTER else one, flow) for one, _, flow in answers
+            (BY_LETTER[status].value if status in BY_LETTER else status, flow)
+            for status, _, flow in answers
         ]
 
     return Call("tasks/requeue_tasks", shard_of(ids[0]), (letters, *ids), read)
 
 
 def delete_tasks(ids: Sequence[str]) -> Call[tuple[int, dict[str, str]]]:
-    """Delete a page of ended tasks of one shard.
+    """Deletes a page of ended tasks of one shard.
 
     The reply is how many were deleted, and for each id that is kept what needs it, in words.
     """
 
     def read(reply: Any) -> tuple[int, dict[str, str]]:
-        words = [word.decode(errors="replace") for word in reply[1]]
-        return reply[0], dict(zip(words[::2], words[1::2], strict=True))
+        deleted, kept = reply
+        words = [word.decode(errors="replace") for word in kept]
+        return deleted, dict(zip(words[::2], words[1::2], strict=True))
 
     return Call("tasks/delete_tasks", shard_of(ids[0]), tuple(ids), read)
 

@@ -21,13 +21,13 @@ async def read_events_async(
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:
-        found = False
+        got_events = False
         for shard, position in positions.items():
             for event in await _read_page(engine, shard, position, block_s):
                 positions[shard] = event.at
-                found = True
+                got_events = True
                 yield event
-        if not (found or follow):
+        if not (got_events or follow):
             return
 
 
@@ -37,5 +37,7 @@ async def _read_page(engine: AsyncEngine, shard: int, after: str, block_s: float
     block: tuple[Argument, ...] = ("BLOCK", int(block_s * 1000)) if block_s else ()
     words = ("XREAD", "COUNT", PAGE, *block, "STREAMS", key, after)
     reply = await engine.execute(shard, *words, timeout_s=block_s)
-    entries = reply[0][1] if reply else []
+    if not reply:
+        return []
+    _stream_key, entries = reply[0]
     return [event for entry in entries for event in read_entry(shard, entry)]

@@ -126,7 +126,7 @@ class Event:
 
 
 def read_entry(shard: int, entry: Any) -> Iterator[Event]:
-    """The events in one stream entry, in order; lua/lib/event.lua describes its format."""
+    """Yields the events in one stream entry, in order; lua/lib/event.lua describes its format."""
     try:
         yield from _read_entry(shard, entry)
     except READ_ERRORS as error:
@@ -134,22 +134,27 @@ def read_entry(shard: int, entry: Any) -> Iterator[Event]:
 
 
 def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
-    at = entry[0].decode()
-    fields = entry[1]
-    head, _, items = fields[1].decode(errors="replace").rpartition("\n")
+    raw_id, (field, value, *_) = entry
+    entry_id = raw_id.decode()
+    head, _, items = value.decode(errors="replace").rpartition("\n")
     parts = head.split(" ", 3)
-    if fields[0] != ENTRY_FIELD.EVENTS.encode() or len(parts) != 4:  # noqa: PLR2004 - foreign
+    if field != ENTRY_FIELD.EVENTS.encode() or len(parts) != 4:  # noqa: PLR2004 - foreign
         return
     kind, queue, name, detail = parts
     subject = ""
     for item in items.split(" "):
-        words = item.split(",")
-        subject = subject[:-2] + words[0][1:] if words[0].startswith("+") else words[0]
-        version, fence = (int(words[1]), int(words[2])) if len(words) > 2 else (1, 0)  # noqa: PLR2004
-        yield Event(at, shard, subject, kind, version, fence, queue, name, detail)
+        written_id, *numbers = item.split(",")
+        # "+xy" stands for the previous id, with "xy" as its last two characters.
+        is_shortened = written_id.startswith("+")
+        subject = subject[:-2] + written_id[1:] if is_shortened else written_id
+        version = 1
+        fence = 0
+        if len(numbers) > 1:
+            version, fence = map(int, numbers[:2])
+        yield Event(entry_id, shard, subject, kind, version, fence, queue, name, detail)
 
 
 def add_event(shard: int, subject: str, kind: str, detail: str = "") -> Call[str]:
-    """Write an event that belongs to no change of a task."""
+    """Writes an event that belongs to no change of a task."""
     line = " ".join(detail.splitlines())
     return Call("tasks/add_event", shard, (subject, kind, line), lambda reply: reply.decode())

@@ -27,7 +27,7 @@ class Scan(NamedTuple):
 def list_tasks(
     shard: int, states: str, wanted: Selection, *, position: str, want: int, errors: bool = False
 ) -> Call[Scan]:
-    """Find up to `want` tasks in `states`, given as letters. With `errors`, read their errors."""
+    """Finds up to `want` tasks in `states`, given as letters. With `errors`, read their errors."""
     by_error = bool(wanted.error or wanted.group)
 
     def read_row(text: bytes) -> ScanRow:
@@ -61,7 +61,7 @@ def _read_error(stored: bytes, name: str) -> tuple[str, str]:
 
 
 def get_records(shard: int, ids: Sequence[str], *, large: bool = True) -> Call[list[Task | None]]:
-    """Read the first of up to 500 tasks, as many as fit in a reply; None for one that is gone."""
+    """Reads the first of up to 500 tasks, as many as fit in a reply; None for one that is gone."""
 
     def read(reply: Any) -> list[Task | None]:
         return [_read_listed(*pair) for pair in zip(ids, reply, strict=False)]

@@ -60,7 +60,7 @@ class Selection:
     group: str = ""
 
     def matches_error(self, kind: str, message: str) -> bool:
-        """Whether the type and the message of an error pass the filters `error` and `group`."""
+        """Returns whether an error passes the filters `error` and `group`."""
         has_text = self.error in f"{kind}: {message}".casefold()
         return has_text and (not self.group or self.group == group_key(kind, message))
 
@@ -148,7 +148,7 @@ class ErrorGroup(JSONFields):
 
 
 def group_key(kind: str, message: str) -> str:
-    """The key of an error's group: words with a digit, and long hexadecimal ones, are ignored."""
+    """Returns a key that groups errors. It ignores words with digits, and long hex words."""
     return _key_of_pattern(kind[:MESSAGE_MAX], message[:MESSAGE_MAX].translate(_ZEROS))
 
 

@@ -26,7 +26,7 @@ OutputPage = tuple[str, int, list[bytes]]
 
 
 def emit(claim_key: str, serial: int, step: str, index: int, chunk: bytes) -> Call[bool]:
-    """Set a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
+    """Sets a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
     args: NamedArguments = {
         "member": claim_key,
         "serial": serial,
@@ -40,10 +40,10 @@ def emit(claim_key: str, serial: int, step: str, index: int, chunk: bytes) -> Ca
 
 
 def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[OutputPage | None]]:
-    """Read the pages after the first few positions, all of one shard. None: nothing is new."""
+    """Reads the pages after the first few positions, all of one shard. None: nothing is new."""
 
     def read(reply: Any) -> list[OutputPage | None]:
         return [(page[0].decode(), page[1], page[2]) if page else None for page in reply]
 
-    args: tuple[Any, ...] = mailbox, *(field for one in positions for field in one)
+    args: tuple[Any, ...] = mailbox, *(field for position in positions for field in position)
     return Call("tasks/read_output", shard_of(positions[0].task_id), args, read)

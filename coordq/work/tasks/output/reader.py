@@ -41,7 +41,7 @@ class OutputReader:
             )
         self._watchers = watchers
         self._root = task_id
-        self._cursor = {task_id[-_TAIL:]: 0} | {one[:_TAIL]: int(one[_TAIL:]) for one in parts}
+        self._cursor = {task_id[-_TAIL:]: 0} | {part[:_TAIL]: int(part[_TAIL:]) for part in parts}
         self._spawned = 0 if children else -1
         self._tasks: dict[str, OutputPosition] = {}
         self._parents: dict[str, str] = {}
@@ -51,17 +51,17 @@ class OutputReader:
 
     async def read(self, timeout_s: float | None) -> Iterable[OutputItem]:
         """Waits for a page of one task, and returns its items. There may be none."""
-        if all(one.state not in {"", STATE.RUNNING} for one in self._tasks.values()):
+        if all(position.state not in {"", STATE.RUNNING} for position in self._tasks.values()):
             # A child may have been created or requeued since it was read, so look once more.
-            unsure = [one for one in self._tasks.values() if one.state != "s"]
-            if self._is_last_round or all(one.task_id == self._root for one in unsure):
+            unsure = [position for position in self._tasks.values() if position.state != STATE.SUCCEEDED]
+            if self._is_last_round or all(position.task_id == self._root for position in unsure):
                 return [self._end()]
             self._is_last_round = True
-            for one in unsure:
-                self._tasks[one.task_id] = one._replace(state="")
-                self._pages.pop(one.task_id, None)
+            for unsure_task in unsure:
+                self._tasks[unsure_task.task_id] = unsure_task._replace(state="")
+                self._pages.pop(unsure_task.task_id, None)
         for task_id, position in self._tasks.items():
-            if task_id not in self._pages and position.state != "s":
+            if task_id not in self._pages and position.state != STATE.SUCCEEDED:
                 self._pages[task_id] = self._watchers[shard_of(task_id)].get().next_page(position)
         await asyncio.wait(self._pages.values(), timeout=timeout_s, return_when="FIRST_COMPLETED")
         done = next((task_id for task_id, page in self._pages.items() if page.done()), None)
@@ -85,10 +85,12 @@ class OutputReader:
         if spawned != before.spawned:
             for child in await self._watchers[shard_of(task_id)].get().children(task_id):
                 self._add(child, task_id)
-        if texts or state == "r":
+        if texts or state == STATE.RUNNING:
             self._is_last_round = False
         self._tasks[task_id] = OutputPosition(task_id, before.read + len(texts), state, spawned)
-        return (self._item(task_id, at, text) for at, text in enumerate(texts, before.read + 1))
+        return (
+            self._item(task_id, number, text) for number, text in enumerate(texts, before.read + 1)
+        )
 
     def _item(self, task_id: str, number: int, text: bytes) -> OutputItem:
         try:
@@ -101,11 +103,11 @@ class OutputReader:
         return OutputItem(kind, self._cursor_text(), task_id, step, index, *chunk[:1])
 
     def _end(self) -> OutputItem:
-        for one in self._tasks.values():
+        for position in self._tasks.values():
             # A parent that did not succeed may have ended before it could create the child.
-            has_existed = one.read or self._tasks[self._parents[one.task_id]].state == "s"
-            if one.state == "missing" and has_existed:
-                raise _lost(one.task_id)
+            has_existed = position.read or self._tasks[self._parents[position.task_id]].state == STATE.SUCCEEDED
+            if position.state == "missing" and has_existed:
+                raise _lost(position.task_id)
         state = BY_LETTER[self._tasks[self._root].state]
         return OutputItem("end", self._cursor_text(), self._root, state=state)
 

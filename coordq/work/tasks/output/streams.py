@@ -51,4 +51,6 @@ class AsyncOutputStreams:
 
     async def close(self) -> None:
         """Closes the connections. Those who still read get ClientClosed."""
-        await self._runner.close(lambda: asyncio.gather(*(one.close() for one in self._watchers)))
+        await self._runner.close(
+            lambda: asyncio.gather(*(watcher.close() for watcher in self._watchers))
+        )

@@ -83,8 +83,12 @@ class OutputWatcher:
                 await asyncio.sleep(BLOCK_S if polls else 0)
                 reply = None if polls else await connection.block("BLPOP", key, timeout_s=BLOCK_S)
                 if reply:
-                    ids = {reply[1], *(await connection.execute("LPOP", key, PAGE) or ())}
-                    self._read_soon(one for one in self._wanted if one.task_id.encode() in ids)
+                    _, first_id = reply
+                    more_ids = await connection.execute("LPOP", key, PAGE) or ()
+                    ids = {first_id, *more_ids}
+                    self._read_soon(
+                        position for position in self._wanted if position.task_id.encode() in ids
+                    )
                 if not reply or monotonic() >= check_at:  # a message may be lost with a server
                     self._read_soon(self._wanted)
                     check_at = monotonic() + BLOCK_S

@@ -121,8 +121,12 @@ _COUNTERS: Final = (
 def read_queue(
     name: str, flat_fields: list[bytes], oldest_ms: int, oldest_id: bytes = b""
 ) -> Queue:
-    """Read the HASH of a queue. oldest_ms: -1 when nothing is ready."""
-    fields = {flat_fields[at]: flat_fields[at + 1] for at in range(0, len(flat_fields), 2)}
+    """Reads the HASH of a queue.
+
+    Args:
+        oldest_ms: -1 when nothing is ready.
+    """
+    fields = {flat_fields[index]: flat_fields[index + 1] for index in range(0, len(flat_fields), 2)}
     try:
         settings = [int(word) for word in fields.get(b"settings", b"0 0 0 0 0").split(b" ")]
         paused, strict, max_backlog, resume_at, max_bytes, *unfair = settings
@@ -151,7 +155,7 @@ def read_queue(
 def set_queue_options(
     shard: int, name: str, *, shards: int = 1, **settings: int | bool | None
 ) -> Call[Queue]:
-    """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
+    """Sets options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
     The reply is this shard's part of the queue. Raises InvalidOption, InvalidInput (invalid-name).
     """
@@ -167,7 +171,7 @@ def set_queue_options(
         "fair": chosen.get("fair", ""),
         "shards": shards,
     }
-    return paged("tasks/set_queue_options", shard, args, lambda got: read_queue(name, got[1], -1))
+    return paged("tasks/set_queue_options", shard, args, lambda reply: read_queue(name, reply[1], -1))
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
@@ -197,14 +201,14 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
 
 
 def purge_queue(shard: int, name: str, *, limit: int = SMALL_PAGE) -> Call[int]:
-    """Cancel ready and scheduled tasks, `limit` in each page. The reply is how many."""
+    """Cancels ready and scheduled tasks, `limit` in each page. The reply is how many."""
     return paged("tasks/purge_queue", shard, (check_name("queue", name), limit), sum_of_pages)
 
 
 def get_queues(
     shard: int, names: Sequence[str]
 ) -> Call[list[tuple[str, list[bytes] | None, int, bytes]]]:
-    """Read up to 100 queues: for each the arguments of `read_queue`.
+    """Reads up to 100 queues: for each the arguments of `read_queue`.
 
     The reply ends early if they are large. The fields of a queue that the shard lacks are None.
     """
@@ -216,21 +220,23 @@ def get_queues(
 
 
 def count_tasks(shard: int) -> Call[list[int]]:
-    """Read `running`, `due`, `dead_letters` and `ended` of `NamespaceStats` for one shard."""
+    """Reads `running`, `due`, `dead_letters` and `ended` of `NamespaceStats` for one shard."""
     return Call("tasks/count_tasks", shard, (), list)
 
 
 def read_worker(name: str, beat_ms: bytes, info: bytes, now_ms: int) -> WorkerView:
-    """Read what a worker reports about itself, without the fields that are not valid."""
+    """Reads what a worker reports about itself, without the fields that are not valid."""
     age_ms = now_ms - int(min(now_ms, max(0, float(beat_ms))))
     return WorkerView(name, age_ms, valid_fields(parse_object(info), _INFO_SHAPES))
 
 
 def merge_queues(parts: list[Queue]) -> Queue:
-    """Combine the parts of a queue that its shards hold."""
+    """Combines the parts of a queue that its shards hold."""
     if len(parts) == 1:
         return parts[0]
-    oldest = max(parts, key=lambda one: -1 if one.oldest_ready_ms is None else one.oldest_ready_ms)
+    oldest = max(
+        parts, key=lambda part: -1 if part.oldest_ready_ms is None else part.oldest_ready_ms
+    )
     return Queue(
         name=parts[0].name,
         paused=any(part.paused for part in parts),

@@ -31,9 +31,11 @@ def read_minute(minute: int, hours: Iterable[bytes | None]) -> MinuteCounts:
     """Adds up a minute since 1970 from what each shard has stored for its hour."""
     start = minute % 60 * _MINUTE.size
     size = _MINUTE.size
-    shards = [
-        _MINUTE.unpack((one or b"")[start : start + size].ljust(size, b"\0")) for one in hours
-    ]
+    shards = []
+    for hour in hours:
+        stored = (hour or b"")[start : start + size]
+        padded = stored.ljust(size, b"\0")  # counters that were never written are missing
+        shards.append(_MINUTE.unpack(padded))
     succeeded, failed, cancelled, retried, started, waited_ms = map(sum, zip(*shards, strict=True))
     wait_ms = waited_ms / started if started else None
     return MinuteCounts(minute * 60_000, succeeded, failed, cancelled, retried, started, wait_ms)

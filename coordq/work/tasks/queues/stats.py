@@ -46,7 +46,7 @@ async def read_queues(engine: AsyncEngine, names: Iterable[str] | None = None) -
     parts: dict[str, list[Queue]] = {name: [] for name in wanted}
     for part in read_each("queue", calls.read_queue, await _read_rows(engine, wanted)):
         parts[part.name].append(part)
-    return [calls.merge_queues(found) for found in parts.values() if found]
+    return [calls.merge_queues(per_shard) for per_shard in parts.values() if per_shard]
 
 
 async def find_queue(engine: AsyncEngine, name: str) -> Queue | None:

@@ -133,11 +133,11 @@ class AsyncCompletionWaiter(Generic[T]):
 
     async def _look_up(self, waiting: _Waiting[T], ids: Sequence[str]) -> None:
         while ids:
-            found = await self._engine.run(self._kind.watch(ids, self.mailbox))
-            for subject, ended in zip(ids, found, strict=False):
+            watched = await self._engine.run(self._kind.watch(ids, self.mailbox))
+            for subject, ended in zip(ids, watched, strict=False):
                 if ended is not None:
                     _resolve(waiting, subject, ended)
-            ids = ids[len(found) :]
+            ids = ids[len(watched) :]
 
     async def _look_up_one(self, waiting: _Waiting[T], subject: str) -> None:
         try:

@@ -96,17 +96,17 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             check_may_wait(self._namespace, self._completion.noun, subject)
 
     async def _read(self, polls: AsyncPollSequence[T], subject: str) -> T:
-        found = None
-        while found is None:  # a thread may add its id just after the poll has begun
+        snapshot = None
+        while snapshot is None:  # a thread may add its id just after the poll has begun
             poll = polls.next
             poll.ids.add(subject)
             async with poll.lock:
                 if poll.found is None:  # also when the follower that ran it was cancelled
                     poll.found = await self._poll(polls, poll)
-                found = poll.found.get(subject)
-        if isinstance(found, CoordqError):
-            raise found.with_traceback(None)
-        return found
+                snapshot = poll.found.get(subject)
+        if isinstance(snapshot, CoordqError):
+            raise snapshot.with_traceback(None)
+        return snapshot
 
     async def _poll(
         self, polls: AsyncPollSequence[T], poll: AsyncPoll[T]
@@ -118,12 +118,12 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             ids = list(poll.ids)
             began = monotonic()
             try:
-                found = await self._snapshots(ids)
+                snapshots = await self._snapshots(ids)
             except CoordqError as error:
                 return dict.fromkeys(ids, error)
             now = monotonic()
             polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
-            return found
+            return snapshots
 
 
 def _task(task_id: str, record: bytes | None, reported: bytes | None) -> Task | CoordqError:
@@ -140,16 +140,18 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
     """Follows tasks."""
 
     async def _snapshots(self, ids: Sequence[str]) -> dict[str, Task | CoordqError]:
-        found: dict[str, Task | CoordqError] = {}
+        snapshots: dict[str, Task | CoordqError] = {}
         for shard, of_shard in groupby(sorted(ids, key=shard_of), shard_of):
             root = keys.root(self._namespace, shard)
             for chunk in chunks(list(of_shard), TASKS_PER_CALL):
-                names = (key(root, one) for one in chunk for key in (keys.task, keys.progress))
+                names = (
+                    key(root, task_id) for task_id in chunk for key in (keys.task, keys.progress)
+                )
                 texts = await self._engine.execute(shard, "MGET", *names)
                 records = dict(zip(chunk, texts[::2], strict=True))
                 whole = (await blobs.with_outcomes(self._engine, records)).values()
-                found.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
-        return found
+                snapshots.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
+        return snapshots
 
     async def _loaded(self, snapshot: Task) -> Task:
         args = None if isinstance(snapshot.args, BlobReference) else snapshot.args

@@ -128,9 +128,10 @@ class CompletionWaiter(Generic[T]):
                 ends = read_each("completion", self._kind.read, [reply[1:]] if reply else [])
                 if not ends:
                     break
+                subject, outcome = ends[0]
                 with mailbox.lock:
-                    for one in mailbox.inboxes.get(ends[0][0], ()):
-                        one.put(ends[0][1])
+                    for waiting_inbox in mailbox.inboxes.get(subject, ()):
+                        waiting_inbox.put(outcome)
             else:
                 with suppress(queue.Empty), blocking_call_hook.get()():
                     ended = inbox.get(timeout=left_s)

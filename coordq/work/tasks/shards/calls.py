@@ -26,14 +26,14 @@ class Backlog(NamedTuple):
     max_bytes: int
 
     def has_room(self, tasks: int, size: int) -> bool:
-        """Whether so many more tasks and bytes fit."""
+        """Returns whether so many more tasks and bytes fit."""
         return not (
             0 < self.max_backlog < self.tasks + tasks or 0 < self.max_bytes < self.bytes + size
         )
 
 
 def size_of(request: TaskRequest) -> int:
-    """The bytes of a task that count against `max_bytes`."""
+    """Returns the bytes of a task that count against `max_bytes`."""
     spec = request.template.group_args[0]
     return len(str(spec).encode()) + 1 + len(request.args)
 
@@ -80,17 +80,17 @@ def check_can_fit(backlog: Backlog, request: TaskRequest) -> None:
 
 
 def read_shards(members: Sequence[bytes], shards: int) -> list[int]:
-    """The members of SET outboxes that are shards of the namespace."""
+    """Returns the members of SET outboxes that are shards of the namespace."""
     return [shard for shard in range(shards) if b"%d" % shard in members]
 
 
 def read_outbox(source: int, target: int, *, applied: int = 0) -> Call[list[bytes]]:
-    """Delete the entries up to the number `applied`, and read a page of the rest."""
+    """Deletes the entries up to the number `applied`, and reads a page of the rest."""
     return Call("shards/read_outbox", source, (target, applied), list)
 
 
 def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tuple[int, list[str]]]:
-    """Apply entries, each once. The reply is the number of the last, and why any have failed."""
+    """Applies entries, each once. The reply is the number of the last, and why any have failed."""
 
     def read(reply: Any) -> tuple[int, list[str]]:
         return int(reply[0]), [problem.decode(errors="replace") for problem in reply[1]]
@@ -99,7 +99,7 @@ def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tup
 
 
 def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
-    """Decide on `ClaimResult.permit_requests`. The reply is a verdict for each."""
+    """Decides on `ClaimResult.permit_requests`. The reply is a verdict for each."""
     return Call("shards/grant_permits", LIMITS_SHARD, tuple(requests), list)
 
 
@@ -111,6 +111,6 @@ def refuse_all(requests: Sequence[bytes]) -> list[bytes]:
 def claim_permitted(
     shard: int, request: ClaimRequest, verdicts: Sequence[bytes]
 ) -> Call[ClaimResult]:
-    """Claim the tasks that got a permit, and let the others wait for their limit."""
+    """Claims the tasks that got a permit, and lets the others wait for their limit."""
     args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *verdicts)
     return Call("shards/claim_permitted", shard, args, lambda reply: read_claim_result(*reply))

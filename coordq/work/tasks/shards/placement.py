@@ -18,7 +18,7 @@ _flow_turns = count(_first_turn)
 
 
 def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
-    """The shard for a new task.
+    """Returns the shard for a new task.
 
     Only a unique key needs a certain shard. The rest saves calls: a task stays with the task
     `near`, which spawns it or which it depends on, or else with the limits that it names.
@@ -33,34 +33,37 @@ def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
 
 
 def shard_of_flow(shards: int) -> int:
-    """The shard for a new flow and all its nodes, which have no unique keys."""
+    """Returns the shard for a new flow and all its nodes, which have no unique keys."""
     return next(_flow_turns) % shards
 
 
 def shard_of_schedule(name: str, shards: int) -> int:
-    """The shard of a schedule and all its runs, which have no unique keys."""
+    """Returns the shard of a schedule and all its runs, which have no unique keys."""
     return crc32(name.encode()) % shards
 
 
 def check_given_id(task_id: str, spec: TaskSpec, shards: int) -> None:
-    """Raise InvalidOption unless the task may be on the shard of the id that its caller chose."""
-    given = shard_of(task_id)
-    if given >= shards:
-        raise InvalidOption(f"id={task_id!r} is of shard {given}; there are {shards}.", option="id")
-    needed = shard_of_task(spec, shards, near=task_id)
-    if given != needed:
+    """Raises InvalidOption unless the task may be on the shard of the id that its caller chose."""
+    id_shard = shard_of(task_id)
+    if id_shard >= shards:
         raise InvalidOption(
-            f"id={task_id!r} is of shard {given}, but its unique key belongs to shard {needed}: "
+            f"id={task_id!r} is of shard {id_shard}; there are {shards}.", option="id"
+        )
+    needed = shard_of_task(spec, shards, near=task_id)
+    if id_shard != needed:
+        raise InvalidOption(
+            f"id={task_id!r} is of shard {id_shard}, but its unique key belongs to shard {needed}: "
             f"leave the id out, or make it with coordq.new_id({needed}).",
             option="id",
         )
 
 
 def check_shards_exist(ids: Iterable[str], shards: int) -> None:
-    """Raise TaskNotFound for an id of a shard that the namespace does not have."""
-    for one in ids:
-        if shard_of(one) >= shards:
+    """Raises TaskNotFound for an id of a shard that the namespace does not have."""
+    for task_id in ids:
+        if shard_of(task_id) >= shards:
             raise TaskNotFound(
-                f"There is no task {one} to wait for: the namespace has no shard {shard_of(one)}.",
-                id=one,
+                f"There is no task {task_id} to wait for: the namespace has no "
+                f"shard {shard_of(task_id)}.",
+                id=task_id,
             )

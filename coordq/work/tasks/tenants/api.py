@@ -28,8 +28,8 @@ class AsyncTenantsAPI(AsyncAPIBase):
 
     async def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
-        if found := await self._read_tenants(check_name("tenant", name)):
-            return found[0]
+        if tenants := await self._read_tenants(check_name("tenant", name)):
+            return tenants[0]
         raise _unknown(name)
 
     async def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:

@@ -33,7 +33,7 @@ class TenantView(JSONFields):
 
 
 def check_weight(weight: object) -> float:
-    """Return `weight` if it is allowed. Raises InvalidInput (invalid-limit) if not."""
+    """Returns `weight` if it is allowed. Raises InvalidInput (invalid-limit) if not."""
     if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
         raise InvalidInput(
             f"weight={weight!r}: give a number from {WEIGHT_MIN} to {WEIGHT_MAX}; 1 is usual.",
@@ -45,8 +45,8 @@ def check_weight(weight: object) -> float:
 
 def _read(reply: Any) -> list[TenantView]:
     values = reply[1]
-    rows = zip(*(values[at::5] for at in range(5)), strict=True)
-    found = (
+    rows = zip(*(values[column::5] for column in range(5)), strict=True)
+    tenants = (
         TenantView(
             name.decode(errors="replace"),
             float(weight),
@@ -59,18 +59,18 @@ def _read(reply: Any) -> list[TenantView]:
         )
         for name, weight, served, backlog, queue_weights in rows
     )
-    return merge_tenants(found)
+    return merge_tenants(tenants)
 
 
 def list_tenants(shard: int, *, name: str = "") -> Call[list[TenantView]]:
-    """List the tenants of a shard, or only `name`."""
+    """Lists the tenants of a shard, or only `name`."""
     return paged("tasks/list_tenants", shard, (name,), _read)
 
 
 def set_tenant_weight(
     shard: int, name: str, weight: float | None, *, queue: str = ""
 ) -> Call[bool]:
-    """Set a tenant's weight on a shard, in one queue or in all, also for its waiting tasks.
+    """Sets a tenant's weight on a shard, in one queue or in all, also for its waiting tasks.
 
     None deletes it, and without a queue also the tenant's count; its tasks stay. The reply is
     whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
@@ -81,7 +81,7 @@ def set_tenant_weight(
 
 
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:
-    """Combine what the shards and their pages know of each tenant, sorted by name."""
+    """Combines what the shards and their pages know of each tenant, sorted by name."""
     merged: dict[str, TenantView] = {}
     for part in parts:
         known = merged.setdefault(part.name, replace(part, started=0, backlog=0))

@@ -67,10 +67,11 @@ def check_size(address: RedisURL, body: bytes, what: str) -> None:
 def store(engine: Engine, task_id: str, body: bytes, what: str, *, wait_s: float = 0) -> bytes:
     """Returns `body` if it fits into Redis. Otherwise stores it, and returns its reference.
 
-    what: names the value in an error.
-    wait_s: how long the caller may wait for room in a queue before it creates the task.
-
     Raises PayloadTooLarge, InvalidSetting, BlobStoreUnavailable.
+
+    Args:
+        what: Names the value in an error.
+        wait_s: How long the caller may wait for room in a queue before it creates the task.
     """
     if len(body) <= INLINE_MAX:
         return body
@@ -100,19 +101,20 @@ def store_args(engine: Engine, request: TaskRequest) -> TaskRequest:
 def store_flow_args(engine: Engine, nodes: Sequence[CompiledNode]) -> tuple[CompiledNode, ...]:
     """Returns nodes of a flow whose arguments fit into Redis. Raises the errors of `store`."""
     stored = list(nodes)
-    for at, node in enumerate(nodes):
+    for index, node in enumerate(nodes):
         if len(node.args) > INLINE_MAX:
             what = f"The arguments of node {node.key!r}"
-            stored[at] = replace(node, args=store(engine, node.id, node.args, what))
+            stored[index] = replace(node, args=store(engine, node.id, node.args, what))
     return tuple(stored)
 
 
 def load(engine: Engine, text: bytes, *, patient: bool = True) -> bytes:
     """Returns the JSON that a reference stands for, and any other text as it is.
 
-    patient: waits for a store that is unavailable as long as the engine waits for Redis.
-
     Raises BlobStoreUnavailable, InvalidSetting (no-blob-store), CoordqError (blob-lost).
+
+    Args:
+        patient: Waits for a store that is unavailable as long as the engine waits for Redis.
     """
     return _get(engine, read_json(text), patient=patient) if text.startswith(MARK) else text
 
@@ -120,7 +122,10 @@ def load(engine: Engine, text: bytes, *, patient: bool = True) -> bytes:
 def load_value(engine: Engine, value: Any, *, from_store: bool = True) -> Any:
     """Returns the value that a reference stands for, and any other value as it is.
 
-    from_store: False leaves values in the blob store. Raises as `load`, and TaskNotFound.
+    Raises as `load`, and TaskNotFound.
+
+    Args:
+        from_store: False leaves values in the blob store.
     """
     if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = _read_outcomes(engine, [task_id])
@@ -142,24 +147,24 @@ def load_task(engine: Engine, task: Task, *, from_store: bool = True) -> Task:
 
 def read_records(engine: Engine, ids: Collection[str]) -> dict[str, bytes | None]:
     """Returns the records of tasks on any shards, with their outcomes; None for missing ones."""
-    found: dict[str, bytes | None] = {}
+    records: dict[str, bytes | None] = {}
     for group in by_shard(sorted(ids)):
         shard = shard_of(group[0])
         root = keys.root(engine.namespace, shard)
-        texts = engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
-        found |= with_outcomes(engine, dict(zip(group, texts, strict=True)))
-    return found
+        texts = engine.execute(shard, "MGET", *(keys.task(root, task_id) for task_id in group))
+        records |= with_outcomes(engine, dict(zip(group, texts, strict=True)))
+    return records
 
 
 def with_outcomes(engine: Engine, records: dict[str, bytes | None]) -> dict[str, bytes | None]:
     """Puts the outcomes that are stored outside records of one shard into these, by id."""
-    marks = ((one, _OUTCOME_SIZE.search(record or b"")) for one, record in records.items())
-    sizes = {one: int(mark[1]) for one, mark in marks if mark}
+    marks = ((task_id, _OUTCOME_SIZE.search(record or b"")) for task_id, record in records.items())
+    sizes = {task_id: int(mark[1]) for task_id, mark in marks if mark}
     for ids in chunks(sizes, size_of=sizes.__getitem__):
         texts = _read_outcomes(engine, ids)
-        for one, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
+        for task_id, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
             mark = _OUTCOME_SIZE.search(record or b"")
-            records[one] = record[: mark.start() + 1] + outcome if mark and outcome else record
+            records[task_id] = record[: mark.start() + 1] + outcome if mark and outcome else record
     return records
 
 
@@ -167,7 +172,7 @@ def _read_outcomes(engine: Engine, ids: Sequence[str]) -> Any:
     """Reads the record and the outcome of each task in one command, so that they agree."""
     shard = shard_of(ids[0])
     root = keys.root(engine.namespace, shard)
-    names = (key(root, one) for one in ids for key in (keys.task, keys.outcome))
+    names = (key(root, task_id) for task_id in ids for key in (keys.task, keys.outcome))
     return engine.execute(shard, "MGET", *names)
 
 
@@ -175,12 +180,12 @@ def read_with_results(
     engine: Engine, ids: Collection[str], *, patient: bool = True
 ) -> dict[str, bytes | None]:
     """Returns records with their large results in place of the references. Raises as `load`."""
-    found = read_records(engine, ids)
-    for task_id, record in found.items():
+    records = read_records(engine, ids)
+    for task_id, record in records.items():
         lines = record.split(b"\n", 3) if record and MARK in record else []
         if lines[3:]:
-            found[task_id] = b"\n".join([*lines[:3], load(engine, lines[3], patient=patient)])
-    return found
+            records[task_id] = b"\n".join([*lines[:3], load(engine, lines[3], patient=patient)])
+    return records
 
 
 def sweep(engine: Engine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:

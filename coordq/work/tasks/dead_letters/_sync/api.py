@@ -137,9 +137,9 @@ class DeadLettersAPI(APIBase):
         arguments.chosen(ids, any_filter=wanted != select_dead_letters(), everything=everything)
         if ids:
             return [*ids]
-        most = None if limit is None else whole("limit", limit)
+        checked_limit = None if limit is None else whole("limit", limit)
         rows = TaskSearch(self._engine, wanted).rows()
-        return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:most]]
+        return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]
 
 
 def requeue_and_warn(engine: Engine, ids: Sequence[str], states: frozenset[TaskState]) -> list[str]:

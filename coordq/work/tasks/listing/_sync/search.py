@@ -65,21 +65,21 @@ class TaskSearch:
         whole("limit", limit)
         if cursor is not None:
             known = read_cursor(cursor, self._description)
-            self.positions = {one: known[one] for one in self.positions if one in known}
-        found: dict[str, Task] = {}
-        while self._goes_on(max_scanned) and len(found) < limit:
-            for task in self._load(self.next_rows(limit - len(found))):
-                found.setdefault(task.id, task)
-        tasks = sorted(found.values(), key=lambda task: _SHOWN_ORDER.index(task.state.letter))
+            self.positions = {source: known[source] for source in self.positions if source in known}
+        tasks_by_id: dict[str, Task] = {}
+        while self._goes_on(max_scanned) and len(tasks_by_id) < limit:
+            for task in self._load(self.next_rows(limit - len(tasks_by_id))):
+                tasks_by_id.setdefault(task.id, task)
+        tasks = sorted(tasks_by_id.values(), key=lambda task: _SHOWN_ORDER.index(task.state.letter))
         after = write_cursor(self.positions, self._description) if self.positions else None
         return TaskPage(tasks, after, self.scanned)
 
     def rows(self, max_scanned: int | None = None) -> list[ScanRow]:
         """Returns the rows of all tasks that match, each once. Raises InvalidOption."""
-        found: dict[str, ScanRow] = {}
+        rows_by_id: dict[str, ScanRow] = {}
         while self._goes_on(max_scanned):
-            found |= {row.id: row for row in self.next_rows()}
-        return list(found.values())
+            rows_by_id |= {row.id: row for row in self.next_rows()}
+        return list(rows_by_id.values())
 
     def _goes_on(self, max_scanned: int | None) -> bool:
         may_scan_more = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
@@ -96,13 +96,10 @@ class TaskSearch:
             scan = self._scan(source, position, limit or PAGE)
             self.scanned += scan.scanned
             self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
-            end = ScanRow("", scan.last_ms, scan.position)
-            rows = enumerate([*scan.rows, end])
-            tie = _SHOWN_ORDER.index(source[0])
-            sources.append([(-row.since_ms if by_time else n, tie, source, row) for n, row in rows])
+            sources.append(_ranked_rows(source, scan, by_time=by_time))
         taken: list[ScanRow] = []
         is_full = False
-        passed_over = set()
+        passed_over = set()  # sources whose next row belongs to the next page
         for _, _, source, row in heapq.merge(*sources):
             if source in passed_over or (row.id and is_full):
                 passed_over.add(source)
@@ -113,10 +110,14 @@ class TaskSearch:
             elif not row.position:
                 del self.positions[source]
             # After the last row that a shard has sent, its next one may be the newest of all.
-            is_full |= len(taken) == limit or (by_time and not row.id and bool(row.position))
+            has_unread_rows = not row.id and bool(row.position)
+            if len(taken) == limit or (by_time and has_unread_rows):
+                is_full = True
         if by_time and taken and self._wanted.state is TaskState.FAILED:
             start = f"{taken[-1].since_ms} z"  # for shards without a row yet: skips later failures
-            self.positions = {one: at or start for one, at in self.positions.items()}
+            self.positions = {
+                source: position or start for source, position in self.positions.items()
+            }
         return taken
 
     def _scan(self, source: str, position: str, want: int) -> Scan:
@@ -137,5 +138,19 @@ class TaskSearch:
                 read = self._engine.run(call)
                 tasks |= zip(ids, read, strict=False)
                 del ids[: len(read)]
-        found = (tasks[row.id] for row in rows)
-        return [task for task in found if task and self._wanted.state in {None, task.state}]
+        in_order = (tasks[row.id] for row in rows)
+        return [task for task in in_order if task and self._wanted.state in {None, task.state}]
+
+
+def _ranked_rows(source: str, scan: Scan, *, by_time: bool) -> list[tuple[int, int, str, ScanRow]]:
+    """Returns the rows of a scan, each after the keys by which all sources are merged.
+
+    A last row without an id marks where the scan ended. It has no position if nothing is left.
+    """
+    end = ScanRow("", scan.last_ms, scan.position)
+    state_order = _SHOWN_ORDER.index(source[0])
+    ranked = []
+    for turn, row in enumerate([*scan.rows, end]):
+        rank = -row.since_ms if by_time else turn
+        ranked.append((rank, state_order, source, row))
+    return ranked

@@ -50,4 +50,4 @@ class OutputStreams:
 
     def close(self) -> None:
         """Closes the connections. Those who still read get ClientClosed."""
-        self._runner.close(lambda: asyncio.gather(*(one.close() for one in self._watchers)))
+        self._runner.close(lambda: asyncio.gather(*(watcher.close() for watcher in self._watchers)))

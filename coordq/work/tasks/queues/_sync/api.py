@@ -68,8 +68,11 @@ class QueuesAPI(APIBase):
         Raises InvalidOption, InvalidInput (invalid-name).
         """
         shards = self._shards
-        each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
-        return calls.merge_queues([self._engine.run(call) for call in each])
+        shard_calls = [
+            calls.set_queue_options(shard, name, shards=shards, **options)
+            for shard in range(shards)
+        ]
+        return calls.merge_queues([self._engine.run(call) for call in shard_calls])
 
     def resume(self, name: str) -> Queue:
         """Ends a pause."""

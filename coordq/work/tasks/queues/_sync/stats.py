@@ -45,7 +45,7 @@ def read_queues(engine: Engine, names: Iterable[str] | None = None) -> list[Queu
     parts: dict[str, list[Queue]] = {name: [] for name in wanted}
     for part in read_each("queue", calls.read_queue, _read_rows(engine, wanted)):
         parts[part.name].append(part)
-    return [calls.merge_queues(found) for found in parts.values() if found]
+    return [calls.merge_queues(per_shard) for per_shard in parts.values() if per_shard]
 
 
 def find_queue(engine: Engine, name: str) -> Queue | None:

@@ -95,17 +95,17 @@ class ProgressPoller(APIBase, Generic[T]):
             check_may_wait(self._namespace, self._completion.noun, subject)
 
     def _read(self, polls: PollSequence[T], subject: str) -> T:
-        found = None
-        while found is None:  # a thread may add its id just after the poll has begun
+        snapshot = None
+        while snapshot is None:  # a thread may add its id just after the poll has begun
             poll = polls.next
             poll.ids.add(subject)
             with poll.lock:
                 if poll.found is None:  # also when the follower that ran it was cancelled
                     poll.found = self._poll(polls, poll)
-                found = poll.found.get(subject)
-        if isinstance(found, CoordqError):
-            raise found.with_traceback(None)
-        return found
+                snapshot = poll.found.get(subject)
+        if isinstance(snapshot, CoordqError):
+            raise snapshot.with_traceback(None)
+        return snapshot
 
     def _poll(self, polls: PollSequence[T], poll: Poll[T]) -> dict[str, T | CoordqError]:
         with polls.lock:
@@ -115,12 +115,12 @@ class ProgressPoller(APIBase, Generic[T]):
             ids = list(poll.ids)
             began = monotonic()
             try:
-                found = self._snapshots(ids)
+                snapshots = self._snapshots(ids)
             except CoordqError as error:
                 return dict.fromkeys(ids, error)
             now = monotonic()
             polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
-            return found
+            return snapshots
 
 
 def _task(task_id: str, record: bytes | None, reported: bytes | None) -> Task | CoordqError:
@@ -137,16 +137,18 @@ class TaskPoller(ProgressPoller[Task]):
     """Follows tasks."""
 
     def _snapshots(self, ids: Sequence[str]) -> dict[str, Task | CoordqError]:
-        found: dict[str, Task | CoordqError] = {}
+        snapshots: dict[str, Task | CoordqError] = {}
         for shard, of_shard in groupby(sorted(ids, key=shard_of), shard_of):
             root = keys.root(self._namespace, shard)
             for chunk in chunks(list(of_shard), TASKS_PER_CALL):
-                names = (key(root, one) for one in chunk for key in (keys.task, keys.progress))
+                names = (
+                    key(root, task_id) for task_id in chunk for key in (keys.task, keys.progress)
+                )
                 texts = self._engine.execute(shard, "MGET", *names)
                 records = dict(zip(chunk, texts[::2], strict=True))
                 whole = (blobs.with_outcomes(self._engine, records)).values()
-                found.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
-        return found
+                snapshots.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
+        return snapshots
 
     def _loaded(self, snapshot: Task) -> Task:
         args = None if isinstance(snapshot.args, BlobReference) else snapshot.args

@@ -1,5 +1,10 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""Operations across shards: enqueueing beyond the share of a shard, and flushing outboxes."""
+"""Operations across shards: enqueueing beyond the share of a shard, and flushing outboxes.
+
+A queue's bounds are divided into one share for each shard. When a share is used up, the producer
+divides the free room anew. A script cannot write to another shard, so it leaves entries in an
+outbox, which a client or a worker carries over.
+"""
 
 from __future__ import annotations
 
@@ -77,16 +82,21 @@ def enqueue_rest(
 ) -> list[EnqueueResult]:
     """Repeats a call for its tasks that found no room, if all of them fit. Raises QueueFull."""
     mode = requests[0].template.on_full
-    while rest := [one for one, result in zip(requests, results, strict=True) if result.no_room]:
-        for queue in {one.template.spec.queue for one in rest}:
-            some = [one for one in rest if one.template.spec.queue == queue]
-            if full := find_room(engine, some):
+    while True:
+        rest = [
+            request for request, result in zip(requests, results, strict=True) if result.no_room
+        ]
+        if not rest:
+            return results
+        for queue in {request.template.spec.queue for request in rest}:
+            for_queue = [request for request in rest if request.template.spec.queue == queue]
+            full_backlog = find_room(engine, for_queue)
+            if full_backlog:
                 if mode == "reject":
-                    raise full_error(full, queue)
+                    raise full_error(full_backlog, queue)
                 return results
-        again = iter(engine.run(enqueue_many(rest, on_full=mode)))
-        results = [next(again) if result.no_room else result for result in results]
-    return results
+        new_results = iter(engine.run(enqueue_many(rest, on_full=mode)))
+        results = [next(new_results) if result.no_room else result for result in results]
 
 
 def _wait(engine: Engine, request: TaskRequest, until: float) -> None:
@@ -107,15 +117,18 @@ def _pause(engine: Engine, request: TaskRequest, seconds: float) -> Any:
 
 
 def read_backlog(engine: Engine, queue: str) -> Backlog:
-    """Read the backlog of all shards together."""
+    """Reads the backlog of all shards together."""
     parts = [engine.run(backlog_share(shard, "read", queue)) for shard in range(engine.shards)]
     return _total([part for part in parts if part is not None])
 
 
 def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> bool:
-    """Divide the free room anew, first of all for these tasks of one queue and shard.
+    """Divides the free room anew, first of all for these tasks of one queue and shard.
 
-    version: from `read_backlog`. Returns False if another caller has come between.
+    Returns False if another caller has come between.
+
+    Args:
+        version: From `read_backlog`.
     """
     queue = requests[0].template.spec.queue
     target = shard_of(requests[0].id)
@@ -126,18 +139,20 @@ def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> 
         parts.append(part)
     total = _total(parts)
     size = sum(map(size_of, requests))
-    tasks = _divide(total.max_backlog, [one.tasks for one in parts], target, len(requests))
-    sizes = _divide(total.max_bytes, [one.bytes for one in parts], target, size)
+    tasks = _divide(total.max_backlog, [part.tasks for part in parts], target, len(requests))
+    sizes = _divide(total.max_bytes, [part.bytes for part in parts], target, size)
     for shard in reversed(range(engine.shards)):
         engine.run(backlog_share(shard, "grant", queue, version + 1, (tasks[shard], sizes[shard])))
     return True
 
 
 def shed_for(engine: Engine, request: TaskRequest) -> bool:
-    """Shed one less urgent task, if possible on the shard of this one. False: there is none."""
-    args = (*request.template.group_args[1:3], new_id())
-    for step in range(engine.shards):
-        call = Call("shards/shed_task", (shard_of(request.id) + step) % engine.shards, args, int)
+    """Sheds one less urgent task, if possible on the shard of this one. False: there is none."""
+    spec = request.template.spec
+    args = (spec.queue, spec.ready_list, new_id())
+    for offset in range(engine.shards):
+        shard = (shard_of(request.id) + offset) % engine.shards
+        call = Call("shards/shed_task", shard, args, int)
         while (answer := engine.run(call)) < 0:
             pass
         if answer:
@@ -146,18 +161,22 @@ def shed_for(engine: Engine, request: TaskRequest) -> bool:
 
 
 def _divide(bound: int, used: list[int], target: int, needed: int) -> list[int]:
-    """The target gets what it needs and half of the rest, as more tasks may be tied to it."""
+    """Returns each shard's share of `bound`, given how much each has `used`.
+
+    The shard `target` gets the room that is `needed` and half of the rest, because more tasks may
+    be tied to it. The other half is divided equally.
+    """
     free = bound - sum(used)
     if free < 0:
         return [0] * len(used)
-    each = max(0, free - needed) // 2 // len(used)
-    shares = [one + each for one in used]
+    spare_per_shard = max(0, free - needed) // 2 // len(used)
+    shares = [amount + spare_per_shard for amount in used]
     shares[target] += bound - sum(shares)
     return shares
 
 
 def _total(parts: Sequence[Backlog]) -> Backlog:
-    """While the bounds are being changed, the lower ones count."""
+    """Adds up the shards. Their bounds differ during a change, and then the lowest counts."""
     versions, tasks, sizes, *bounds = zip(*parts, strict=True)
     lowest = (min(filter(None, values), default=0) for values in bounds)
     return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)
@@ -177,9 +196,10 @@ def flush_outboxes(engine: Engine, first: int) -> None:
 
 
 def flush_outbox(engine: Engine, source: int, target: int, *, until_empty: bool = False) -> int:
-    """Pass on the entries that one shard has for another; returns how many.
+    """Passes on the entries that one shard has for another; returns how many.
 
-    until_empty: also all that are sent meanwhile, however long that takes.
+    Args:
+        until_empty: Also all that are sent meanwhile, however long that takes.
     """
     amount = 0
     is_last = False

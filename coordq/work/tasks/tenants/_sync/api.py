@@ -27,8 +27,8 @@ class TenantsAPI(APIBase):
 
     def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
-        if found := self._read_tenants(check_name("tenant", name)):
-            return found[0]
+        if tenants := self._read_tenants(check_name("tenant", name)):
+            return tenants[0]
         raise _unknown(name)
 
     def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
