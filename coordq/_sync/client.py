@@ -117,7 +117,8 @@ class Client:
             return None
         with features.loading:
             from coordq.coordination.consensus._sync.fleet_store import FleetStore
-        return FleetStore(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
+        # The lambda puts off creating `self.consensus` until the store is used.
+        return FleetStore(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108
 
     @property
     def namespace(self) -> str:

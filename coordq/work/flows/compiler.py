@@ -31,7 +31,7 @@ from coordq.work.flows.node import (
     inputs_of,
 )
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.result_refs import Ref, attach_inputs
+from coordq.work.tasks.result_refs import Mark, Ref, attach_inputs
 
 Edges = Mapping[Node, EdgeSpec]
 
@@ -223,7 +223,7 @@ class FlowCompiler:
         """Returns the references for one parameter, as `work/tasks/result_refs.py` reads them."""
         match value:
             case NodeGroup(over=Node() as dynamic_map):
-                return str(Ref(self.ids[dynamic_map], f"*{value.mark}"))
+                return str(Ref(self.ids[dynamic_map], Mark.EACH + value.mark))
             case NodeGroup():
                 return [self._single_ref(spec, name, result) for result in inputs_of(value)]
             case FirstResult():
@@ -243,7 +243,7 @@ class FlowCompiler:
         parent = result.node
         edges = self.edges[spec.node]
         edge = edges[parent]
-        if result.mark == "!" and edge.on == "success" and edge.policy in ("fail", "skip"):
+        if result.mark == Mark.ERROR and edge.on == "success" and edge.policy in ("fail", "skip"):
             self._refuse_input(
                 spec, name, f"it runs only if {parent.key!r} succeeded: use on='failure'"
             )
@@ -255,14 +255,15 @@ class FlowCompiler:
             )
         optional = edge.on == "always" or edge.policy in ("continue", "ignore") or spec.early
         optional = optional or bool(spec.callback_on)
-        return "?" if optional or (len(edges) > 1 and parent in self.skippable) else ""
+        may_be_skipped = len(edges) > 1 and parent in self.skippable
+        return Mark.OPTIONAL if optional or may_be_skipped else Mark.RESULT
 
     def _fallback_mark(self, spec: NodeSpec, name: str, result: NodeResult) -> str:
         """Returns the mark for an input of a fallback, which may use the failed task's error."""
         failed = spec.fallback_of
         while failed is not None:
-            if result.node is failed and result.mark == "!":
-                return "!"
+            if result.node is failed and result.mark == Mark.ERROR:
+                return Mark.ERROR
             before = self.specs[failed]
             if result.node in before.edges and before.fallback_of is None:
                 return self._mark(before, name, result)

@@ -21,14 +21,15 @@ class _InvalidTree(Exception):
     """The tree is malformed."""
 
 
-def verdicts_for(conditions: Sequence[str], result: bytes) -> str:
+def encode_condition_values(conditions: Sequence[str], result: bytes) -> str:
     """Evaluates conditions on a result, and encodes the values for flows/lib/resolve_edges."""
     try:
         value = read_json(result)
-        return "".join(
-            f"\n{condition}\t{'-+'[evaluate(read_json(condition), value)]}"
-            for condition in conditions
-        )
+        lines = []
+        for condition in conditions:
+            sign = "+" if evaluate(read_json(condition), value) else "-"
+            lines.append(f"\n{condition}\t{sign}")
+        return "".join(lines)
     except ValueError:  # Redis decides
         return ""
 
@@ -50,14 +51,22 @@ def _value(tree: Any, result: Any, depth: int) -> Any:
         raise _InvalidTree
     word, *parts = tree
     if word in ("get", "has"):
-        return _get(result, parts)[word == "get"]
+        exists, value = _get(result, parts)
+        return value if word == "get" else exists
     if word == "lit" and len(parts) == 1:
         return parts[0]
     values = [_value(part, result, depth + 1) for part in parts]
     if word in ("and", "or"):
-        return (all if word == "and" else any)(map(bool, values))
-    amount, operation = _OPERATIONS.get(word, _NONE) if isinstance(word, str) else _NONE
-    if amount != len(values):
+        return all(values) if word == "and" else any(values)
+    return _apply(word, values)
+
+
+def _apply(word: object, values: Sequence[Any]) -> Any:
+    """Applies the operation called `word`. Raises _InvalidTree if none takes these operands."""
+    if not isinstance(word, str) or word not in _OPERATIONS:
+        raise _InvalidTree
+    operand_count, operation = _OPERATIONS[word]
+    if operand_count != len(values):
         raise _InvalidTree
     return operation(*values)
 
@@ -134,7 +143,6 @@ def _double(value: Any) -> Any:
         return math.inf if value > 0 else -math.inf
 
 
-_NONE: Final[tuple[int, Callable[..., Any]]] = (-1, _length)
 _OPERATIONS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
     "not": (1, lambda value: not value),
     "len": (1, _length),

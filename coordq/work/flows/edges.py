@@ -11,6 +11,7 @@ from coordq.base.number_validation import is_whole
 from coordq.work.flows.condition_parser import Condition, parse
 from coordq.work.flows.model import EDGES_INTO_MAX, OUTCOMES, POLICIES, refuse
 from coordq.work.flows.node import EdgeSpec, FlowProtocol, Link, Node, NodeGroup, Value, inputs_of
+from coordq.work.tasks.result_refs import Mark
 
 _IF_FAILED: Final = POLICIES[:3]
 """Values of `if_failed`; the policy `ignore` follows from need= or first=."""
@@ -204,6 +205,6 @@ def _marks(inputs: Mapping[str, Value]) -> dict[Node, set[str]]:
 
 def _implied_on(marks: set[str]) -> str:
     """Returns the option `on` that follows from what a task uses of a parent."""
-    if marks == {""}:
+    if marks == {Mark.RESULT}:
         return "success"
-    return "failure" if marks == {"!"} else "always"
+    return "failure" if marks == {Mark.ERROR} else "always"

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import PayloadTooLarge
-from coordq.work.flows.condition_eval import verdicts_for
+from coordq.work.flows.condition_eval import encode_condition_values
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.tasks.blobs.api import store
 from coordq.work.tasks.calls.claim import Claim
@@ -20,7 +20,9 @@ async def store_result(engine: AsyncEngine, claim: Claim, outcome: TaskOutcome) 
     """Returns the outcome to commit. Raises as `store`, and PayloadTooLarge for a condition."""
     body = outcome.body
     if DECODED_MAX < len(body) <= PAYLOAD_MAX and claim.spec.conditions:
-        return replace(outcome, condition_values=verdicts_for(claim.spec.conditions, body))
+        return replace(
+            outcome, condition_values=encode_condition_values(claim.spec.conditions, body)
+        )
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
         flow = await get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}

@@ -16,6 +16,7 @@ from coordq.work.flows.condition_parser import Condition
 from coordq.work.flows.model import refuse
 from coordq.work.flows.typed_options import JoinNodeOptionsDict
 from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.result_refs import Mark
 
 
 class FlowProtocol(Protocol):
@@ -41,7 +42,7 @@ class NodeResult:
     """The result of a node, its error, or a part of either."""
 
     node: Node
-    mark: str = ""
+    mark: str = Mark.RESULT
     """Which of them, as in `work/tasks/result_refs.py`."""
     path: tuple[str, ...] = ()
 
@@ -138,12 +139,12 @@ class Node:
     @property
     def error(self) -> NodeResult:
         """Why it failed, an object with reason, type and message; null if it did not fail."""
-        return NodeResult(self, "!")
+        return NodeResult(self, Mark.ERROR)
 
     @property
     def or_none(self) -> NodeResult:
         """The result, or null if there is none."""
-        return NodeResult(self, "?")
+        return NodeResult(self, Mark.OPTIONAL)
 
     def __getitem__(self, part: str | int) -> NodeResult:
         """Returns a part of the result."""
@@ -157,7 +158,7 @@ class Node:
     @property
     def settled(self) -> NodeResult:
         """How it ended, {"ok": <result>} or {"error": ...}. The child runs after either."""
-        return NodeResult(self, "=")
+        return NodeResult(self, Mark.SETTLED)
 
     def link(
         self,
@@ -178,7 +179,12 @@ class NodeGroup(Sequence[Node]):
     """Nodes in order. As an argument it stands for the list of their results, in this order."""
 
     def __init__(
-        self, flow: FlowProtocol, nodes: Sequence[Node], *, over: Node | None = None, mark: str = ""
+        self,
+        flow: FlowProtocol,
+        nodes: Sequence[Node],
+        *,
+        over: Node | None = None,
+        mark: str = Mark.RESULT,
     ) -> None:
         self.flow = flow
         self._nodes = tuple(nodes)
@@ -195,7 +201,7 @@ class NodeGroup(Sequence[Node]):
     @property
     def settled(self) -> NodeGroup:
         """As an argument: how each node ended, {"ok": <result>} or {"error": ...}, in order."""
-        return NodeGroup(self.flow, self._nodes, over=self.over, mark="=")
+        return NodeGroup(self.flow, self._nodes, over=self.over, mark=Mark.SETTLED)
 
     @property
     def first_result(self) -> FirstResult:

@@ -26,6 +26,7 @@ from coordq.work.flows.model import refuse
 from coordq.work.flows.node import Node, NodeGroup, NodeResult, Value
 from coordq.work.flows.similar_agents import TRAITS
 from coordq.work.flows.synthesis import COMPARISON_KEYS, AgentAnswer, synthesize
+from coordq.work.tasks.result_refs import Mark
 
 _ANSWER_FIELDS = frozenset({"value", "evidence", "about", *TRAITS})
 
@@ -52,7 +53,7 @@ def synthesis_args(
     nodes = list(dict.fromkeys(nodes))
     if at_least is not None and at_least > len(nodes):
         refuse(flow, key, f"at_least={at_least}: only {len(nodes)} are asked")
-    inputs: list[Any] = [NodeResult(node, "=") for node in nodes]
+    inputs: list[Any] = [NodeResult(node, Mark.SETTLED) for node in nodes]
     return {"asked": [node.key for node in nodes], **options}, {"answers": inputs}
 
 

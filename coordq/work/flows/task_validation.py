@@ -16,6 +16,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import RESERVED, VERDICT
 from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, to_seconds
 from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.result_refs import Mark
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -172,7 +173,7 @@ class CheckedTaskBuilder:
             if error_of is None:
                 advice = "use node.error, or in a callback the `cause` of flows.get(ctx.flow_id)"
                 refuse(self.flow, key, f"{name}: Flow.ERROR is for fallbacks: {advice}")
-            return NodeResult(error_of, "!", value.path)
+            return NodeResult(error_of, Mark.ERROR, value.path)
         return _single_input(value)
 
     def _input_list(

@@ -98,7 +98,8 @@ def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for eac
             continue
         else:
             return f"{item_path} is {type(item).__name__}, which is not JSON"
-        values_left -= len(item) if id(item) in seen else 0
+        if id(item) in seen:
+            values_left -= len(item)
         seen.add(id(item))
         if depth > DEPTH_MAX:
             return f"{item_path[:60]} is nested more than {DEPTH_MAX} levels deep"

@@ -42,8 +42,21 @@ FROM: Final = "$from"
 INPUTS_PREFIX: Final = b'{ "$from":'
 _DECODER: Final = json.JSONDecoder()
 ID_LENGTH: Final = 22
-MARKS: Final = ("", "?", "!", "=", "*", "*=")
-LIST_MARKS: Final = ("*", "*=")
+
+
+class Mark:
+    """What follows the id in a reference, and says which value is meant. See the list above."""
+
+    RESULT: Final = ""
+    ERROR: Final = "!"
+    OPTIONAL: Final = "?"
+    SETTLED: Final = "="
+    EACH: Final = "*"
+    EACH_SETTLED: Final = "*="
+
+
+MARKS: Final = (Mark.RESULT, Mark.OPTIONAL, Mark.ERROR, Mark.SETTLED, Mark.EACH, Mark.EACH_SETTLED)
+LIST_MARKS: Final = (Mark.EACH, Mark.EACH_SETTLED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +64,12 @@ class Ref:
     """A reference to a result."""
 
     id: str
-    mark: str = ""
+    mark: str = Mark.RESULT
     path: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.id}{self.mark}{''.join(f'/{_escape(segment)}' for segment in self.path)}"
+        path = "".join(f"/{_escape(segment)}" for segment in self.path)
+        return f"{self.id}{self.mark}{path}"
 
 
 def _escape(segment: str) -> str:
@@ -143,11 +157,14 @@ def listed_ids(inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome])
 def fill(
     args: Mapping[str, Any], inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome]
 ) -> dict[str, Any]:
-    """Arguments with the values of all inputs.
+    """Returns the arguments together with the values of all inputs.
 
-    found: the outcomes of the tasks in `ids_in` and `listed_ids`, or of their fallbacks; a task
-    without one counts as not ended. Raises InvalidArguments if a result, or a part of it, does not
-    exist and may not be null.
+    Args:
+        outcomes: Those of the tasks in `ids_in` and `listed_ids`, or of their fallbacks. A task
+            without an outcome counts as not ended.
+
+    Raises:
+        InvalidArguments: A result, or a part of it, does not exist and may not be null.
     """
     filled = dict(args)
     for name, value in inputs.items():
@@ -161,7 +178,7 @@ def fill(
 def _resolve(name: str, refs: tuple[Ref, ...], outcomes: Mapping[str, ParentOutcome]) -> Any:
     if len(refs) == 1:
         return _value(name, refs[0], outcomes)
-    optional = (Ref(ref.id, ref.mark or "?", ref.path) for ref in refs)
+    optional = (Ref(ref.id, ref.mark or Mark.OPTIONAL, ref.path) for ref in refs)
     values = (_value(name, ref, outcomes) for ref in optional)
     return next((value for value in values if value is not None), None)
 
@@ -171,23 +188,20 @@ _UNKNOWN: Final = ParentOutcome("unknown")
 
 def _value(name: str, ref: Ref, outcomes: Mapping[str, ParentOutcome]) -> Any:
     outcome = outcomes.get(ref.id, _UNKNOWN)
-    if ref.mark == "!":
+    if ref.mark == Mark.ERROR:
         return _part(name, ref, outcome.error) if outcome.error is not None else None
-    if ref.mark == "*":
+    if ref.mark == Mark.EACH:
         ended = [outcomes.get(task_id, _UNKNOWN) for task_id in _task_ids(ref, outcome)]
         return [_part(name, ref, item.result) if _succeeded(item) else None for item in ended]
-    if ref.mark == "=":
+    if ref.mark == Mark.SETTLED:
         return _part(name, ref, _outcome(outcome))
-    if ref.mark == "*=":
+    if ref.mark == Mark.EACH_SETTLED:
         ids = _task_ids(ref, outcome)
-        every = (
-            [outcomes.get(task_id, _UNKNOWN) for task_id in ids]
-            if _succeeded(outcome)
-            else [outcome]
-        )
+        of_each = [outcomes.get(task_id, _UNKNOWN) for task_id in ids]
+        every = of_each if _succeeded(outcome) else [outcome]  # else the map itself has failed
         return [_part(name, ref, _outcome(item)) for item in every]
     if not _succeeded(outcome):
-        if ref.mark == "?":
+        if ref.mark == Mark.OPTIONAL:
             return None
         raise InvalidArguments(
             f"argument {name!r}: task {ref.id} is {outcome.state} and has no result.",
@@ -224,7 +238,7 @@ def _part(name: str, ref: Ref, value: Any) -> Any:
             value = value[segment]
         elif isinstance(value, list) and segment.isdecimal() and int(segment) < len(value):
             value = value[int(segment)]
-        elif ref.mark in ("?", "=", "*="):
+        elif ref.mark in (Mark.OPTIONAL, Mark.SETTLED, Mark.EACH_SETTLED):
             return None
         else:
             raise InvalidArguments(

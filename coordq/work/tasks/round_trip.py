@@ -114,9 +114,9 @@ def _failure(error: Exception) -> ValueChanged:
 
     if isinstance(error, ValidationError):
         first = error.errors()[0]
-        location = (
-            first["loc"][1:] if first["loc"][:1] == (0,) else first["loc"]
-        )  # results are in a list
+        location = first["loc"]
+        if location[:1] == (0,):  # a result is validated as the only item of a list
+            location = location[1:]
         return ValueChanged(location, f"its JSON cannot be read back: {first['msg']}")
     reason = str(error).partition("\n")[0]
     return ValueChanged((), f"it cannot be written as JSON and read back: {reason}")
@@ -143,11 +143,11 @@ def _derived_fields(value: Any, *, defaults: bool = False) -> dict[Any, Any]:
             another value.
     """
     parts = _parts(value) or {}
-    excluded: dict[Any, Any] = {
-        key: inner
-        for key, part in parts.items()
-        if (inner := _derived_fields(part, defaults=defaults))
-    }
+    excluded: dict[Any, Any] = {}
+    for key, part in parts.items():
+        inner = _derived_fields(part, defaults=defaults)
+        if inner:
+            excluded[key] = inner
     if dataclasses.is_dataclass(value):
         excluded |= {field.name: True for field in dataclasses.fields(value) if not field.init}
     if defaults and (names := _field_names(value.__class__)):
@@ -198,21 +198,21 @@ def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool
         return
     if isinstance(received, Iterator) and not objects_only:  # the hint is Iterable
         received = list(received)
-    got_parts = _parts(received)
+    received_parts = _parts(received)
     kind = _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
     objects_only = objects_only and not (is_object and isinstance(sent, type(received)))
     if (
-        got_parts is None
+        received_parts is None
         or kind is not _kind(received.__class__)
-        or sent_parts.keys() != got_parts.keys()
+        or sent_parts.keys() != received_parts.keys()
     ):
         if not objects_only:
             raise ValueChanged(location, _describe(sent, received))
         return
     for key, part in sent_parts.items():
-        if type(part) not in _SCALARS or part != got_parts[key]:
-            _compare(part, got_parts[key], (*location, key), objects_only=objects_only)
+        if type(part) not in _SCALARS or part != received_parts[key]:
+            _compare(part, received_parts[key], (*location, key), objects_only=objects_only)
     if is_object:
         _compare_private(sent, received, location)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from coordq.engine.sync_engine import Engine
 from coordq.errors import PayloadTooLarge
 from coordq.work.flows._sync.lookup import get_flow_view
-from coordq.work.flows.condition_eval import verdicts_for
+from coordq.work.flows.condition_eval import encode_condition_values
 from coordq.work.tasks.blobs._sync.api import store
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
@@ -19,7 +19,9 @@ def store_result(engine: Engine, claim: Claim, outcome: TaskOutcome) -> TaskOutc
     """Returns the outcome to commit. Raises as `store`, and PayloadTooLarge for a condition."""
     body = outcome.body
     if DECODED_MAX < len(body) <= PAYLOAD_MAX and claim.spec.conditions:
-        return replace(outcome, condition_values=verdicts_for(claim.spec.conditions, body))
+        return replace(
+            outcome, condition_values=encode_condition_values(claim.spec.conditions, body)
+        )
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
         flow = get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}

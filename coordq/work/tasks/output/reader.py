@@ -53,7 +53,9 @@ class OutputReader:
         """Waits for a page of one task, and returns its items. There may be none."""
         if all(position.state not in {"", STATE.RUNNING} for position in self._tasks.values()):
             # A child may have been created or requeued since it was read, so look once more.
-            unsure = [position for position in self._tasks.values() if position.state != STATE.SUCCEEDED]
+            unsure = [
+                position for position in self._tasks.values() if position.state != STATE.SUCCEEDED
+            ]
             if self._is_last_round or all(position.task_id == self._root for position in unsure):
                 return [self._end()]
             self._is_last_round = True
@@ -105,7 +107,10 @@ class OutputReader:
     def _end(self) -> OutputItem:
         for position in self._tasks.values():
             # A parent that did not succeed may have ended before it could create the child.
-            has_existed = position.read or self._tasks[self._parents[position.task_id]].state == STATE.SUCCEEDED
+            has_existed = (
+                position.read
+                or self._tasks[self._parents[position.task_id]].state == STATE.SUCCEEDED
+            )
             if position.state == "missing" and has_existed:
                 raise _lost(position.task_id)
         state = BY_LETTER[self._tasks[self._root].state]

@@ -171,7 +171,9 @@ def set_queue_options(
         "fair": chosen.get("fair", ""),
         "shards": shards,
     }
-    return paged("tasks/set_queue_options", shard, args, lambda reply: read_queue(name, reply[1], -1))
+    return paged(
+        "tasks/set_queue_options", shard, args, lambda reply: read_queue(name, reply[1], -1)
+    )
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:

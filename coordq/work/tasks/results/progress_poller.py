@@ -44,7 +44,7 @@ class AsyncPoll(Generic[T]):
     def __init__(self) -> None:
         self.lock = Lock()
         self.ids: set[str] = set()
-        self.found: dict[str, T | CoordqError] | None = None
+        self.snapshots: dict[str, T | CoordqError] | None = None
 
 
 class AsyncPollSequence(Generic[T]):
@@ -101,9 +101,9 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             poll = polls.next
             poll.ids.add(subject)
             async with poll.lock:
-                if poll.found is None:  # also when the follower that ran it was cancelled
-                    poll.found = await self._poll(polls, poll)
-                snapshot = poll.found.get(subject)
+                if poll.snapshots is None:  # also when the follower that ran it was cancelled
+                    poll.snapshots = await self._poll(polls, poll)
+                snapshot = poll.snapshots.get(subject)
         if isinstance(snapshot, CoordqError):
             raise snapshot.with_traceback(None)
         return snapshot
@@ -122,7 +122,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             except CoordqError as error:
                 return dict.fromkeys(ids, error)
             now = monotonic()
-            polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
+            pause_s = (now - began) * PAUSE_FACTOR
+            polls.next_at = now + min(max(pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
             return snapshots
 
 

@@ -43,7 +43,7 @@ class Poll(Generic[T]):
     def __init__(self) -> None:
         self.lock = Lock()
         self.ids: set[str] = set()
-        self.found: dict[str, T | CoordqError] | None = None
+        self.snapshots: dict[str, T | CoordqError] | None = None
 
 
 class PollSequence(Generic[T]):
@@ -100,9 +100,9 @@ class ProgressPoller(APIBase, Generic[T]):
             poll = polls.next
             poll.ids.add(subject)
             with poll.lock:
-                if poll.found is None:  # also when the follower that ran it was cancelled
-                    poll.found = self._poll(polls, poll)
-                snapshot = poll.found.get(subject)
+                if poll.snapshots is None:  # also when the follower that ran it was cancelled
+                    poll.snapshots = self._poll(polls, poll)
+                snapshot = poll.snapshots.get(subject)
         if isinstance(snapshot, CoordqError):
             raise snapshot.with_traceback(None)
         return snapshot
@@ -119,7 +119,8 @@ class ProgressPoller(APIBase, Generic[T]):
             except CoordqError as error:
                 return dict.fromkeys(ids, error)
             now = monotonic()
-            polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
+            pause_s = (now - began) * PAUSE_FACTOR
+            polls.next_at = now + min(max(pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
             return snapshots
 
 
