@@ -128,6 +128,18 @@ class Task(JSONFields):
         }
 
 
+class StatusWord:
+    """The positions of the words in a record's first line. See lua/tasks/lib/record.lua."""
+
+    STATE_AND_VERSION = 0
+    FENCE = 1
+    ATTEMPT = 2
+    CRASHES = 3
+    SINCE_MS = 4
+    WORKER = 5
+    FLAGS = 7
+
+
 def _int_at(fields: list[str], index: int) -> int:
     return int(fields[index]) if len(fields) > index and fields[index] else 0
 
@@ -172,27 +184,29 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
 def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str, Any]) -> Task:
     status, spec_line, inline, *rest = record.split(b"\n", 3)
     fields = status.decode().split(" ")
-    state = BY_LETTER[fields[0][0]]
+    state_and_version = fields[StatusWord.STATE_AND_VERSION]
+    state = BY_LETTER[state_and_version[0]]
     spec = read_spec(spec_line)
+    # A line that begins with "@" stands for a large value, which has a key of its own.
     outcome = _json(inline_part(rest[0])) if rest else None
     if state is TaskState.SUCCEEDED and rest and rest[0][:1] == b"@":
         outcome = BlobReference({"$result": task_id})
     arguments = inline if inline != b"@" else args
-    worker = _text_at(fields, 5)
+    worker = _text_at(fields, StatusWord.WORKER)
     return Task(
         id=task_id,
         name=spec.name,
         queue=spec.queue,
         state=state,
-        version=int(fields[0][1:]),
-        fence=_int_at(fields, 1),
-        attempt=read_int(_int_at(fields, 2), 0, 2**53),
-        crashes=read_int(_int_at(fields, 3), 0, 2**53),
+        version=int(state_and_version[1:]),
+        fence=_int_at(fields, StatusWord.FENCE),
+        attempt=read_int(_int_at(fields, StatusWord.ATTEMPT), 0, 2**53),
+        crashes=read_int(_int_at(fields, StatusWord.CRASHES), 0, 2**53),
         spec=spec,
         created_ms=created_ms(task_id),
-        since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),
+        since_ms=read_ms(_int_at(fields, StatusWord.SINCE_MS)) or created_ms(task_id),
         worker=None if worker == "-" else worker,
-        cancel_requested=FLAG.CANCEL_REQUESTED in _text_at(fields, 7),
+        cancel_requested=FLAG.CANCEL_REQUESTED in _text_at(fields, StatusWord.FLAGS),
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,
         error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),

@@ -25,7 +25,7 @@ The key of a task is also its name, unless `task` gives another one. Tasks may b
 result or null, `key=` for how it ended, `a | b` for the first that exists, and lists of these. Put
 inputs with ? or ! in quotes inside braces; YAML requires it.
 
-`verdict: {synthesize: [ada, bob]}`, or `{synthesize: {of: ask, same: casefold}}`, compares the
+`summary: {synthesize: [ada, bob]}`, or `{synthesize: {of: ask, same: casefold}}`, compares the
 answers of several tasks.
 """
 

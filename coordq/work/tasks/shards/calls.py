@@ -99,18 +99,18 @@ def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tup
 
 
 def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
-    """Decides on `ClaimResult.permit_requests`. The reply is a verdict for each."""
+    """Decides on `ClaimResult.permit_requests`. The reply is a decision for each."""
     return Call("shards/grant_permits", LIMITS_SHARD, tuple(requests), list)
 
 
 def refuse_all(requests: Sequence[bytes]) -> list[bytes]:
-    """The verdicts for requests that got no answer: their tasks wait, and ask again later."""
+    """Returns decisions for unanswered requests, whose tasks wait and ask again later."""
     return [b" ".join((*request.split(b" ", 2)[:2], b"wait -")) for request in requests]
 
 
 def claim_permitted(
-    shard: int, request: ClaimRequest, verdicts: Sequence[bytes]
+    shard: int, request: ClaimRequest, decisions: Sequence[bytes]
 ) -> Call[ClaimResult]:
     """Claims the tasks that got a permit, and lets the others wait for their limit."""
-    args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *verdicts)
+    args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *decisions)
     return Call("shards/claim_permitted", shard, args, lambda reply: read_claim_result(*reply))
