@@ -18,7 +18,7 @@ from coordq.engine.codes import CALLBACK, FLAG, OPTION
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.builtin_names import EXPAND
-from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.model import BY_LETTER, StatusWord, TaskState
 
 SKIPPED: Final = "skipped"
 """State of a node that did not run because of a condition or the outcome of its parents. Its task
@@ -265,18 +265,19 @@ def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         return replace(node, state=GONE)
     try:
         fields = life.decode().split(" ")
-        state = BY_LETTER[fields[0][0]]
+        state = BY_LETTER[fields[StatusWord.STATE_AND_VERSION][0]]
         started = len(fields) >= _FULL_LENGTH
-        flags = fields[7] if started else ""
+        flags = fields[StatusWord.FLAGS] if started else ""
+        worker = fields[StatusWord.WORKER] if started else "-"
         value = read_json(inline_part(outcome or b"") or b"null")
         return replace(
             node,
             state=SKIPPED
             if state is TaskState.CANCELLED and FLAG.SKIPPED in flags
             else state.value,
-            attempt=int(fields[2]) if started else 0,
-            since_ms=read_ms(fields[4]) if started else 0,
-            worker=fields[5] if started and fields[5] != "-" else None,
+            attempt=int(fields[StatusWord.ATTEMPT]) if started else 0,
+            since_ms=read_ms(fields[StatusWord.SINCE_MS]) if started else 0,
+            worker=None if worker == "-" else worker,
             result=value if state is TaskState.SUCCEEDED else None,
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, OPTION.FALLBACK),
