@@ -80,8 +80,10 @@ def edges_into(node: CompiledNode, *, counted: bool = False) -> Iterator[tuple[s
         return
     numbers: dict[str, int] = {}  # equal conditions are stored once
     for edge in node.parents:
-        at = numbers.setdefault(edge.condition.text, len(numbers) + 1) if edge.condition else 0
-        number = f"{at}{EDGE_MARK.EARLY if node.early else ''}"
+        condition_number = (
+            numbers.setdefault(edge.condition.text, len(numbers) + 1) if edge.condition else 0
+        )
+        number = f"{condition_number}{EDGE_MARK.EARLY if node.early else ''}"
         yield edge.parent, edge_text(node.id, edge, number)
 
 
@@ -156,8 +158,8 @@ def encode_spec(flow: str, node: CompiledNode, edges: Sequence[str] = (), **othe
         if flow
         else ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX]),
     }
-    given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
-    return node.template.line_with_trace() + given
+    option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    return node.template.line_with_trace() + option_words
 
 
 def _size_of(part: CompiledNode | _EdgeInto) -> int:
@@ -215,7 +217,7 @@ class FlowEncoder:
         """One page: its graph, its nodes, their needs, and the lists of edges."""
         nodes = [part for part in parts if isinstance(part, CompiledNode)]
         into = [part for part in parts if isinstance(part, _EdgeInto)]
-        drawn = [(one.child, one.edge) for one in into]
+        drawn = [(incoming.child, incoming.edge) for incoming in into]
         drawn += [join for node in nodes for join in self._joins.get(node.id, ())]
         return (
             encode_graph(nodes, drawn),
@@ -322,6 +324,6 @@ class StagedAddition:
         parents = (parent for node in self.nodes for parent, _ in edges_into(node))
         existing = Counter(parent for parent in parents if parent not in self._ids)
         counts: list[Any] = []
-        for one in (children, existing):
-            counts += (len(one), *chain(*one.items()))
+        for counter in (children, existing):
+            counts += (len(counter), *chain(*counter.items()))
         return (graph, 0, 0, len(self._links), *_links(self._links), *counts)

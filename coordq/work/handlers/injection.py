@@ -143,7 +143,7 @@ def is_context(name: str, hint: Any) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class DependencyStep:
+class ProviderCall:
     """One value to open, by calling `open` with earlier values as keywords."""
 
     key: Callable[..., Any]
@@ -156,37 +156,37 @@ class DependencyStep:
 
 
 @dataclass(frozen=True, slots=True)
-class DependencyPlan:
+class DependencyGraph:
     """The values to open, in order, and which parameter of the handler gets which."""
 
-    steps: tuple[DependencyStep, ...] = ()
+    calls: tuple[ProviderCall, ...] = ()
     parameters: tuple[tuple[str, int], ...] = ()
 
 
-def make_plan(
+def build_graph(
     wanted: Mapping[str, Dependency],
     *,
     always: Sequence[Dependency] = (),
     names: Mapping[str, Any] | None = None,
-) -> DependencyPlan:
-    """Plan how to provide `wanted` (by parameter) and `always` (passed to no parameter).
+) -> DependencyGraph:
+    """Works out how to provide `wanted` (by parameter) and `always` (passed to no parameter).
 
     Raises InvalidInput (invalid-agent) for a cycle, for a provider with a parameter that nothing
     provides, and for a worker-scoped provider that depends on a single task.
     """
     if not wanted and not always:
-        return DependencyPlan()
-    planner = _Planner(names or {})
+        return DependencyGraph()
+    builder = _GraphBuilder(names or {})
     for dependency in always:
-        planner.add(dependency)
-    gives = tuple((name, planner.add(dependency)) for name, dependency in wanted.items())
-    return DependencyPlan(tuple(planner.steps), gives)
+        builder.add(dependency)
+    gives = tuple((name, builder.add(dependency)) for name, dependency in wanted.items())
+    return DependencyGraph(tuple(builder.calls), gives)
 
 
 @dataclass(slots=True)
-class _Planner:
+class _GraphBuilder:
     names: Mapping[str, Any]
-    steps: list[DependencyStep] = field(default_factory=list)
+    calls: list[ProviderCall] = field(default_factory=list)
     _index: dict[Dependency, int] = field(default_factory=dict)
     _path: list[Callable[..., Any]] = field(default_factory=list)
 
@@ -195,11 +195,11 @@ class _Planner:
         if known is not None:
             return known
         self._push(dependency.provider)
-        step = self._make_step(dependency)
+        call = self._make_call(dependency)
         self._path.pop()
-        self.steps.append(step)
-        self._index[dependency] = len(self.steps) - 1
-        return len(self.steps) - 1
+        self.calls.append(call)
+        self._index[dependency] = len(self.calls) - 1
+        return len(self.calls) - 1
 
     def _push(self, provider: Callable[..., Any]) -> None:
         if provider in self._path or len(self._path) >= _DEPTH_MAX:
@@ -207,7 +207,7 @@ class _Planner:
             raise invalid_agent(f"dependencies form a cycle: {cycle}.")
         self._path.append(provider)
 
-    def _make_step(self, dependency: Dependency) -> DependencyStep:
+    def _make_call(self, dependency: Dependency) -> ProviderCall:
         provider = dependency.provider
         scope = dependency.scope
         takes: list[tuple[str, int]] = []
@@ -225,7 +225,7 @@ class _Planner:
                     " provides: give it a default or a Depends(...)."
                 )
         opener, enters, asynchronous = _opener(provider)
-        return DependencyStep(provider, opener, enters, asynchronous, scope, tuple(takes), ctx)
+        return ProviderCall(provider, opener, enters, asynchronous, scope, tuple(takes), ctx)
 
     @staticmethod
     def _check_scope(outer: Dependency, inner: Dependency) -> None:
@@ -320,32 +320,32 @@ class DependencyContainer:
         self._closed = False
 
     async def open_all(
-        self, plan: DependencyPlan, ctx: Context | None, stack: contextlib.AsyncExitStack
+        self, graph: DependencyGraph, ctx: Context | None, stack: contextlib.AsyncExitStack
     ) -> dict[str, Any]:
-        """Opens everything in `plan`. Returns the values by parameter name.
+        """Opens everything in `graph`. Returns the values by parameter name.
 
         Args:
             stack: Closes what belongs to this task. Errors of providers are raised unchanged.
         """
         values: list[Any] = []
-        for step in plan.steps:
-            arguments = {name: values[index] for name, index in step.arguments}
-            if step.scope == "worker":
-                values.append(await self._open_worker_value(step, arguments))
+        for call in graph.calls:
+            arguments = {name: values[index] for name, index in call.arguments}
+            if call.scope == "worker":
+                values.append(await self._open_worker_value(call, arguments))
                 continue
-            if step.ctx is not None:
-                arguments[step.ctx] = ctx
-            values.append(await self._open(step, arguments, stack))
-        return {name: values[index] for name, index in plan.parameters}
+            if call.ctx is not None:
+                arguments[call.ctx] = ctx
+            values.append(await self._open(call, arguments, stack))
+        return {name: values[index] for name, index in graph.parameters}
 
     async def _open(
-        self, step: DependencyStep, arguments: dict[str, Any], stack: contextlib.AsyncExitStack
+        self, call: ProviderCall, arguments: dict[str, Any], stack: contextlib.AsyncExitStack
     ) -> Any:
-        if not step.is_context_manager:
-            return await self._call(step, arguments)
-        if step.asynchronous:
-            return await stack.enter_async_context(step.open(**arguments))
-        manager = await self._in_thread(step.open, **arguments)
+        if not call.is_context_manager:
+            return await self._call(call, arguments)
+        if call.asynchronous:
+            return await stack.enter_async_context(call.open(**arguments))
+        manager = await self._in_thread(call.open, **arguments)
         entered = BackgroundTasks.start_awaited(self._in_thread(manager.__enter__))
         stack.push_async_exit(functools.partial(self._exit_in_thread, manager, entered))
         return await asyncio.shield(entered)
@@ -364,26 +364,26 @@ class DependencyContainer:
             return False
         return bool(await self._in_thread(manager.__exit__, kind, error, trace))
 
-    async def _call(self, step: DependencyStep, arguments: dict[str, Any]) -> Any:
-        if step.asynchronous:
-            return await step.open(**arguments)
-        value = await self._in_thread(step.open, **arguments)
+    async def _call(self, call: ProviderCall, arguments: dict[str, Any]) -> Any:
+        if call.asynchronous:
+            return await call.open(**arguments)
+        value = await self._in_thread(call.open, **arguments)
         return await value if inspect.isawaitable(value) else value
 
-    async def _open_worker_value(self, step: DependencyStep, arguments: dict[str, Any]) -> Any:
-        """Returns the value of a worker-scoped step: the first caller opens it, the others wait."""
-        worker_value = self._worker_values.get(step.key)
+    async def _open_worker_value(self, call: ProviderCall, arguments: dict[str, Any]) -> Any:
+        """Returns the value of a worker-scoped provider. One caller opens it, the others wait."""
+        worker_value = self._worker_values.get(call.key)
         if worker_value is None or worker_value.failed:
             if self._closed:
                 raise RuntimeError(
-                    f"the worker is closing: {function_name(step.key)} is not opened."
+                    f"the worker is closing: {function_name(call.key)} is not opened."
                 )
             worker_value = _WorkerScopedValue(
-                functools.partial(self._open, step, arguments), function_name(step.key)
+                functools.partial(self._open, call, arguments), function_name(call.key)
             )
             # After a failure it moves to the end, so that they are closed in the reverse order.
-            self._worker_values.pop(step.key, None)
-            self._worker_values[step.key] = worker_value
+            self._worker_values.pop(call.key, None)
+            self._worker_values[call.key] = worker_value
         return await worker_value.value()
 
     async def close(self, timeout_s: float = 30.0) -> None:

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData, invalid_agent
 from coordq.work.handlers.injection import (
     Dependency,
-    DependencyPlan,
+    DependencyGraph,
     HintMissing,
+    build_graph,
     find_dependency,
     is_context,
-    make_plan,
     resolve_hint,
 )
 from coordq.work.tasks.round_trip import ValueChanged
@@ -133,7 +133,7 @@ class Signature:
         self.required: frozenset[str] = frozenset()
         self.extra: Any = _EMPTY
         self.returns: Any = Any
-        self.dependency_plan = DependencyPlan()
+        self.dependency_graph = DependencyGraph()
         self._always = tuple(always)
         self._names: dict[str, Any] = {}
         self._positional: tuple[str, ...] = ()
@@ -191,7 +191,7 @@ class Signature:
                 wanted[parameter.name] = dependency
         self.returns = resolve_hint(shape.returns, fn, names)
         self.extra = _EMPTY if shape.extra is _EMPTY else resolve_hint(shape.extra, fn, names)
-        self.dependency_plan = make_plan(wanted, always=self._always, names=names)
+        self.dependency_graph = build_graph(wanted, always=self._always, names=names)
         self.parameters = hints
         if self.extra is not _EMPTY:
             self._taken_names = tuple(

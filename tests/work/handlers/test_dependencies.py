@@ -29,7 +29,7 @@ async def dependencies_of(
 ) -> dict[str, Any]:
     """The dependencies of one run of `fn`; those of the task are closed again."""
     async with AsyncExitStack() as stack:
-        return await resources.open_all(sign(fn).dependency_plan, ctx, stack)
+        return await resources.open_all(sign(fn).dependency_graph, ctx, stack)
 
 
 def provided(fn: Callable[..., Any], ctx: Any = None) -> dict[str, Any]:
@@ -202,7 +202,7 @@ def test_a_failure_reaches_open_dependencies() -> None:
     async def run() -> None:
         async with AsyncExitStack() as stack:
             await DependencyContainer(asyncio.to_thread).open_all(
-                sign(handler).dependency_plan, None, stack
+                sign(handler).dependency_graph, None, stack
             )
             raise ValueError("no")
 

@@ -99,7 +99,7 @@ class _ExecutionMode:
         handler.prepare()
         self.handler = handler
         self.wants_context = handler.signature.shape.wants_context
-        plain = handler.isolation == "none" and not handler.signature.dependency_plan.steps
+        plain = handler.isolation == "none" and not handler.signature.dependency_graph.calls
         self.simple = plain and handler.is_async and not handler.hooks.has_run_hooks
         self.simple = self.simple and not handler.validate_by
         self.caps = [one for one in ("budget", "limits") if getattr(handler.options, one, None)]

@@ -53,7 +53,7 @@ class MiddlewareChain:
         # Each layer is a coroutine that costs time, so begin with the first one that is needed.
         if run.handler.hooks.has_run_hooks:
             return self._with_hooks(run, ctx, arguments)
-        if run.handler.signature.dependency_plan.steps:
+        if run.handler.signature.dependency_graph.calls:
             return self._with_dependencies(run, ctx, arguments)
         return self._call_handler(run, ctx, arguments)
 
@@ -83,13 +83,13 @@ class MiddlewareChain:
     async def _with_dependencies(
         self, run: Execution, ctx: Context, arguments: dict[str, Any]
     ) -> Any:
-        plan = run.handler.signature.dependency_plan
-        if not plan.steps:
+        graph = run.handler.signature.dependency_graph
+        if not graph.calls:
             return await self._call_handler(run, ctx, arguments)
         stack = AsyncExitStack()
         try:
             run.phase = "dependency"
-            given = await self._resources.open_all(plan, ctx, stack)
+            given = await self._resources.open_all(graph, ctx, stack)
             run.phase = "exception"
             value = await self._call_handler(run, ctx, {**arguments, **given})
         except BaseException as error:

@@ -83,7 +83,7 @@ class Audit:
         self._check_indexes()
         known = {finding.subject for finding in self.report.findings}
         orphans = dependencies.suspects()
-        self._repair([one for one in orphans if one[1].split(" ")[0] not in known])
+        self._repair([orphan for orphan in orphans if orphan[1].split(" ")[0] not in known])
         self._recount_queues(sorted(queues))
         return self.report
 
@@ -103,15 +103,15 @@ class Audit:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for some in chunks(suspects, size):
-            found = self._call(
+            repairs = self._call(
                 calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
             )
-            self.report.findings += found
+            self.report.findings += repairs
 
     def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         if not ids:
             return []
-        return self._command("MGET", *(keys.task(self.root, one) for one in ids))  # type: ignore[no-any-return]
+        return self._command("MGET", *(keys.task(self.root, task_id) for task_id in ids))  # type: ignore[no-any-return]
 
     # -- records -------------------------------------------------------------------------------
 
@@ -153,9 +153,9 @@ class Audit:
             known = self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
             suspects += calls.missing_entries(expected.cancels, known)
         if expected.payloads:
-            present = (keys.payload(self.root, one) for one in expected.payloads)
+            present = (keys.payload(self.root, task_id) for task_id in expected.payloads)
             if self._command("EXISTS", *present) < len(expected.payloads):
-                suspects += [("task", one) for one in expected.payloads]
+                suspects += [("task", task_id) for task_id in expected.payloads]
         if expected.fences:
             last = self._command("GET", keys.fence(self.root))
             suspects += calls.fences_ahead(expected.fences, last)
@@ -168,22 +168,26 @@ class Audit:
         self._check_flows(indexes.get("flow", ()))
         for kind in ("payload", "saved", "need", "spawned", "needs"):
             for ids in chunks(indexes.get(kind, ())):
-                present = self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
+                present = self._command(
+                    "EXISTS", *(keys.task(self.root, task_id) for task_id in ids)
+                )
                 if present < len(ids):
-                    self._repair([(kind, one) for one in ids])
+                    self._repair([(kind, task_id) for task_id in ids])
         for name in indexes.get("listening", ()):
             self._check_listeners(name)
         for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
             holders = self._command("MGET", *names)
-            records = self._records([(one or b"-").decode(errors="replace") for one in holders])
+            records = self._records(
+                [(holder or b"-").decode(errors="replace") for holder in holders]
+            )
             self._repair(calls.ended_holders(digests, records))
 
     def _check_listeners(self, name: str) -> None:
         """Checks whether tasks that are listed for a signal wait for it."""
         for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
-            who = [one.decode(errors="replace") for one in flat[::2]]
-            self._repair([("listening", f"{one} {name}") for one in who])
+            who = [member.decode(errors="replace") for member in flat[::2]]
+            self._repair([("listening", f"{waiter} {name}") for waiter in who])
 
     def _check_ready_lists(self, ready: dict[str, str]) -> None:
         """Finds ready tasks in no ready list.
@@ -200,7 +204,7 @@ class Audit:
                 if len(entries) < LIST_PAGE or not unseen:
                     break
                 last -= LIST_PAGE
-        self._repair([("standing", one) for one in sorted(unseen)], size=SLOW_PAGE)
+        self._repair([("standing", member) for member in sorted(unseen)], size=SLOW_PAGE)
 
     # -- indexes -------------------------------------------------------------------------------
 
@@ -215,9 +219,9 @@ class Audit:
         ):
             scan, step = ("SSCAN", 1) if kind == "cancel" else ("ZSCAN", 2)
             for flat in _scan(self._command, (scan, key)):
-                members = [one.decode(errors="replace") for one in flat[::step]]
+                members = [member.decode(errors="replace") for member in flat[::step]]
                 for some in chunks(members):
-                    records = self._records([_id_in(kind, one) for one in some])
+                    records = self._records([_id_in(kind, member) for member in some])
                     self._repair(calls.wrong_entries(kind, some, records))
 
     # -- counters ------------------------------------------------------------------------------
@@ -248,7 +252,7 @@ class Audit:
             page = self._call(calls.count_queue_page(self.shard, queue, "token", "", "0"))
             counts[queue] = PagedCount(page.token)
         slots = scan_set(self._engine, self.shard, keys.limits_with_waiting(self.root))
-        for where, slot in (("lease", ""), ("due", ""), *(("park", one) for one in slots)):
+        for where, slot in (("lease", ""), ("due", ""), *(("park", name) for name in slots)):
             self._count_pages(counts, "", where, slot)
         changed: list[str] = []
         for queue, count in counts.items():
@@ -257,22 +261,22 @@ class Audit:
             call = calls.set_queue_counters(
                 self.shard, queue, count.token, count.sums, epoch=self.epoch, dry_run=self.dry_run
             )
-            found = self._call(call)
-            self.report.findings += found or []
-            changed += [queue] if found is None else []
+            counted = self._call(call)
+            self.report.findings += counted or []
+            changed += [queue] if counted is None else []
         return changed
 
     def _check_flows(self, flows: Sequence[str]) -> None:
         """Checks the counters of flows. Only small ones share a call."""
         small: list[Suspect] = []
-        for one in flows:
-            size = self._command("LLEN", keys.flow_ids(self.root, one))
+        for flow_id in flows:
+            size = self._command("LLEN", keys.flow_ids(self.root, flow_id))
             if size * SLOW_PAGE <= calls.COUNTED_MAX:
-                small.append(("flow", one))
+                small.append(("flow", flow_id))
                 continue
-            self._repair([("flow", one)])
+            self._repair([("flow", flow_id)])
             if size > calls.COUNTED_MAX:
-                self._count_large_flow(one)
+                self._count_large_flow(flow_id)
         self._repair(small, size=SLOW_PAGE)
 
     def _count_large_flow(self, flow: str) -> None:
@@ -357,8 +361,8 @@ class DependencyAudit:
     def begin(self) -> list[Suspect]:
         """Reads which ended tasks are notifying their dependents now. Returns them as suspects."""
         propagating: list[bytes] = self._command("HKEYS", keys.edge_progress(self._root))
-        self._scan = WaitGraphScan({one.decode(errors="replace") for one in propagating})
-        return [("ripple", one) for one in sorted(self._scan.notifying)]
+        self._scan = WaitGraphScan({task_id.decode(errors="replace") for task_id in propagating})
+        return [("ripple", task_id) for task_id in sorted(self._scan.notifying)]
 
     def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
         """Reads a page of task records."""
@@ -391,11 +395,11 @@ class DependencyAudit:
             return []
         predecessors = DependencyEdges({task_id: set() for task_id in waiting})
         self._read_all(predecessors)
-        found: list[Suspect] = []
+        suspects: list[Suspect] = []
         for task_id in waiting:
             edges = self._command("HGET", keys.pending_parents(self._root, task_id), "of")
-            found.append(("orphan", predecessors.subject(task_id, edges)))
-        return found
+            suspects.append(("orphan", predecessors.subject(task_id, edges)))
+        return suspects
 
     def _read_all(self, predecessors: DependencyEdges) -> None:
         """Reads all dependencies of the shard."""
