@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.injection import Depends, make_plan
+from coordq.work.handlers.injection import Depends, build_graph
 from tests.raising import raises_code
 
 
@@ -57,7 +57,7 @@ class Unhashable:
 def test_an_invalid_dependency_is_refused(make: Callable[[], Any], problem: str) -> None:
     """The error appears at definition, not when the first task runs."""
     with raises_code("invalid-agent", match=problem):
-        make_plan({"it": make()})
+        build_graph({"it": make()})
 
 
 def egg(it: Annotated[Any, Depends(lambda: None)]) -> None: ...
@@ -72,4 +72,4 @@ def test_a_cycle_is_refused_with_its_members() -> None:
     egg.__annotations__["it"] = Annotated[Any, Depends(hen)]
 
     with raises_code("invalid-agent", match="hen -> egg -> hen"):
-        make_plan({"it": Depends(hen)})
+        build_graph({"it": Depends(hen)})

@@ -104,10 +104,10 @@ class Audit:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for some in chunks(suspects, size):
-            repairs = await self._call(
+            findings = await self._call(
                 calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
             )
-            self.report.findings += repairs
+            self.report.findings += findings
 
     async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         if not ids:
@@ -235,7 +235,7 @@ class Audit:
         while queues:
             some = queues[:100]
             call = calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
-            counted = await self._call(call)
+            findings = await self._call(call)
             self.report.findings += counted.findings
             large += counted.large
             queues = queues[counted.handled :]
@@ -262,9 +262,9 @@ class Audit:
             call = calls.set_queue_counters(
                 self.shard, queue, count.token, count.sums, epoch=self.epoch, dry_run=self.dry_run
             )
-            counted = await self._call(call)
-            self.report.findings += counted or []
-            changed += [queue] if counted is None else []
+            findings = await self._call(call)
+            self.report.findings += findings or []
+            changed += [queue] if findings is None else []
         return changed
 
     async def _check_flows(self, flows: Sequence[str]) -> None:
