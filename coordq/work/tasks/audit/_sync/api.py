@@ -234,7 +234,7 @@ class Audit:
         while queues:
             some = queues[:100]
             call = calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
-            findings = self._call(call)
+            counted = self._call(call)
             self.report.findings += counted.findings
             large += counted.large
             queues = queues[counted.handled :]
