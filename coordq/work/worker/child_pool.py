@@ -167,8 +167,9 @@ class ChildPool:
     async def _watch(self, child: ChildProcess) -> None:
         listening = self._background.start(self._listen(child))
         code = await child.wait()
-        await asyncio.wait({listening}, timeout=1.0)  # for its last messages
-        listening.cancel()
+        # The listener is never cancelled, since it may be starting the child's replacement.
+        child.end_messages()
+        await asyncio.wait({listening})
         await self._on_child_exit(child, code)
 
     async def _listen(self, child: ChildProcess) -> None:  # noqa: C901 - one case for each event

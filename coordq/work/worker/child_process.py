@@ -118,6 +118,11 @@ class ChildProcess:
         assert self._ipc is not None
         return self._ipc.messages()
 
+    def end_messages(self) -> None:
+        """Makes `messages` end after an exit, since a fork of the child may hold the socket."""
+        assert self._ipc is not None
+        self._ipc.end_messages()
+
     def cancel(self, claim: ClaimRecord, reason: str) -> None:
         """Have the handler of a claim stopped, once per reason, if the claim is still in its slot.
 

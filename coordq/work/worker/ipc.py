@@ -42,6 +42,7 @@ from coordq.engine.call import Call
 
 LINE_MAX: Final = 4 * 1024 * 1024
 """Bytes; enough for a child with thousands of task names."""
+READ_BYTES: Final = 64 * 1024
 
 Message = dict[str, Any]
 
@@ -92,29 +93,88 @@ def send(sock: socket.socket, message: Message) -> None:
 
 
 class IPCConnection:
-    """One end of the socket, on a running event loop."""
+    """One end of the socket, on a running event loop.
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
+    It does not use asyncio's transports, which discard unread data after any error. Sending to a
+    process that has just exited is such an error, and that process's last messages must arrive.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+        self._fd = sock.fileno()
+        self._loop = asyncio.get_running_loop()
+        self._received = asyncio.StreamReader(limit=LINE_MAX)
+        self._unsent = bytearray()
+        self._all_sent = asyncio.Event()
+        self._all_sent.set()
+        self._is_reading = True
+        self._loop.add_reader(self._fd, self._read)
 
     @classmethod
     async def open(cls, sock: socket.socket) -> IPCConnection:
-        """Take over a connected socket."""
+        """Takes over a connected socket."""
         sock.setblocking(False)  # noqa: FBT003 - the name says what it is
-        return cls(*await asyncio.open_unix_connection(sock=sock, limit=LINE_MAX))
+        return cls(sock)
 
     def send(self, message: Message) -> None:
-        """Send a message. Does nothing if the other end is closed; `messages` ends then."""
-        if not self._writer.is_closing():
-            self._writer.write(encode(message))
+        """Sends a message without waiting. Does nothing if either end is closed."""
+        self._unsent += encode(message)
+        self._write()
+
+    def _write(self) -> None:
+        """Writes what the socket takes now, and has the event loop call again for the rest."""
+        try:
+            sent_bytes = self._socket.send(self._unsent)
+        except BlockingIOError:
+            sent_bytes = 0
+        except OSError:  # nobody is left to read it
+            self._stop_writing()
+            return
+        del self._unsent[:sent_bytes]
+        if not self._unsent:
+            self._stop_writing()
+        elif self._all_sent.is_set():
+            self._all_sent.clear()
+            self._loop.add_writer(self._fd, self._write)
+
+    def _stop_writing(self) -> None:
+        self._unsent.clear()
+        if not self._all_sent.is_set():
+            self._loop.remove_writer(self._fd)
+            self._all_sent.set()
+
+    def _read(self) -> bool:
+        """Reads from the socket once, and returns whether there was data."""
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:  # the other process has exited without reading all of our messages
+            data = b""
+        if data:
+            self._received.feed_data(data)
+        else:
+            self._stop_reading()
+        return bool(data)
+
+    def _stop_reading(self) -> None:
+        if self._is_reading:
+            self._is_reading = False
+            self._loop.remove_reader(self._fd)
+            self._received.feed_eof()
+
+    def end_messages(self) -> None:
+        """Makes `messages` end after those that have arrived, even if the other end stays open."""
+        while self._is_reading:
+            if not self._read():
+                self._stop_reading()
 
     async def messages(self) -> AsyncIterator[Message]:
         """Yields the messages of the other end, until it is closed."""
         while True:
             try:
-                line = await self._reader.readline()
-            except (OSError, ValueError):  # ValueError: a line longer than LINE_MAX
+                line = await self._received.readline()
+            except ValueError:  # a line longer than LINE_MAX
                 return
             if not line.endswith(b"\n"):
                 return
@@ -123,10 +183,12 @@ class IPCConnection:
 
     async def flush(self, timeout_s: float = 1.0) -> None:
         """Wait until all messages are sent, at most `timeout_s`."""
-        with suppress(OSError, TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._writer.drain()
+                await self._all_sent.wait()
 
     def close(self) -> None:
-        """Close the socket."""
-        self._writer.close()
+        """Closes the socket. Call `flush` first if unsent messages matter."""
+        self._stop_reading()
+        self._stop_writing()
+        self._socket.close()

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 
+import pytest
+
 from coordq.work.worker import ipc
 from coordq.work.worker.ipc import IPCConnection, Message
 
 
 def test_messages_arrive_whole_and_in_order() -> None:
     """Also a message that is larger than a buffer."""
-    large = {"event": "ready", "agents": ["x" * 200_000]}
+    large = {"event": "ready", "agents": ["x" * 1_000_000]}
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
@@ -95,3 +97,38 @@ def test_receive_returns_none_when_the_parent_has_died() -> None:
 
     assert ipc.receive(theirs) is None
     theirs.close()
+
+
+@pytest.mark.parametrize("sent_before_exit", [True, False])
+async def test_sending_to_an_exiting_process_keeps_its_last_messages(
+    *, sent_before_exit: bool
+) -> None:
+    """The parent answers "retiring" with "drain", and must still read outcomes and "bye"."""
+    parent_end, child_end = socket.socketpair()
+    parent = await IPCConnection.open(parent_end)
+    if sent_before_exit:
+        parent.send({"do": "drain"})
+    ipc.send(child_end, {"event": "bye"})
+    child_end.close()
+    if not sent_before_exit:
+        parent.send({"do": "drain"})
+    for _ in range(5):  # the event loop meets the error before anybody asks for messages
+        await asyncio.sleep(0)
+
+    received = [message async for message in parent.messages()]
+
+    parent.close()
+    assert received == [{"event": "bye"}]
+
+
+async def test_messages_can_be_ended_while_the_other_end_is_open() -> None:
+    """A fork that outlives a child must not delay the release of the child's claims."""
+    parent_end, child_end = socket.socketpair()
+    parent = await IPCConnection.open(parent_end)
+    ipc.send(child_end, {"event": "bye"})
+
+    parent.end_messages()
+
+    assert [message async for message in parent.messages()] == [{"event": "bye"}]
+    parent.close()
+    child_end.close()
