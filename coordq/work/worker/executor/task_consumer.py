@@ -10,6 +10,8 @@ A consumer has three loops, each with a connection and a claimant name of its ow
 While a commit is on its way outcomes collect; the next one takes all of them. So commits are
 immediate when little happens and batched under load, without a timer. There are two loops so that
 the child runs the next tasks while Redis works on a batch.
+
+`consumer_rules.py` decides the size of batches and claims, and when to claim a delayed task.
 """
 
 from __future__ import annotations
@@ -26,15 +28,16 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import PAGE_BYTES, chunks
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim
-from coordq.work.tasks.calls.finish import OUTCOMES_MAX, FinishResult, TaskOutcome, finish
+from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
 from coordq.work.tasks.stored_error import error_body
+from coordq.work.worker.executor import consumer_rules
 from coordq.work.worker.executor.claim_filter import ClaimFilter
+from coordq.work.worker.executor.consumer_rules import EndedRun
 from coordq.work.worker.executor.queue_window import QueueWindow
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.task_runner import TaskRunner
@@ -47,14 +50,15 @@ BLOCK_S: Final = 6.0
 BLOCK_MAX_S: Final = 24.0
 """The longest time for a child to block: a dead connection is not noticed before."""
 LAST_CLAIM_S: Final = 2.0
+"""How long a draining child waits for the reply to its last claim."""
 PERMITS_S: Final = 2.0
 """How long to wait for permits: without shard 0, tasks that have no limit must still run."""
 TURN_S: Final = 0.05
 """For how long a shard may refill its slots while other shards wait for one."""
-SPLIT_MIN: Final = 8
-"""A smaller batch is not worth splitting between two loops."""
 CHECK_S: Final = 0.2
 """How soon to check again whether claiming is allowed."""
+COULD_NOT_CLAIM: Final = -1
+"""The answer to a probe for which no claim was made."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -85,12 +89,10 @@ class TaskConsumerContext:
     """Held by the one of them that has waited longest."""
 
 
-def _redis_cost(ended: tuple[ActiveClaim, TaskOutcome]) -> int:
-    """What an outcome costs Redis: 1 for a success that no flow, parent, limit or key waits for."""
-    spec = ended[0].claim.spec
-    if spec.limits or ended[0].claim.holds_slots or ended[1].kind == "suspend":
-        return 6
-    return 3 if ended[1].kind != "succeeded" or spec.flow or spec.parent or spec.unique else 1
+def _answer_probes(probes: list[asyncio.Future[int]], tasks_seen: int) -> None:
+    for probe in probes:
+        if not probe.done():  # its caller may have been cancelled
+            probe.set_result(tasks_seen)
 
 
 class TaskConsumer:
@@ -106,12 +108,14 @@ class TaskConsumer:
         self._root = keys.root(context.engine.namespace, shard)
         self._window = QueueWindow(self._root, claim_filter)
         self._open = True
-        self._calling = False
+        """False once the consumer drains."""
+        self._is_claiming = False
+        """The claim loop awaits a reply that may bring tasks, so it must not be cancelled."""
         self._blocked = False
         """The claim loop has found nothing, and waits for the wake-up of any task."""
         self._refusals = RefusalBackoff(_log)
         self._nonce = 0
-        self._outcomes: list[tuple[ActiveClaim, TaskOutcome]] = []
+        self._outcomes: list[EndedRun] = []
         self._idle: list[asyncio.Future[None]] = []
         """The commit loops that wait, each for its future."""
         self._woken = False
@@ -120,7 +124,8 @@ class TaskConsumer:
         self._probes: list[asyncio.Future[int]] = []
         self._due_timer: asyncio.Handle | None = None
         """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
-        self._due_at = 0.0
+        self._due_at: float | None = None
+        """When `_due_timer` fires."""
         self._turn_ends = 0.0
         self._connections: list[DedicatedConnection] = []
         self._tasks = BackgroundTasks(context.on_failure)
@@ -141,7 +146,7 @@ class TaskConsumer:
         self._open = False
         if self._due_timer is not None:
             self._due_timer.cancel()
-        if self._claim_task is not None and not self._calling:
+        if self._claim_task is not None and not self._is_claiming:
             self._claim_task.cancel()
 
     async def wait_until_drained(self) -> bool:
@@ -178,9 +183,11 @@ class TaskConsumer:
         )
 
     def _may_claim(self) -> bool:
-        """Whether a heartbeat was answered within half a lease; if not, we may be cut off."""
-        limit_s = self._context.lease_ms / 2000
-        return self._open and self._context.claim_table.unconfirmed_s(self.shard) <= limit_s
+        """Returns False while draining, or while this worker may be cut off from the shard."""
+        return self._open and consumer_rules.is_lease_fresh(
+            unconfirmed_s=self._context.claim_table.unconfirmed_s(self.shard),
+            lease_ms=self._context.lease_ms,
+        )
 
     async def _claim_loop(self, connection: DedicatedConnection) -> None:
         while self._open:
@@ -206,20 +213,20 @@ class TaskConsumer:
         reserved = self._slots.reserve(wanted)
         if not reserved:
             return True
-        self._calling = True
+        self._is_claiming = True
         try:
             request = await self._window.select(connection, self._claim_request("a", reserved))
             claimed = await connection.run(claim(self.shard, request))
         finally:
-            self._calling = False
+            self._is_claiming = False
             self._slots.release(reserved)
         self._start_claimed(claimed)
         if claimed.permit_requests:
-            self._calling = True
+            self._is_claiming = True
             try:
                 await self._claim_with_permits(connection, "a", claimed)
             finally:
-                self._calling = False
+                self._is_claiming = False
         return await self._has_more_to_try(request, claimed) or claimed.more
 
     async def _has_more_to_try(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
@@ -241,9 +248,9 @@ class TaskConsumer:
         requests = first.permit_requests
         reserved = self._slots.reserve(len(requests))
         try:
-            verdicts = await self._get_permits(requests[:reserved])
+            decisions = await self._get_permits(requests[:reserved])
             request = self._claim_request(suffix, reserved)
-            claimed = await connection.run(claim_permitted(self.shard, request, verdicts))
+            claimed = await connection.run(claim_permitted(self.shard, request, decisions))
         except CoordqError as error:
             await self._refusals.pause("claiming", error)
             return
@@ -264,8 +271,8 @@ class TaskConsumer:
     async def _block(self, connection: DedicatedConnection) -> None:
         """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
         saturated = self._slots.saturated_names()
-        most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
-        timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
+        longest_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
+        timeout_s = CHECK_S if saturated else longest_s * random.uniform(0.9, 1.0)
         if self._open and self._claim_filter.is_large:
             await self._window.wait(connection, timeout_s)
         elif self._open:
@@ -283,16 +290,19 @@ class TaskConsumer:
         if next_due_ms is None or not self._open:
             return
         loop = asyncio.get_running_loop()
-        moment = loop.time() + next_due_ms / 1000 + 0.001
+        due_at = consumer_rules.new_timer_time(
+            now=loop.time(), due_in_ms=next_due_ms, timer_at=self._due_at
+        )
+        if due_at is None:
+            return
         if self._due_timer is not None:
-            if self._due_at <= moment:
-                return
             self._due_timer.cancel()
-        self._due_at = moment
-        self._due_timer = loop.call_at(moment, self._on_due)
+        self._due_at = due_at
+        self._due_timer = loop.call_at(due_at, self._on_due)
 
     def _on_due(self) -> None:
         self._due_timer = None
+        self._due_at = None
         self.request_claim()
 
     def request_claim(self) -> None:
@@ -301,7 +311,7 @@ class TaskConsumer:
         self._wake_committer()
 
     async def probe(self) -> int:
-        """Claim now; returns how many tasks that brought, or -1 if it was not possible."""
+        """Claims now. Returns 0 if no task is left, more if some are, or `COULD_NOT_CLAIM`."""
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._probes.append(answer)
         self._wake_committer()
@@ -333,11 +343,9 @@ class TaskConsumer:
             self._idle.append(idle)
             await idle
 
-    def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
-        """The outcomes for the next call: all, or half as many as claims are held."""
-        most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
-        most = min(most, OUTCOMES_MAX // max(map(_redis_cost, self._outcomes[:most]), default=1))
-        batch = next(chunks(self._outcomes, most, lambda o: o[0].claim.size + len(o[1].body)), [])
+    def _next_batch(self) -> list[EndedRun]:
+        """Takes the outcomes for one call, and wakes the other commit loop for the rest."""
+        batch = consumer_rules.next_batch(self._outcomes, claims_held=len(self._slots.active))
         del self._outcomes[: len(batch)]
         self._woken = False
         if self._outcomes:
@@ -345,60 +353,73 @@ class TaskConsumer:
         return batch
 
     async def _exchange(self, connection: DedicatedConnection, suffix: str) -> None:
-        """Make one call: it commits outcomes, and claims as many tasks."""
+        """Commits a batch of outcomes, and claims tasks for the freed slots in the same call."""
         batch = self._next_batch()
-        probes, self._probes = self._probes, []
-        is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
-        is_requested = probes or (self._claim_requested and not is_full)
-        extra = self._slots.reserve(self._context.chunk) if is_requested else 0
+        probes = self._probes
+        self._probes = []
+        is_full = consumer_rules.fills_call(batch)
+
+        # A probe or `request_claim` also asks for tasks for the slots that are free already.
+        reserved = 0
+        if probes or (self._claim_requested and not is_full):
+            self._claim_requested = False
+            reserved = self._slots.reserve(self._context.chunk)
+
         is_sharded = self._context.engine.shards > 1
-        is_idle = self._expects_no_tasks(batch)
-        skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
-        want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
-        self._claim_requested = self._claim_requested and not is_requested
-        finished = request = None
+        is_idle = consumer_rules.expects_no_tasks(
+            batch, is_blocked=self._blocked, free_slots=self._slots.free
+        )
+        refill = 0 if is_idle or is_full else len(batch)
+        if refill and is_sharded and self._end_turn():
+            refill = 0
+        wanted = self._claims_wanted(refill, reserved)
+
+        request = None
+        finished = None
         try:
-            if want:
-                request = await self._window.select(connection, self._claim_request(suffix, want))
-            if batch or want:
+            if wanted:
+                request = await self._window.select(connection, self._claim_request(suffix, wanted))
+            if batch or wanted:
                 finished = await self._commit(connection, batch, request)
         finally:
-            self._slots.release(extra)
+            self._slots.release(reserved)
         self._free_slots(batch, finished)
-        claims = -1
-        if finished is not None and request:
-            claims = await self._follow_up(connection, request, finished.claimed)
+
+        tasks_seen = COULD_NOT_CLAIM
+        if finished is not None and request is not None:
+            tasks_seen = await self._follow_up(connection, suffix, request, finished.claimed)
         self._slots.update_waiters()
-        for answer in probes:
-            if not answer.done():
-                answer.set_result(claims)
-        if (is_sharded or is_full) and not want and not is_idle:
+        _answer_probes(probes, tasks_seen)
+
+        may_have_left_tasks = not wanted and not is_idle
+        if may_have_left_tasks and (is_sharded or is_full):
             await self._wake_claim_loop(connection)
 
-    def _expects_no_tasks(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
-        """Whether a claim would probably find nothing, and a wake-up follows if it would.
-
-        No wake-up is sent for a task that became due while no slot was free.
-        """
-        is_waiting = self._blocked and self._slots.free > 0
-        return is_waiting and len(batch) == 1 and _redis_cost(batch[0]) == 1
-
     async def _follow_up(
-        self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult
+        self,
+        connection: DedicatedConnection,
+        suffix: str,
+        request: ClaimRequest,
+        claimed: ClaimResult,
     ) -> int:
         """Start the tasks that a commit has claimed. Returns 0 only if nothing is left to claim."""
-        claims = self._start_claimed(claimed) + len(claimed.permit_requests)
+        tasks_seen = self._start_claimed(claimed) + len(claimed.permit_requests)
         if claimed.permit_requests:
-            await self._claim_with_permits(connection, request.claimant.rpartition(":")[2], claimed)
+            await self._claim_with_permits(connection, suffix, claimed)
         has_more = await self._has_more_to_try(request, claimed) or claimed.more
         if has_more and self._slots.free > 0:
             self.request_claim()
-        return claims + (has_more or claimed.next_due_ms == 0)
+        if has_more or claimed.next_due_ms == 0:
+            tasks_seen += 1
+        return tasks_seen
 
     def _end_turn(self) -> bool:
         """Whether the next free slots go to other shards, which a busy one would starve."""
         now = clock.monotonic()
-        if now < self._turn_ends or self._context.waiting_shards <= {self.shard}:
+        if now < self._turn_ends:
+            return False
+        other_waiting_shards = self._context.waiting_shards - {self.shard}
+        if not other_waiting_shards:
             return False
         self._turn_ends = now + TURN_S
         return True
@@ -410,15 +431,19 @@ class TaskConsumer:
                 for key in self._claim_filter.wakeup_keys(self._root)[:1]:
                     await connection.execute("ZADD", key, 0, 1)
 
-    def _claims_wanted(self, amount: int) -> int:
-        if amount <= 0 or not self._may_claim():
+    def _claims_wanted(self, refill: int, reserved: int) -> int:
+        """Returns how many tasks to claim, within the slots and the child's `max_tasks`."""
+        amount = consumer_rules.claim_amount(
+            refill=refill, reserved=reserved, free_slots=self._slots.free
+        )
+        if not amount or not self._may_claim():
             return 0
         return self._context.limits.remaining(amount, started=self._context.runner.started)
 
     async def _commit(
         self,
         connection: DedicatedConnection,
-        batch: list[tuple[ActiveClaim, TaskOutcome]],
+        batch: list[EndedRun],
         request: ClaimRequest | None,
     ) -> FinishResult | None:
         """Send outcomes until Redis has taken them; None if that did not work at once."""
@@ -449,9 +474,7 @@ class TaskConsumer:
             else:
                 return
 
-    def _free_slots(
-        self, batch: list[tuple[ActiveClaim, TaskOutcome]], finished: FinishResult | None
-    ) -> None:
+    def _free_slots(self, batch: list[EndedRun], finished: FinishResult | None) -> None:
         for active, _ in batch:
             self._slots.remove(active)
         if finished is None or "stale" not in finished.statuses:
