@@ -129,7 +129,7 @@ def settings() -> set[str]:
         for folder in ("coordq", "workers")
         for path in (ROOT / folder).rglob("*.py")
     )
-    read = re.findall(r'(?:settings\.get\(|^SETTING: Final = )"(\w+)"', source, re.MULTILINE)
+    read = re.findall(r'(?:settings\.get\(|^SETTING: Final = )"([A-Z0-9_]+)"', source, re.MULTILINE)
     return {f"COORDQ_{name}" for name in read} | set(re.findall(r'"(COORDQ_[A-Z_]+[A-Z])"', source))
 
 
