@@ -180,7 +180,7 @@ BUGS: Final = {
     ),
     "no-other-version": PlantedBug(
         "coordq/work/worker/executor/rerouter.py",
-        "if one not in tried]",
+        "if version not in tried]",
         "if not tried]",
         frozenset({"failed"}),
     ),

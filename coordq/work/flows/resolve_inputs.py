@@ -3,9 +3,9 @@
 `resolve` is a generator that asks for the records of tasks and is sent them, so that a worker can
 fetch the records for all tasks that it has claimed in one request:
 
-    plan = resolve(claim.args)
-    ids = next(plan)                       # the tasks whose records are needed
-    ids = plan.send({id: record})          # and so on; StopIteration has the new arguments
+    resolver = resolve(claim.args)
+    ids = next(resolver)                   # the tasks whose records are needed
+    ids = resolver.send({id: record})      # and so on; StopIteration has the new arguments
 
 Most tasks need one request. Each fallback of a task that failed needs another one, and so do the
 tasks of a map over a result.
@@ -29,10 +29,10 @@ FALLBACKS_MAX: Final = 100
 _FALLBACK: Final = re.compile(rb" k=([0-9a-v]{22})(?: |\Z)")
 
 Records = Mapping[str, bytes | None]
-Plan = Generator[Collection[str], Records, bytes]
+InputResolver = Generator[Collection[str], Records, bytes]
 
 
-def resolve(args: bytes) -> Plan:
+def resolve(args: bytes) -> InputResolver:
     """Arguments with the values of all inputs.
 
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises

@@ -31,13 +31,13 @@ def resolved(
     """The arguments, with results from `records`; `nodes` gets the ids that were read."""
     plain = dict(args)
     inputs = plain.pop("$from")
-    plan = resolve(attach_inputs(json.dumps(plain).encode(), inputs))
+    resolver = resolve(attach_inputs(json.dumps(plain).encode(), inputs))
     try:
-        ids = next(plan)
+        ids = next(resolver)
         while True:
             if nodes is not None:
                 nodes.append(set(ids))
-            ids = plan.send({one: kept.get(one) for one in ids})
+            ids = resolver.send({one: kept.get(one) for one in ids})
     except StopIteration as end:
         return json.loads(end.value)
 
@@ -129,7 +129,7 @@ def test_arguments_that_only_mention_inputs_stay_unchanged() -> None:
     """The key may be nested, or part of a text."""
     for args in ({"deep": {"$from": {"a": A}}}, {"text": '"$from"'}, {"list": ["$from"]}):
         body = json.dumps(args).encode()
-        plan = resolve(body)
+        resolver = resolve(body)
         with pytest.raises(StopIteration) as end:
-            next(plan)
+            next(resolver)
         assert end.value.value == body

@@ -80,10 +80,12 @@ class _BatchReporter:
 
 
 class TaskBatcher:
-    """The batches of one executor.
+    """Collects and runs the batches of one executor.
 
-    context: makes the context of a run, with another reporter if one is given.
-    concurrency: how many tasks the executor runs at a time. A batch of that size waits for no more.
+    Args:
+        context: Creates the context of a run, with another reporter if one is given.
+        concurrency: How many tasks the executor runs at a time. A batch of that size is full.
+        grace_s: How long a cancelled call may take to stop.
     """
 
     def __init__(
@@ -103,10 +105,11 @@ class TaskBatcher:
         self._concurrency = concurrency
         self._grace_s = grace_s
         self._open: dict[str, _PendingBatch] = {}
+        """The batches that still accept tasks, by the name of their handler."""
         self._calls = BackgroundTasks()
 
     async def join(self, run: Execution, arguments: dict[str, Any]) -> BatchItemResult:
-        """Add a task to the next call of its handler; returns its result."""
+        """Adds a task to the next call of its handler; returns its result."""
         batch = run.handler.batch
         assert batch is not None
         item = _BatchItem(run, arguments)
@@ -121,11 +124,12 @@ class TaskBatcher:
             raise
 
     async def close(self) -> None:
-        """Stop the calls that no task waits for. To be called after all runs."""
+        """Stops the calls that no task waits for. To be called after all runs."""
         self._calls.cancel()
         await self._calls.wait(self._grace_s)
 
     def _add(self, item: _BatchItem, batch: Batch, size: int) -> _PendingBatch:
+        """Adds a task with `size` bytes of arguments to a batch, and starts that if it is full."""
         handler = item.run.handler
         pending = self._open.get(handler.name)
         if pending is not None and pending.bytes + size > batch.bytes:
@@ -137,15 +141,15 @@ class TaskBatcher:
             pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
         pending.items.append(item)
         pending.bytes += size
-        full = len(pending.items) >= min(batch.size, self._concurrency)
-        if full or pending.bytes >= batch.bytes:
+        is_full = len(pending.items) >= min(batch.size, self._concurrency)
+        if is_full or pending.bytes >= batch.bytes:
             self._start_call(handler, pending)
         return pending
 
     def _remove(self, pending: _PendingBatch, item: _BatchItem) -> None:
-        """Remove a task that is told to stop."""
+        """Removes a stopped task from its batch, or stops a call whose last task it was."""
         if pending.run is not None:
-            if all(one.result.done() for one in pending.items):
+            if all(member.result.done() for member in pending.items):
                 pending.run.stop(item.run.reason or "cancelled")
             return
         pending.items.remove(item)
@@ -160,8 +164,9 @@ class TaskBatcher:
             self._calls.start(self._call(handler, pending))
 
     async def _call(self, handler: Handler, pending: _PendingBatch) -> None:
-        """Call the handler, and give each task its result."""
-        items = pending.items = [one for one in pending.items if not one.result.done()]
+        """Calls the handler, and gives each task its result."""
+        items = [item for item in pending.items if not item.result.done()]
+        pending.items = items
         if not items:
             return
         current_claims.set([item.run.claim for item in items])
@@ -183,13 +188,14 @@ class TaskBatcher:
                 item.result.set_result(result)
 
     async def _results(self, run: Execution, items: Sequence[_BatchItem]) -> list[BatchItemResult]:
+        """Calls the handler, and returns a result for each item. An exception counts for all."""
         for item in items:
             if item.run.timeout_ms:
                 item.run.set_timeout(item.run.timeout_ms)
-        tasks = tuple(self._context(item.run) for item in items)
+        task_contexts = tuple(self._context(item.run) for item in items)
         reporter = _BatchReporter(self._reporter, [item.run.claim for item in items])
         ctx = self._context(run, reporter=reporter)
-        run_control.set_batch(ctx, tasks)
+        run_control.set_batch(ctx, task_contexts)
         try:
             value = await self._middleware.call(
                 run, ctx, collect_arguments([item.arguments for item in items])
@@ -197,23 +203,27 @@ class TaskBatcher:
             return _split_result(run.claim.name, value, len(items))
         except asyncio.CancelledError as error:
             run.undo_cancellation(error)
-            own = RuntimeError("it raised CancelledError, but nobody had cancelled it")
-            return [BatchItemResult(error=own)] * len(items)
+            failure = RuntimeError("it raised CancelledError, but nobody had cancelled it")
+            return [BatchItemResult(error=failure)] * len(items)
         except BaseException as error:  # noqa: BLE001 - it is reported for the tasks
             return [BatchItemResult(error=error, phase=run.phase)] * len(items)
 
 
-def _split_result(task: str, value: Any, amount: int) -> list[BatchItemResult]:
-    """The results of a call, one for each task. Raises BatchResultCountMismatch."""
+def _split_result(task_name: str, value: Any, amount: int) -> list[BatchItemResult]:
+    """Splits what a handler has returned into one result for each of `amount` tasks.
+
+    Raises:
+        BatchResultCountMismatch: If the value is neither None nor a list of that length.
+    """
     if value is None:
         return [BatchItemResult()] * amount
     if not isinstance(value, list | tuple) or len(value) != amount:
         what = f"{len(value)} results" if isinstance(value, list | tuple) else type(value).__name__
         raise BatchResultCountMismatch(
-            f"task {task!r} returned {what} for a batch of {amount}: return a list with one entry"
-            " for each task, or None."
+            f"task {task_name!r} returned {what} for a batch of {amount}: return a list with one"
+            " entry for each task, or None."
         )
     return [
-        BatchItemResult(error=one) if isinstance(one, BaseException) else BatchItemResult(one)
-        for one in value
+        BatchItemResult(error=entry) if isinstance(entry, BaseException) else BatchItemResult(entry)
+        for entry in value
     ]

@@ -23,24 +23,24 @@ class BuiltinTasks(Middleware):
 
 
 def builtin() -> Agent:
-    """The built-in agent, which every child has beside those it has loaded."""
-    of_features: list[BuiltinTasks] = [tasks() for tasks in features.builtin_tasks()]
-    agent = Agent(BUILTIN, middleware=of_features)
-    for tasks in of_features:
+    """Returns the built-in agent, which every child has beside those it has loaded."""
+    feature_tasks: list[BuiltinTasks] = [tasks() for tasks in features.builtin_tasks()]
+    agent = Agent(BUILTIN, middleware=feature_tasks)
+    for tasks in feature_tasks:
         tasks.add_to(agent)
 
     @agent.task(name=EXPAND, no_retry_on=InvalidArguments)
     async def expand(ctx: Context, **args: Any) -> list[str]:
-        """Add the tasks of a map to its flow; returns their ids. See work/flows/dynamic_map.py."""
+        """Adds the tasks of a map to its flow; returns their ids. See work/flows/dynamic_map.py."""
         from coordq.work.flows.dynamic_map import expand
 
-        made = expand(ctx.task_id, args)
-        await run_control.add_tasks(ctx, made.nodes, made.edges)
-        return made.result
+        expansion = expand(ctx.task_id, args)
+        await run_control.add_tasks(ctx, expansion.nodes, expansion.edges)
+        return expansion.result
 
     @agent.task(name=SYNTHESIZE, no_retry_on=(InvalidInput, TooFewAnswers))
     async def synthesize(**args: Any) -> dict[str, Any]:
-        """Group equal answers, as JSON. See work/flows/synthesis_node.py."""
+        """Groups equal answers, as JSON. See work/flows/synthesis_node.py."""
         from coordq.work.flows.synthesis_node import run_synthesis
 
         return run_synthesis(args)

@@ -1,9 +1,10 @@
 """A worker's child process: claims tasks, runs their handlers, reports outcomes.
 
-Started as `python -m <this module> <name> <socket fd> <claim table fd>`, as a
-new process, not a fork. It shows that it is alive by a tick in the claim table. When its parent has
-died it gives its claims back and exits. When the parent gets no answer from Redis, it claims
-nothing more after half a lease, and cancels what runs before a lease can expire.
+It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, and not forked.
+It shows that it is alive by regularly writing the time, a *tick*, into the shared claim table.
+When its parent has died, it is an *orphan*: it gives its claims back and exits. When the parent
+gets no answer from Redis, the child stops claiming after half a lease, and cancels its handlers
+before a lease can expire. A child that *retires* drains, and the parent starts its *successor*.
 
 A thread that does not stop when its run is cancelled (`run_threads.py`) ends with the process:
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import signal
 import socket
@@ -67,7 +69,11 @@ from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.rerouter import Rerouter, code_version
 from coordq.work.worker.executor.slots import Slots
-from coordq.work.worker.executor.task_consumer import TaskConsumer, TaskConsumerContext
+from coordq.work.worker.executor.task_consumer import (
+    COULD_NOT_CLAIM,
+    TaskConsumer,
+    TaskConsumerContext,
+)
 from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.ipc import IPCConnection, Message
@@ -84,7 +90,7 @@ ORPHAN_S: Final = 0.7
 STOP_S: Final = 5.0
 """How long a child that is told to stop waits for its cancelled handlers."""
 TERM_EXIT_S: Final = 10.0
-"""So long after TERM and the drain timeout a child exits; a parent that ends kills it earlier."""
+"""How long a child may outlive the drain timeout after SIGTERM, unless its parent kills it."""
 FINALLY_S: Final = 2.0
 """How long interrupted threads may take for their `finally` blocks."""
 LAST_COMMIT_S: Final = 0.5
@@ -118,7 +124,9 @@ class ChildMain:
         self._queues = served_queues(settings.queues, _task_queues(agents))
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
+        """Set when the child should stop claiming, and let its handlers finish."""
         self._stopping = asyncio.Event()
+        """Set when the child should cancel its handlers."""
         self._is_orphan = False
         self._is_recycled = False
         """It drains because of `max_tasks` or `max_rss_mb`."""
@@ -143,7 +151,7 @@ class ChildMain:
         """None without a health port."""
 
     async def run(self, sock: socket.socket) -> int:
-        """Run tasks until told to stop; returns the exit code."""
+        """Runs tasks until told to stop; returns the exit code."""
         self._parent = await IPCConnection.open(sock)
         if self._settings.health_port is not None:
             self._metrics = ChildMetrics(self._parent.send)
@@ -177,7 +185,7 @@ class ChildMain:
         return await self._close()
 
     async def _connect(self) -> AsyncEngine | None:
-        """Wait for Redis, however long it takes; None if the child is told to end before."""
+        """Waits for Redis without a timeout. Returns None if the child is told to end first."""
         try:
             async with asyncio.timeout(None) as limit:
 
@@ -199,6 +207,7 @@ class ChildMain:
             return None
 
     async def _set_up(self, engine: AsyncEngine) -> None:
+        """Creates the parts of the child, and calls the application's boot hooks."""
         settings = self._settings
         times = TimeAccounting()
         self._slots = Slots(self._claim_table, settings.concurrency, times=times)
@@ -235,7 +244,9 @@ class ChildMain:
             reporter=self._reporter,
             engine=engine,
             timeouts_ms={name: handler.timeout_ms for name, handler in handlers.items()},
-            delays_s={name: one.batch.delay_s for name, one in handlers.items() if one.batch},
+            delays_s={
+                name: handler.batch.delay_s for name, handler in handlers.items() if handler.batch
+            },
             times=times,
             on_failure=self._on_failure,
             agent_counters=AgentCounterTable(
@@ -250,7 +261,7 @@ class ChildMain:
             limits=self._recycling,
             claimant=self._name,
             lease_ms=settings.lease_ms,
-            chunk=min(SMALL_PAGE, -(-settings.concurrency // 4)),
+            chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
             children=settings.processes,
             on_start=self._on_start,
             on_failure=self._on_failure,
@@ -260,24 +271,27 @@ class ChildMain:
         await self._add_rerouter()
 
     async def _add_rerouter(self) -> None:
-        rerouter = self._executor.rerouter = Rerouter(self._engine, self._code_version)
-        # with reload, code that was edited away does not come back
+        rerouter = Rerouter(self._engine, self._code_version)
+        self._executor.rerouter = rerouter
+        # Tasks wait for a registered version to return. With reload, old code never does.
         if self._settings.may_restart and not self._settings.reload:
-            served = [name for name, _ in self._queues], self._describe_agents()
-            await rerouter.register(*served)
-            self._background.keep_running(partial(rerouter.renew, *served))
+            queues = [name for name, _ in self._queues]
+            agents = self._describe_agents()
+            await rerouter.register(queues, agents)
+            self._background.keep_running(partial(rerouter.renew, queues, agents))
 
     async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
-        listeners = [one for agent in self._agents for one in agent.listeners.values()]
+        listeners = [listener for agent in self._agents for listener in agent.listeners.values()]
         if not listeners:
             return
         with features.loading:
             from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
+        worker_name, _, _child_number = self._name.rpartition(".")
         self._messages = MessageConsumer(
             self._engine,
             listeners,
             executor=executor,
-            name=self._name.rpartition(".")[0],
+            name=worker_name,
             slots=self._settings.concurrency,
             claim_table=self._claim_table,
             suspect_lock=self._runner.suspect_lock,
@@ -296,7 +310,7 @@ class ChildMain:
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
     def is_running(self, member: str) -> bool:
-        """Whether the handler of a claim runs here."""
+        """Returns whether the handler of a claim runs here."""
         return self._executor.is_running(member)
 
     def _describe_agents(self) -> list[dict[str, Any]]:
@@ -341,6 +355,7 @@ class ChildMain:
         asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
 
     async def _listen(self) -> None:
+        """Handles the parent's messages, and stops the child when the parent is gone."""
         async for message in self._parent.messages():
             self._handle(message)
         if not self._stopping.is_set():
@@ -371,7 +386,7 @@ class ChildMain:
                 self._reserve_slots()
 
     def _reserve_slots(self) -> None:
-        """Leave the slots unused that the children before this one still use."""
+        """Keeps as many slots unused as the child's predecessors still occupy."""
         if self._reservation is None or not self._is_serving:
             return
         self._slots.held_by_predecessors = self._reservation["tasks"]
@@ -381,23 +396,24 @@ class ChildMain:
         if self._messages:
             self._messages.set_held_by_predecessors(self._reservation["listeners"])
 
-    async def _report_idle(self, number: int) -> None:
-        """Burst: wait until nothing is held and claims find nothing, then tell the parent."""
+    async def _report_idle(self, round_number: int) -> None:
+        """Tells the parent of a burst worker when this child holds no task and finds none."""
         while True:
             await self._slots.wait_until_empty()
             try:
-                got = [await flush_outboxes(self._engine)]  # an entry may make a task ready
+                relayed = await flush_outboxes(self._engine)  # an entry may make a task ready
             except CoordqError:
-                got = [-1]
-            got += [await consumer.probe() for consumer in self._consumers]
-            if not any(got) and not self._slots.busy:
-                break
-            if -1 in got:
+                relayed = COULD_NOT_CLAIM
+            tasks_seen = [await consumer.probe() for consumer in self._consumers]
+            work_seen = [relayed, *tasks_seen]
+            if COULD_NOT_CLAIM in work_seen:
                 await asyncio.sleep(POLL_S)
-        self._parent.send({"event": "idle", "round": number, "started": self._runner.started})
+            elif not any(work_seen) and not self._slots.busy:
+                break
+        self._parent.send({"event": "idle", "round": round_number, "started": self._runner.started})
 
     def _on_failure(self, error: BaseException) -> None:
-        """Give all claims back and end, rather than go on without a loop; the parent restarts."""
+        """Stops the child after a background task has failed. The parent starts a new one."""
         _log.critical("a background task failed: the child ends", exc_info=error)
         self._failed = True
         self._stopping.set()
@@ -409,13 +425,14 @@ class ChildMain:
             self._recycle(f"it has started {self._runner.started} tasks")
 
     def _recycle(self, reason: str) -> None:
+        """Retires the child because it has reached `max_tasks` or `max_rss_mb`."""
         self._is_recycled = True
         if not self._closing.is_set():
             self._report_slots(self._executor.threads.stuck_keys())  # before a successor starts
         self._retire(reason)
 
     def _retire(self, reason: str) -> None:
-        """Ask the parent for a successor, and drain."""
+        """Asks the parent for a successor, and drains."""
         if not self._closing.is_set():
             self._parent.send({"event": "retiring", "reason": reason})
             self._closing.set()
@@ -423,6 +440,7 @@ class ChildMain:
     # -- the tick ------------------------------------------------------------------------------
 
     def _tick(self) -> None:
+        """Shows the parent that the event loop runs, and does the child's periodic checks."""
         asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
         self._claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
         self._runner.write_times()
@@ -435,13 +453,15 @@ class ChildMain:
         if self._messages:
             self._messages.cancel_expired()
             self._messages.return_stale_prefetch()
-        if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
-            self._recycle(reason)
+        if self._ticks % MEMORY_CHECK_TICKS == 0:
+            reason = self._recycling.memory_excess()
+            if reason:
+                self._recycle(reason)
         if not self._runner.withholds_outcomes:  # from then on, threads outlive their runs
             self._check_stuck_runs()
 
     def _check_stuck_runs(self) -> None:
-        """Retire if a run is stuck, and stop when the others have ended or had their time."""
+        """Retires if a run is stuck, and stops after the other runs or the drain timeout."""
         stuck = self._executor.threads.stuck_keys()
         self._report_slots(stuck)
         if not stuck:
@@ -456,7 +476,7 @@ class ChildMain:
             self._stopping.set()
 
     def _report_slots(self, stuck: set[str]) -> None:
-        """Tell the parent which tasks are stuck, and which slots a successor cannot use yet."""
+        """Tells the parent which tasks are stuck, and which slots a successor cannot use yet."""
         if not stuck and not self._is_recycled and self._slots_report is None:
             return
         report = {
@@ -470,14 +490,14 @@ class ChildMain:
             self._parent.send(report)
 
     def _running_keys(self) -> set[str]:
-        """The keys of the tasks and messages that have no outcome yet."""
+        """Returns the keys of the tasks and messages that have no outcome yet."""
         keys = {key for key, active in self._slots.active.items() if not active.ended}
         if self._messages:
             keys.update(self._messages.running_keys)
         return keys
 
     def _check_confirmation(self, shard: int) -> None:
-        """Cancel what runs on a shard that has not answered a heartbeat for nearly a lease."""
+        """Cancels what runs on a shard that has not answered a heartbeat for nearly a lease."""
         limit_s = self._settings.lease_s - self._settings.beat_s
         silent_s = self._claim_table.unconfirmed_s(shard)
         if silent_s <= limit_s:
@@ -494,7 +514,7 @@ class ChildMain:
     # -- shutting down -------------------------------------------------------------------------
 
     async def _drain(self) -> None:
-        """Claim nothing more, let handlers finish or cancel them, give back the rest."""
+        """Stops claiming, lets handlers finish or cancels them, and gives back the rest."""
         for consumer in self._consumers:
             consumer.drain()
         if self._messages:
@@ -512,7 +532,7 @@ class ChildMain:
             await self._give_up_claims()
 
     async def _stop_handlers(self, emptied: asyncio.Future[bool]) -> None:
-        """Cancel all handlers, and interrupt the threads that go on regardless."""
+        """Cancels all handlers, and interrupts the threads that go on regardless."""
         self._runner.cancel_all("shutdown")
         if self._messages:
             self._messages.cancel_all("shutdown")
@@ -527,7 +547,7 @@ class ChildMain:
             await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
 
     async def _end_threads(self) -> None:
-        """Interrupt the threads that runs wait for, and get the outcomes of these runs."""
+        """Interrupts the threads that runs wait for, and waits for the outcomes of these runs."""
         threads = self._executor.threads
         if not threads.interrupt():
             return
@@ -538,6 +558,7 @@ class ChildMain:
         if self._is_orphan:
             threads.stop_waiting()
             return
+        # The threads still run, so their tasks must stay claimed until this process has ended.
         self._runner.withholds_outcomes = True
         if self._messages:
             self._messages.withhold_settlements()
@@ -546,12 +567,13 @@ class ChildMain:
         await _wait_until(lambda: stuck.isdisjoint(self._running_keys()), END_HOOKS_S)
 
     async def _give_up_claims(self) -> None:
-        """Leave the remaining claims to the parent, which knows when this process has ended."""
+        """Leaves the remaining claims to the parent, which knows when this process has ended."""
         calls = self._messages.withheld_calls() if self._messages else []
         given_up = {key: await self._executor.give_up(key) for key in list(self._slots.active)}
         for key, active in self._slots.active.items():
             self._slots.set_phase(active, ClaimPhase.WAITING)  # this exit is not its crash
-            if outcome := active.outcome or given_up.get(key):
+            outcome = active.outcome or given_up.get(key)
+            if outcome:
                 calls.append(finish(shard_of(active.claim.id), [outcome]))
         for call in calls:
             self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
@@ -560,7 +582,7 @@ class ChildMain:
             await self._release_rest()
 
     async def _wait_until_empty(self) -> bool:
-        """Wait until nothing is held; false if a claim may have been granted without a reply."""
+        """Waits until nothing is held; false if a claim may have been granted without a reply."""
         closed = [await consumer.wait_until_drained() for consumer in self._consumers]
         await self._slots.wait_until_empty()
         if self._messages:
@@ -568,19 +590,23 @@ class ChildMain:
         return all(closed)
 
     async def _release_rest(self) -> None:
-        """Give back what did not stop in time, and what may have been granted without a reply."""
+        """Gives back what did not stop in time, and what may have been granted without a reply."""
         members = list(self._slots.active)
         claimants = claimant_names(self._name)
 
         async def release_all() -> None:
             for shard in range(self._engine.shards):
-                here = [member for member in members if shard_of(member) == shard]
-                for some in [*chunks(here, SMALL_PAGE)] or [[]]:
-                    await self._engine.run(release(shard, some, claimants=claimants))
+                on_shard = [member for member in members if shard_of(member) == shard]
+                pages = list(chunks(on_shard, SMALL_PAGE))
+                if not pages:
+                    pages = [[]]  # the call also releases claims whose reply was lost
+                for page in pages:
+                    await self._engine.run(release(shard, page, claimants=claimants))
 
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
 
     async def _close(self) -> int:
+        """Sends the last counters, closes the parts of the child, and returns the exit code."""
         self._background.cancel()
         for consumer in self._consumers:
             await consumer.close()
@@ -599,15 +625,19 @@ class ChildMain:
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
-        return int(self._failed)
+        return self._exit_code
+
+    @property
+    def _exit_code(self) -> int:
+        return 1 if self._failed else 0
 
     def _exit_process(self) -> None:
-        """Exit at once: handlers that did not stop would keep the process alive."""
-        exit_now(int(self._failed))
+        """Exits at once: handlers that did not stop would keep the process alive."""
+        exit_now(self._exit_code)
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Wait until a condition holds or the time is over. Returns whether it holds."""
+    """Waits until a condition holds or the time is over. Returns whether it holds."""
     deadline = clock.monotonic() + timeout_s
     while not condition() and clock.monotonic() < deadline:  # noqa: ASYNC110 - only at the exit
         await asyncio.sleep(POLL_S)
@@ -623,12 +653,13 @@ def _declared_schedules(agents: list[Agent]) -> dict[str, str]:
 
 
 def _task_queues(agents: list[Agent]) -> list[str]:
-    return [
-        queue
-        for agent in agents
-        for handler in agent.handlers.values()
-        if (queue := getattr(handler.options, "queue", None))
-    ] + [queue for agent in agents for queue in agent.more_queues]
+    """Returns the queues that the agents and their tasks name."""
+    handlers = [handler for agent in agents for handler in agent.handlers.values()]
+    named = [getattr(handler.options, "queue", None) for handler in handlers]
+    queues = [queue for queue in named if queue]
+    for agent in agents:
+        queues.extend(agent.more_queues)
+    return queues
 
 
 def _capabilities(agent: Agent) -> AgentCapabilities:
@@ -646,7 +677,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 def main(argv: list[str]) -> int:
-    """The entry of the process: reads its settings, loads the targets, runs."""
+    """Reads the settings, loads the targets and runs the child. Returns the exit code."""
     start = start_child(argv)
     if start is None:
         return 0
@@ -676,7 +707,7 @@ def main(argv: list[str]) -> int:
 
 
 def _load_agents(settings: WorkerSettings) -> list[Agent]:
-    """Import the application, and warn if it chooses a Redis then, as with `load_dotenv()`."""
+    """Imports the application, and warns if that changes the Redis URL or the namespace."""
     working_directory.at_import = str(Path.cwd())
     before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
     agents = load(settings.targets)

@@ -1,4 +1,9 @@
-"""What a child can run, as claims and wake-ups need it: queues and routes."""
+"""The queues and routes from which a child claims, and their order.
+
+A *route* is a task name, followed by `@role+capability` if the task requires these. The route
+`#<hash>` has the tasks that were passed to one version of the code; see `rerouter.py`. Each
+`TaskConsumer` asks its filter what to name in a claim, and which keys announce new tasks.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +20,15 @@ from coordq.work.worker.settings import WeightedQueues
 DEFAULT_QUEUE: Final = "default"
 ANY_ROUTE: Final = "*"
 """Wakes all children of a queue when a requirement is new to it."""
-QUEUES_MAX, ROUTES_MAX, PAIRS_MAX = 100, 250, 2000
-"""How many queues, routes and pairs of both one call may name; see `queue_window`."""
+# How many queues, routes and pairs of both one call may name; see `queue_window.py`.
+QUEUES_MAX: Final = 100
+ROUTES_MAX: Final = 250
+PAIRS_MAX: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
 class AgentCapabilities:
-    """One agent, as routing sees it."""
+    """The task names, role and capabilities of an agent, which decide the routes it serves."""
 
     names: frozenset[str]
     role: str
@@ -68,14 +75,14 @@ class ClaimFilter:
         return " ".join(self.order(self.weights) if self._draws_order else self._places)
 
     def order(self, queues: Iterable[str]) -> list[str]:
-        """Some of the queues, in order of preference."""
+        """Returns some of the queues, in order of preference."""
         if not self._draws_order:
             return sorted(queues, key=self._places.__getitem__)
         # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
         return sorted(queues, key=lambda name: -(self._rng.random() ** (1 / self.weights[name])))
 
     def end_turn(self, claims: Iterable[Claim]) -> None:
-        """Move the queues that have just been served behind the others, if queues take turns."""
+        """Moves the queues that have just been served behind the others, if queues take turns."""
         if not self._takes_turns:
             return
         for queue in dict.fromkeys(claim.queue for claim in claims):
@@ -84,24 +91,25 @@ class ClaimFilter:
                 self._places[queue] = next(self._next_place)
 
     def update_routes(self, routes: Iterable[str], *, version: int) -> None:
-        """Take over the routes with requirements that exist on the shard."""
+        """Stores those of the shard's routes with requirements that one of the agents meets."""
         self.routes_version = version
-        self._requirements = sorted(
-            route
-            for route in set(routes)
-            if any(
-                can_serve(route, agent.names, agent.role, agent.capabilities)
-                for agent in self._agents
-            )
-        )
+        self._requirements = sorted(filter(self._can_serve, set(routes)))
         self.routes = join_routes(self._tasks + self._requirements)
-        queues = len(self.weights)
-        amount = len(self._tasks) + len(self._requirements)
-        self.is_large = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
+        queue_count = len(self.weights)
+        route_count = len(self._tasks) + len(self._requirements)
+        pair_count = queue_count * route_count
+        self.is_large = (
+            queue_count > QUEUES_MAX or route_count > ROUTES_MAX or pair_count > PAIRS_MAX
+        )
         """Whether one claim cannot name all queues and routes; then `QueueWindow` chooses some."""
 
+    def _can_serve(self, route: str) -> bool:
+        return any(
+            can_serve(route, agent.names, agent.role, agent.capabilities) for agent in self._agents
+        )
+
     def routes_without(self, names: Collection[str]) -> str:
-        """`routes`, without those of tasks with these names."""
+        """Returns `routes`, without those of tasks with these names."""
         return join_routes(self._routes_without(names)) if names else self.routes
 
     def _routes_without(self, names: Collection[str]) -> list[str]:
@@ -109,16 +117,15 @@ class ClaimFilter:
         return [route for route in routes if route.partition("@")[0] not in names]
 
     def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
-        """The keys to block on while nothing is ready. With `is_large` there are none."""
-        return [
-            keys.marker(root, queue, route)
-            for queue in (() if self.is_large else self.weights)
-            for route in (*self._routes_without(without), ANY_ROUTE)
-        ]
+        """Returns the keys to block on while nothing is ready. With `is_large` there are none."""
+        if self.is_large:
+            return []
+        routes = [*self._routes_without(without), ANY_ROUTE]
+        return [keys.marker(root, queue, route) for queue in self.weights for route in routes]
 
 
 def served_queues(wanted: WeightedQueues, named: Iterable[str]) -> WeightedQueues:
-    """The queues to serve: the wanted ones, else `default` and those that the tasks name."""
+    """Returns the `wanted` queues, or without any, `default` and the `named` ones."""
     if wanted:
         return wanted
     return tuple((name, 1) for name in sorted({DEFAULT_QUEUE, *named}))

@@ -24,8 +24,9 @@ class ContextClients:
         self._sync: coordq.Client | None = None
 
     def get(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
-        """The client for async handlers, if called on the event loop, or the one for threads."""
-        if client := self._async if asynchronous else self._sync:
+        """Returns the client for async handlers, or the one for sync handlers."""
+        client = self._async if asynchronous else self._sync
+        if client:
             return client
         with features.loading:  # the first use imports, and another handler may fork meanwhile
             return self._get_async() if asynchronous else self._get_sync()
@@ -49,7 +50,7 @@ class ContextClients:
         return self._sync
 
     async def close(self) -> None:
-        """Close the clients that were made."""
+        """Closes the clients that were made."""
         if self._async is not None:
             await self._async.close()
         if self._sync is not None:

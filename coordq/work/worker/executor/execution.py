@@ -35,7 +35,7 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 def is_current_task(task: asyncio.Task[Any] | None) -> bool:
-    """Whether the caller runs in this asyncio task; not so when the garbage collector closes it."""
+    """Returns whether the caller runs in this asyncio task, and not in the garbage collector."""
     try:
         return asyncio.current_task() is task
     except RuntimeError:
@@ -105,30 +105,32 @@ class Execution:
         return None if self.ctx is None else run_control.stop_reason(self.ctx)
 
     def deadline(self) -> float | None:
-        """When the run will be stopped, in monotonic seconds: its timeout, or the total timeout.
+        """Returns when the timeout or total timeout ends the run, in monotonic seconds, or None.
 
-        Redis decides about the latter, and says with the claim how much of it is left. So neither
-        our own clock nor the producer's matters.
+        Redis reports with the claim how much of the total timeout is left, so neither the worker's
+        clock nor the producer's matters.
         """
         total_ms = self.claim.spec.total_timeout_ms
         timeout_ms = self.timeout_ms
         if not total_ms:
             return clock.monotonic() + timeout_ms / 1000 if timeout_ms else None
         left_ms = total_ms if self.claim.total_left_ms is None else self.claim.total_left_ms
-        return clock.monotonic() + min(left_ms, timeout_ms or left_ms) / 1000
+        if timeout_ms:
+            left_ms = min(left_ms, timeout_ms)
+        return clock.monotonic() + left_ms / 1000
 
     def set_timeout(self, timeout_ms: int) -> None:
-        """Stop the run after `timeout_ms`, with the reason "timeout"."""
+        """Stops the run after `timeout_ms`, with the reason "timeout"."""
         if self.claim.spec.total_timeout_ms and self.claim.total_left_ms is not None:
             self._total_deadline = clock.monotonic() + self.claim.total_left_ms / 1000
         self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self._on_timeout, 0.0)
 
     def pause_timeout(self) -> None:
-        """Do not count the time from now on, while the run waits for a free thread."""
+        """Pauses the timeout while the run waits for a free thread."""
         self._queued_at = clock.monotonic()
 
     def resume_timeout(self) -> None:
-        """Count the time again. It is called in the thread that the run has waited for."""
+        """Counts the time again. It is called in the thread that the run has waited for."""
         waited_s = self._current_wait_s()
         self._queued_s += waited_s
         self._queued_at = None
@@ -140,7 +142,11 @@ class Execution:
         return 0.0 if queued_at is None else clock.monotonic() - queued_at
 
     def _on_timeout(self, added_s: float) -> None:
-        """Stop the run, unless it has waited longer than the `added_s` that it got for that."""
+        """Stops the run, or extends its timeout by the time that it has waited for threads.
+
+        Args:
+            added_s: How much of that time was added by earlier extensions.
+        """
         waited_s = self._current_wait_s() + self._queued_s
         if waited_s <= added_s:
             self.stop("timeout")
@@ -149,25 +155,27 @@ class Execution:
         self._timer = loop.call_later(waited_s - added_s, self._on_timeout, waited_s)
 
     def mark_ended(self) -> None:
-        """Note that the handler has ended. If it was not stopped before, it cannot be now."""
+        """Notes that the handler has ended. If it was not stopped before, it cannot be now."""
         self.ended = self.reason is None
 
     def stop_remaining_threads(self) -> None:
-        """Make the outcome final, and ask the threads that outlive the handler to stop."""
+        """Makes the outcome final, and asks the threads that outlive the handler to stop."""
         self.ended = True
         if self.ctx is not None:
             run_control.stop(self.ctx)
 
     def stop(self, reason: str) -> bool:
-        """Stop the run. False if it is too late."""
-        if self.ended or (reason == SUSPENDED and self.is_current):
+        """Tells the run to stop, and returns whether that was still possible."""
+        if self.ended:
             return False
-        first = self.reason is None
-        if first or reason == "lost":
+        if reason == SUSPENDED and self.is_current:
+            return False  # the exception `Suspended` already ends this asyncio task
+        is_first_stop = self.reason is None
+        if is_first_stop or reason == "lost":
             self.reason = reason
         if self.ctx is not None:
             run_control.stop(self.ctx)
-        if first:
+        if is_first_stop:
             self._cancel()
         return True
 
@@ -186,7 +194,7 @@ class Execution:
 
     @contextmanager
     def no_repeated_cancellation(self) -> Iterator[None]:
-        """Do not cancel a stopped run again in this block, where it waits for its code to end."""
+        """Pauses the repeated cancellation of a stopped run, while it waits for its code."""
         was_stopped = self.reason is not None
         if was_stopped:
             self._stop_timer()
@@ -195,7 +203,7 @@ class Execution:
             self._cancel_again_later()
 
     def undo_cancellation(self, error: asyncio.CancelledError | None) -> None:
-        """Undo our own cancellations; raise `error` if somebody else's remains."""
+        """Undoes the cancellations by `stop`, and raises `error` if somebody else's remains."""
         self.ended = True
         self._stop_timer()
         for _ in range(self._cancellations):
@@ -205,14 +213,15 @@ class Execution:
             raise error
 
     def log_stack(self) -> None:
-        """Log where the handler waits at an `await`; the stacks of the threads do not show that."""
+        """Logs where the handler waits at an `await`, which the stacks of threads do not show."""
         frames = []
         waiting: object = self.task.get_coro()
         while frame := getattr(waiting, "cr_frame", None):
             if not is_own_frame(frame):
                 frames.append((frame, frame.f_lineno))
             waiting = getattr(waiting, "cr_await", None)
-        if stack := "".join(traceback.StackSummary.extract(frames).format()).rstrip():
+        stack = "".join(traceback.StackSummary.extract(frames).format()).rstrip()
+        if stack:
             _log.warning("%s waits at (most recent call last):\n%s", self, stack)
 
     def __str__(self) -> str:
@@ -220,7 +229,7 @@ class Execution:
         return f"{noun} {printable(self.claim.id)} ({self.claim.name})"
 
     def close(self) -> None:
-        """End the run: no timer fires any more, and reports of a late thread are dropped."""
+        """Ends the run: no timer fires any more, and reports of a late thread are dropped."""
         self._stop_timer()
         if self.ctx is not None:
             run_control.close(self.ctx)

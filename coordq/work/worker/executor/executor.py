@@ -67,6 +67,7 @@ if TYPE_CHECKING:
 UNKNOWN_SNOOZE_S: Final = 5.0
 """For how long a task whose name is unknown here is left to other workers."""
 
+# Why a handler cannot use steps, waits and the other durable methods of its context.
 _LISTENER: Final = "a listener is not durable; enqueue a task for this work with ctx.client"
 _BATCHED: Final = "a batch is one run for many tasks; make it a task without batch="
 
@@ -78,10 +79,13 @@ _executors: Final[WeakSet[Executor]] = WeakSet()
 
 
 def current_context() -> Context | None:
-    """The context of the task that is calling, for integrations; None outside tasks.
+    """Returns the context of the calling task, for integrations, or None outside tasks.
 
-    It is looked up when it is needed, so that other tasks pay nothing for it. Raises Refused
-    (no-durable-context) in a thread, where the methods of the context cannot be awaited.
+    It is looked up when it is needed, so that other tasks pay nothing for it.
+
+    Raises:
+        Refused: With the code no-durable-context in a thread, where the methods of the context
+            cannot be awaited.
     """
     for claim in current_claims.get():
         for executor in tuple(_executors):
@@ -93,45 +97,54 @@ def current_context() -> Context | None:
 class _ExecutionMode:
     """How a handler is run, determined once."""
 
-    __slots__ = ("caps", "handler", "simple", "wants_context")
+    __slots__ = ("caps", "handler", "is_simple", "wants_context")
 
     def __init__(self, handler: Handler) -> None:
         handler.prepare()
         self.handler = handler
         self.wants_context = handler.signature.shape.wants_context
-        plain = handler.isolation == "none" and not handler.signature.dependency_graph.calls
-        self.simple = plain and handler.is_async and not handler.hooks.has_run_hooks
-        self.simple = self.simple and not handler.validate_by
-        self.caps = [one for one in ("budget", "limits") if getattr(handler.options, one, None)]
+        self.is_simple = (
+            handler.is_async
+            and handler.isolation == "none"
+            and not handler.signature.dependency_graph.calls
+            and not handler.hooks.has_run_hooks
+            and not handler.validate_by
+        )
+        """Whether the handler can be awaited directly, with nothing around it."""
+        self.caps = [name for name in ("budget", "limits") if getattr(handler.options, name, None)]
         """The options of the decorator that protect from costs, and that only producers apply."""
 
     def warn_of_missing_caps(self, claim: Claim) -> None:
         """Warns once if a task lacks one of `caps`."""
         if not self.caps:
             return
-        if missing := [one for one in self.caps if getattr(claim.spec, one) in (None, ())]:
+        missing = [name for name in self.caps if getattr(claim.spec, name) in (None, ())]
+        if missing:
             self.caps = []
             _log.warning(
                 "task %s (%s) runs without the %s of its decorator. If it was enqueued, spawned or "
                 "scheduled by name, pass these options there as well",
-                *(claim.id, claim.name, " and ".join(missing)),
+                claim.id,
+                claim.name,
+                " and ".join(missing),
             )
 
 
 class Executor:
     """Runs claims of the given agents' tasks, on one event loop.
 
-    agents: the agents, or their handlers by task name.
-    reporter: takes progress and log lines.
-    provider: called for `ctx.client`, with True for an async client, False for a sync one.
-    threads: how many sync handlers and dependency providers may run at a time, or their pool.
-    result_max: the largest result, in bytes of JSON.
-    isolation: what the process of an isolated handler must know.
-    engine: called for the engine that carries checkpoints, waits and new tasks, when it is needed.
-    slots: how many claims run at a time: no batch waits for more.
-    grace_s: after so long a handler that was told to stop is interrupted again; also how long hooks
-        and the closing of dependencies may take.
-    chance: gives random numbers from 0 to 1 for jitter.
+    Args:
+        agents: The agents, or their handlers by task name.
+        reporter: Receives progress and log lines.
+        provider: Returns `ctx.client`. It gets True for an async client, False for a sync one.
+        threads: How many sync handlers and dependency providers may run at a time, or their pool.
+        result_max: The largest result, in bytes of JSON.
+        isolation: What the process of an isolated handler must know.
+        engine: Returns the engine for checkpoints, waits and new tasks, when one is needed.
+        slots: How many claims run at a time. No batch waits for more tasks than that.
+        grace_s: The time after which a handler that was told to stop is cancelled again. Hooks and
+            the closing of dependencies may take as long.
+        chance: Returns random numbers from 0 to 1, for jitter.
     """
 
     def __init__(
@@ -163,7 +176,9 @@ class Executor:
         self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
         self.threads = RunThreads(self._pool, self._running)
         self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
-        self._context_backend = engine and ContextBackend(engine, self.threads, stop=self.cancel)
+        self._context_backend: ContextBackend | None = None
+        if engine is not None:
+            self._context_backend = ContextBackend(engine, self.threads, stop=self.cancel)
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
@@ -176,7 +191,7 @@ class Executor:
         _executors.add(self)
 
     def context_of(self, claim: Claim) -> Context | None:
-        """See `current_context`. It makes one for a handler that has no parameter `ctx`."""
+        """Returns the context of a running task, creating it if needed. See `current_context`."""
         run = self._running.get(claim.key)
         if run is None or run.claim is not claim or run.handler.handles_messages:
             return None
@@ -189,21 +204,22 @@ class Executor:
         return run.ctx or self._context(run)
 
     def log_stacks(self) -> None:
-        """Log where each async handler waits."""
+        """Logs where each async handler waits."""
         for run in self._running.values():
             run.log_stack()
 
     def is_running(self, member: str) -> bool:
-        """Whether the claim with this key runs here."""
+        """Returns whether the claim with this key runs here."""
         return member in self._running
 
     # Start and end of the worker
 
     async def boot(self) -> None:
-        """Compile every handler and call the boot hooks, before the first claim.
+        """Prepares every handler and calls the boot hooks, before the first claim.
 
-        Raises InvalidInput (invalid-agent) for type hints that cannot be used, and what a
-        `before_worker_boot` raises.
+        Raises:
+            InvalidInput: With the code invalid-agent, for type hints that cannot be used.
+            Exception: Whatever a `before_worker_boot` hook raises.
         """
         for handler in self.handlers.values():
             handler.prepare()
@@ -212,7 +228,7 @@ class Executor:
         tracing.start_from_environment(own_process=bool(logs.configured))
 
     async def close(self) -> None:
-        """Call the shutdown hooks, then close what lives as long as the worker. After all runs."""
+        """Calls the shutdown hooks and closes shared resources. Call it after the last run."""
         for hooks in self._all_hooks():
             await self._middleware.notify(hooks, "before_worker_shutdown")
         await self._batcher.close()
@@ -222,23 +238,27 @@ class Executor:
         self._pool.close()
 
     def _all_hooks(self) -> list[Hooks]:
-        return list({id(one.hooks): one.hooks for one in self.handlers.values()}.values())
+        """Returns each set of hooks once, although handlers share them."""
+        hooks_by_id = {id(handler.hooks): handler.hooks for handler in self.handlers.values()}
+        return list(hooks_by_id.values())
 
     # Cancelling
 
     def cancel(self, member: str, reason: str = "cancelled") -> bool:
-        """Tell a running task to stop. False if it does not run here, or has just ended.
+        """Tells a running task to stop. Returns False if it does not run here, or has ended.
 
-        reason: "cancelled" ends the task; "shutdown" gives it back and refunds its attempt; "lost"
-            reports nothing, because another worker has the claim; "deadline" makes it a dead
-            letter; any other text cancels for that reason. The first reason counts, except that
-            "lost" overrides.
+        Args:
+            member: The key of the claim.
+            reason: "cancelled" ends the task. "shutdown" gives it back and refunds its attempt.
+                "lost" reports nothing, because another worker has the claim. "deadline" makes it a
+                dead letter. Any other text cancels it for that reason. The first reason counts,
+                except that "lost" overrides.
         """
         run = self._running.get(member)
         return run is not None and run.stop(reason)
 
     async def give_up(self, member: str) -> TaskOutcome | None:
-        """The outcome of a run that ignores its cancellation and ends with the process, or None."""
+        """Returns the outcome of a run that ignores its cancellation, or None for other runs."""
         run = self._running.get(member)
         if run is None or not run.ignores_cancellation:
             return None
@@ -247,7 +267,7 @@ class Executor:
     # Running
 
     def run(self, claim: Claim) -> Coroutine[Any, Any, TaskOutcome | None]:
-        """Run a claim's task and return its outcome; None if the claim was lost.
+        """Runs a claim's task and returns its outcome; None if the claim was lost.
 
         Raises nothing of the handler's. A cancellation that did not come through `cancel` is
         raised as CancelledError once the handler has ended.
@@ -262,6 +282,7 @@ class Executor:
         return tracing.tracer.process(claim, self.handlers[claim.name].agent.name, run)
 
     async def _run(self, claim: Claim) -> TaskOutcome | None:
+        """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
@@ -293,12 +314,12 @@ class Executor:
         return replace(outcome, units=run.ctx.spent)
 
     async def _book_budgets(self, claim: Claim) -> None:
-        """Book a run's spending before those who wait for it go on. Limits get the outcome."""
+        """Books a run's spending before its waiters go on. Limits learn it from the outcome."""
         if self._context_backend and claim.spec.budget_owners(claim.id):
             await self._context_backend.book_spending(claim)
 
     async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
-        """The outcome of a claim whose arguments cannot be loaded, or result cannot be stored."""
+        """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
@@ -318,7 +339,7 @@ class Executor:
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
     async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:
-        """Run the handler. The path of a simple handler does nothing that it does not need."""
+        """Runs the handler. The path of a simple handler does nothing that it does not need."""
         handler = mode.handler
         mode.warn_of_missing_caps(run.claim)
         try:
@@ -331,9 +352,9 @@ class Executor:
         timeout_ms = run.timeout_ms
         if timeout_ms:
             run.set_timeout(timeout_ms)
-        if not mode.simple:
-            run_it = self._run_validated if handler.validate_by else self._run_with_middleware
-            return await run_it(run, arguments)
+        if not mode.is_simple:
+            run_handler = self._run_validated if handler.validate_by else self._run_with_middleware
+            return await run_handler(run, arguments)
         try:
             if mode.wants_context:
                 ctx = self._context(run)
@@ -345,11 +366,12 @@ class Executor:
             if run.ctx is not None:
                 await run_control.finish_steps(run.ctx)
             raise
+        # Without a stop or a context, `_returned` has nothing to do and would only cost time.
         is_plain = run.reason is None and run.ctx is None
         return self._succeeded(run, value) if is_plain else await self._returned(run, value)
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
-        """The outcome of a run whose arguments do not fit its handler."""
+        """Returns the outcome of a run whose arguments do not fit its handler."""
         if run.handler.handles_messages and self.reroute_message is not None:
             rerouted = await self.reroute_message(run.claim)
             if rerouted is not None:
@@ -361,15 +383,16 @@ class Executor:
     async def _run_with_middleware(
         self, run: Execution, arguments: dict[str, Any]
     ) -> TaskOutcome | None:
-        """Run a handler that is more than a plain coroutine function."""
+        """Runs a handler that is more than a plain coroutine function."""
         ctx = self._context(run)
         if run.handler.isolation == "process":
             return await self._run_isolated(run, ctx)
         return await self._returned(run, await self._middleware.call(run, ctx, arguments))
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
-        """Run a handler whose result counts only when a second agent agrees."""
-        body = saved = result_validation.saved_result(run.claim)
+        """Runs a handler whose result counts only when a second agent agrees."""
+        body = result_validation.saved_result(run.claim)
+        was_saved = body is not None
         if body is None:
             outcome = await self._run_with_middleware(run, arguments)
             if outcome is None or outcome.kind != "succeeded":
@@ -381,7 +404,7 @@ class Executor:
         ctx = self._context(run, awaited=True)
         ctx.spent = spent
         backend = self._context_backend
-        if backend and saved is None:
+        if backend and not was_saved:
             await backend.save_pending_result(run.claim, body)
         elif backend:
             body = await backend.load_blob(body)
@@ -389,7 +412,7 @@ class Executor:
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     async def _run_batched(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
-        """Run a task whose handler is called for many tasks at once."""
+        """Runs a task whose handler is called for many tasks at once."""
         result = await self._batcher.join(run, arguments)
         run.phase = result.phase
         if result.error is not None:
@@ -397,7 +420,7 @@ class Executor:
         return await self._returned(run, result.value)
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
-        """The outcome of a handler that has returned."""
+        """Returns the outcome of a handler that has returned."""
         if run.reason is not None:
             return await self._stopped(run)
         if run.suspension is not None:
@@ -408,28 +431,41 @@ class Executor:
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
         body = run.handler.dump_result(value)
-        most = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
-        if len(body) > most:
-            raise outcomes.result_too_large(run.handler, len(body), most)
+        max_bytes = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
+        if len(body) > max_bytes:
+            raise outcomes.result_too_large(run.handler, len(body), max_bytes)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     def _context(
         self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
     ) -> Context:
+        """Creates the context of a run, and stores it in `run.ctx`.
+
+        Args:
+            reporter: Replaces the executor's reporter, as for a batch.
+            awaited: Whether the context's methods are async even if the handler is not.
+        """
         claim = run.claim
         handler = run.handler
-        backend = None if handler.handles_messages else self._context_backend
-        reason = _LISTENER if handler.handles_messages else ""
+        backend = self._context_backend
+        default_reporter = self.reporter
+        unavailable_reason = ""
+        if handler.handles_messages:
+            backend = None
+            default_reporter = _NO_REPORTER
+            unavailable_reason = _LISTENER
+        if handler.batch:
+            unavailable_reason = _BATCHED
         ctx = run.ctx = Context(
             claim,
             agent=handler.agent.name,
             persona=handler.agent.metadata.persona,
-            reporter=reporter or (_NO_REPORTER if handler.handles_messages else self.reporter),
+            reporter=reporter or default_reporter,
             client_provider=self._provider,
             deadline=run.deadline(),
             backend=None if handler.batch else backend,
             on_spend=backend.spending.report if backend else None,
-            unavailable_reason=_BATCHED if handler.batch else reason,
+            unavailable_reason=unavailable_reason,
             asynchronous=handler.is_async or awaited,
             main_task=run.task,
             max_attempts=outcomes.attempts_of(claim, handler),
@@ -437,13 +473,16 @@ class Executor:
         return ctx
 
     async def _run_isolated(self, run: Execution, ctx: Context) -> TaskOutcome | None:
-        """Run the handler in a process of its own, which applies dependencies and middleware."""
+        """Runs the handler in a process of its own, which applies dependencies and middleware."""
         if "django.db" in sys.modules:
             with features.loading:
                 from coordq.integrations.django.database import refuse_isolation_in_tests
             refuse_isolation_in_tests(run.handler.name)
-        source = run.handler.source
-        targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
+        targets = self._isolation.targets
+        if run.handler.source:
+            targets = [run.handler.source]
+        elif not targets:
+            targets = [_file_of(run.handler)]
         outcome = await run_isolated(
             run.claim,
             replace(self._isolation, targets=targets),
@@ -466,18 +505,19 @@ class Executor:
         return await self._raised(run, error)
 
     async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
+        """Returns the outcome of a handler that has raised an exception."""
         if run.reason is not None:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, error)
         run.mark_ended()
         reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
-        return await self._call_end_hooks(run, self._judge(run, error, reason), error)
+        return await self._call_end_hooks(run, self._error_outcome(run, error, reason), error)
 
     async def _stopped(
         self, run: Execution, error: asyncio.CancelledError | None = None
     ) -> TaskOutcome | None:
-        """The outcome of a run that was told to stop, whatever the handler did about it."""
+        """Returns the outcome of a run that was told to stop, whatever the handler did about it."""
         run.undo_cancellation(error)
         cause: Exception | None = None
         match run.reason:
@@ -489,11 +529,11 @@ class Executor:
                 return await self._suspended(run, error or run.suspension)
             case None:
                 cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
-                outcome = self._judge(run, cause, "exception")
+                outcome = self._error_outcome(run, cause, "exception")
             case "timeout":
-                had = format_duration(run.timeout_ms)
-                cause = TimedOut(f"it ran longer than its timeout of {had}")
-                outcome = self._judge(run, cause, "timeout")
+                timeout = format_duration(run.timeout_ms)
+                cause = TimedOut(f"it ran longer than its timeout of {timeout}")
+                outcome = self._error_outcome(run, cause, "timeout")
             case "deadline":
                 cause = TotalTimeoutExceeded("its total timeout passed while it ran")
                 outcome = outcomes.failed(run.claim, cause, "deadline")
@@ -503,14 +543,17 @@ class Executor:
         return await self._call_end_hooks(run, outcome, cause)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
-        """The outcome of a run that has to wait, whatever the handler did about it.
+        """Returns the outcome of a run that has to wait, whatever the handler did about it.
 
-        error: what the handler raised; None if it returned.
+        Args:
+            error: What the handler raised, or None if it returned.
         """
         wait = run.suspension
         assert wait is not None
         run.mark_ended()
-        if error is None or isinstance(error, Exception) or error.__cause__ is not None:
+        # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
+        was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
+        if was_caught:
             _log.warning(
                 "%s: it caught the exception that suspends it, so its result is ignored", run
             )
@@ -518,13 +561,13 @@ class Executor:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
         return outcomes.suspended(run.claim, wait)
 
-    def _judge(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
+    def _error_outcome(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
         return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
 
     async def _call_end_hooks(
         self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
     ) -> TaskOutcome:
-        """Log a failure, and call the hooks for an outcome that is about to be reported."""
+        """Logs a failure, and calls the hooks for an outcome that is about to be reported."""
         error = None
         if cause is not None and outcome.kind in ("retry", "failed"):
             error = outcomes.attempt_error(outcome, cause)
@@ -546,13 +589,14 @@ class Executor:
 
 
 def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> None:
-    """Log a failed attempt: as an error if it was the last one, else as a warning."""
-    claim, (_, cause, frames) = run.claim, error.exc_info
+    """Logs a failed attempt: as an error if it was the last one, else as a warning."""
+    claim = run.claim
+    _, cause, frames = error.exc_info
     level = logging.ERROR
-    then = "no retry"
+    consequence = "no retry"
     if outcome.kind == "retry":
         level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
-        then = f"retry in {format_duration(outcome.delay_ms)}"
+        consequence = f"retry in {format_duration(outcome.delay_ms)}"
     # Not made at import: an application's dictConfig disables the loggers that exist by then.
     logger = logging.getLogger(FAILURE_LOGGER)
     logger.addFilter(logs.add_trace_fields)
@@ -564,7 +608,7 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         claim.name,
         claim.attempt,
         outcomes.attempts_of(claim, run.handler),
-        then,
+        consequence,
         printable(f"{error['type']}: {error['message']}"),
         exc_info=error.exc_info if frames and level > logging.INFO else None,
         extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
@@ -583,7 +627,13 @@ def _file_of(handler: Handler) -> str:
 
 
 def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
-    """The arguments of a claim, as its handler takes them. Raises InvalidArguments."""
+    """Returns the arguments of a claim, as its handler takes them.
+
+    If they do not fit, the other readings of ambiguous values in the task's header are tried.
+
+    Raises:
+        InvalidArguments: If no reading fits.
+    """
     try:
         return handler.bind_json(claim.args)
     except InvalidArguments:

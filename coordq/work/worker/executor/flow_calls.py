@@ -19,35 +19,35 @@ from coordq.work.tasks.calls.enqueue import TaskRequest
 
 
 async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
-    """The call that adds a child to the claim's flow. Raises the InvalidInput errors."""
+    """Returns the call that adds a child to the claim's flow. Raises InvalidInput."""
     nodes = await blobs.store_flow_args(engine, [_flow_node(claim, child, task_id)])
     (call,) = add_tasks(claim.spec.flow, nodes)
     return call
 
 
-def add_waiting_task(order: TaskRequest, child: SpawnRequest, *, delay_ms: int) -> Call[Any]:
-    """The call that adds a child without a flow, which waits for the tasks in `child.after`."""
-    if order.template.spec.unique:
+def add_waiting_task(request: TaskRequest, child: SpawnRequest, *, delay_ms: int) -> Call[Any]:
+    """Returns the call that adds a child outside a flow, which waits for `child.after`."""
+    if request.template.spec.unique:
         raise InvalidOption(
             "unique= cannot be combined with after=: a task that waits holds no unique key. Call "
             "ctx.wait_for first, and then spawn.",
             option="unique",
         )
-    return add_dependent_task(order, _edges(child), delay_ms=delay_ms)
+    return add_dependent_task(request, _edges(child), delay_ms=delay_ms)
 
 
 def _flow_node(claim: Any, child: SpawnRequest, task_id: str) -> CompiledNode:
-    """The task as a node of the claim's flow. Raises the InvalidInput errors."""
-    asked = CheckedTaskBuilder(claim.spec.flow, {}).check(
+    """Returns the task as a node of the claim's flow. Raises the InvalidInput errors."""
+    checked = CheckedTaskBuilder(claim.spec.flow, {}).check(
         child.key, child.task, child.args, child.options
     )
-    key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
+    key = child.key if child.has_key else f"{checked.name}.{task_id[-6:]}"
     parents = _edges(child)
-    template = asked.template.for_child_of(claim.id, claim.spec)
+    template = checked.template.for_child_of(claim.id, claim.spec)
     return CompiledNode(
-        task_id, key, template, asked.args, delay_ms=asked.delay_ms, parents=parents
+        task_id, key, template, checked.args, delay_ms=checked.delay_ms, parents=parents
     )
 
 
 def _edges(child: SpawnRequest) -> tuple[Edge, ...]:
-    return tuple(Edge(one) for one in child.after)
+    return tuple(Edge(parent_id) for parent_id in child.after)

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
-from coordq.work.flows.resolve_inputs import Plan, resolve
+from coordq.work.flows.resolve_inputs import InputResolver, Records, resolve
 from coordq.work.handlers.wait_state import read_saved_state
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.model import MARK
@@ -25,11 +25,46 @@ from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.result_refs import INPUTS_PREFIX
 
-Waiting = tuple[Claim, asyncio.Future[Claim]]
+
+@dataclass(slots=True)
+class _PendingClaim:
+    """A claim that is being completed, and the future that `InputLoader.load` awaits for it."""
+
+    claim: Claim
+    completed: asyncio.Future[Claim]
+    resolver: InputResolver
+    needed_ids: Collection[str] = ()
+    """The tasks whose records the resolver has asked for last."""
+
+    def fail(self, error: Exception) -> None:
+        if not self.completed.done():
+            self.completed.set_exception(error)
+
+    def add_saved_state(self, fields: dict[str, bytes]) -> None:
+        try:
+            self.claim = replace(self.claim, saved_state=read_saved_state(fields))
+        except READ_ERRORS as error:
+            self.fail(UnrecognizedData(f"its saved state: {error!r:.200}", id=self.claim.id))
+
+    def advance(self, records: Records | None = None) -> None:
+        """Starts the resolver or sends it records. This sets `needed_ids`, or `completed`."""
+        if self.completed.done():
+            return  # it has failed, or its run was cancelled
+        try:
+            if records is None:
+                self.needed_ids = next(self.resolver)
+            else:
+                self.needed_ids = self.resolver.send(records)
+        except StopIteration as end:
+            self.completed.set_result(replace(self.claim, args=end.value))
+        except InvalidArguments as error:
+            self.fail(error)
+        except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
+            self.fail(UnrecognizedData(f"its arguments: {error!r:.200}", id=self.claim.id))
 
 
 def needs_inputs(claim: Claim) -> bool:
-    """Whether inputs or saved state must be loaded before a claim can run."""
+    """Returns whether inputs or saved state must be loaded before a claim can run."""
     return claim.has_checkpoint or claim.args.startswith((INPUTS_PREFIX, MARK))
 
 
@@ -38,105 +73,89 @@ class InputLoader:
 
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine
-        self._waiting: list[Waiting] = []
+        self._waiting: list[_PendingClaim] = []
         self._tasks = BackgroundTasks()
 
     async def load(self, claim: Claim) -> Claim:
-        """The claim with its inputs among the arguments, and with the task's saved state.
+        """Returns the claim with its inputs among the arguments, and with its saved state.
 
-        Raises InvalidArguments if an input cannot be loaded, and the errors of the engine and of
-        `blobs.load`.
+        Raises:
+            InvalidArguments: If an input is gone or does not fit.
+            UnrecognizedData: If the arguments or the saved state are damaged.
+            CoordqError: If Redis or the blob store fails.
         """
-        if claim.args.startswith(MARK):
+        if claim.args.startswith(MARK):  # the arguments are in the blob store
             claim = replace(claim, args=await blobs.load(self._engine, claim.args, patient=False))
         loop = asyncio.get_running_loop()
         if not self._waiting:
             loop.call_soon(self._start)
-        answer: asyncio.Future[Claim] = loop.create_future()
-        self._waiting.append((claim, answer))
-        return await answer
+        pending = _PendingClaim(claim, loop.create_future(), resolve(claim.args))
+        self._waiting.append(pending)
+        return await pending.completed
 
     def _start(self) -> None:
-        batch, self._waiting = self._waiting, []
+        batch = self._waiting
+        self._waiting = []
         self._tasks.start(self._load_all(batch))
 
-    async def _load_all(self, batch: list[Waiting]) -> None:
+    async def _load_all(self, batch: list[_PendingClaim]) -> None:
         try:
-            batch = await self._add_states(batch)
+            await self._add_saved_states(batch)
             await self._resolve_inputs(batch)
         except Exception as error:  # noqa: BLE001 - raised where the claims are awaited
-            for _, answer in batch:
-                if not answer.done():
-                    answer.set_exception(error)
+            for pending in batch:
+                pending.fail(error)
 
-    async def _add_states(self, batch: list[Waiting]) -> list[Waiting]:
-        """The same claims, with the saved states of their tasks."""
-        kept: dict[str, dict[str, bytes]] = {}
-        for group in by_shard([claim.id for claim, _ in batch if claim.has_checkpoint]):
-            cursors = dict.fromkeys(group, b"0")
-            while ids := list(cursors):
-                call = get_checkpoints(shard_of(ids[0]), ids, cursors[ids[0]])
-                found = dict(zip(ids, await self._engine.run(call), strict=True))
-                cursors = {one: found[one].pop("cursor") for one in ids if "cursor" in found[one]}
-                kept |= {one: kept.get(one, {}) | found[one] for one in ids}
-        return [one if one[0].id not in kept else _with_state(one, kept) for one in batch]
+    async def _add_saved_states(self, batch: list[_PendingClaim]) -> None:
+        task_ids = [pending.claim.id for pending in batch if pending.claim.has_checkpoint]
+        states: dict[str, dict[str, bytes]] = {}
+        for ids_on_shard in by_shard(task_ids):
+            states |= await self._read_saved_states(ids_on_shard)
+        for pending in batch:
+            if pending.claim.id in states:
+                pending.add_saved_state(states[pending.claim.id])
 
-    async def _resolve_inputs(self, batch: list[Waiting]) -> None:
-        """Advance the plans of all claims together, until each has its arguments."""
-        open_: list[tuple[Waiting, Plan, Collection[str]]] = []
-        for one in batch:
-            plan = resolve(one[0].args)
-            _advance(one, plan, None, open_)
-        while open_:
-            found = await blobs.read_records(
-                self._engine, {task for *_, ids in open_ for task in ids}
-            )
-            large = {task for task, record in found.items() if record and MARK in record}
-            step, open_ = open_, []
-            for one, plan, ids in step:
-                if large.isdisjoint(ids):
-                    _advance(one, plan, found, open_)
+    async def _read_saved_states(self, task_ids: Collection[str]) -> dict[str, dict[str, bytes]]:
+        """Returns the saved fields of tasks on one shard, by task id. It reads them in pages."""
+        states: dict[str, dict[str, bytes]] = {task_id: {} for task_id in task_ids}
+        cursors = dict.fromkeys(task_ids, b"0")
+        while cursors:
+            unread_ids = list(cursors)
+            first_id = unread_ids[0]
+            call = get_checkpoints(shard_of(first_id), unread_ids, cursors[first_id])
+            page = await self._engine.run(call)
+            cursors = {}
+            for task_id, fields in zip(unread_ids, page, strict=True):
+                if "cursor" in fields:  # its state did not fit into this page
+                    cursors[task_id] = fields.pop("cursor")
+                states[task_id] |= fields
+        return states
+
+    async def _resolve_inputs(self, batch: list[_PendingClaim]) -> None:
+        """Reads the records that the claims need in shared rounds, until all are complete."""
+        for pending in batch:
+            pending.advance()
+        while unresolved := [pending for pending in batch if not pending.completed.done()]:
+            needed_ids = {task_id for pending in unresolved for task_id in pending.needed_ids}
+            records = await blobs.read_records(self._engine, needed_ids)
+            with_blobs = {
+                task_id for task_id, record in records.items() if record and MARK in record
+            }
+            batch = []
+            for pending in unresolved:
+                if with_blobs.isdisjoint(pending.needed_ids):
+                    pending.advance(records)
+                    batch.append(pending)
                 else:
-                    self._tasks.start(self._resolve_alone(one, plan, ids))
+                    self._tasks.start(self._resolve_alone(pending))
 
-    async def _resolve_alone(self, one: Waiting, plan: Plan, ids: Collection[str]) -> None:
-        """Finish a plan that needs the blob store, whose delays and errors concern only it."""
-        open_ = [(one, plan, ids)]
+    async def _resolve_alone(self, pending: _PendingClaim) -> None:
+        """Completes a claim that needs the blob store, whose delays must not affect the others."""
         try:
-            while open_:
-                found = await blobs.read_with_results(self._engine, open_.pop()[2], patient=False)
-                _advance(one, plan, found, open_)
+            while not pending.completed.done():
+                records = await blobs.read_with_results(
+                    self._engine, pending.needed_ids, patient=False
+                )
+                pending.advance(records)
         except Exception as error:  # noqa: BLE001 - raised where the claim is awaited
-            if not one[1].done():
-                one[1].set_exception(error)
-
-
-def _with_state(one: Waiting, kept: dict[str, dict[str, bytes]]) -> Waiting:
-    claim, answer = one
-    try:
-        return replace(claim, saved_state=read_saved_state(kept[claim.id])), answer
-    except READ_ERRORS as error:
-        if not answer.done():
-            answer.set_exception(UnrecognizedData(f"its saved state: {error!r:.200}", id=claim.id))
-        return one
-
-
-def _advance(
-    one: Waiting,
-    plan: Plan,
-    found: dict[str, bytes | None] | None,
-    open_: list[tuple[Waiting, Plan, Collection[str]]],
-) -> None:
-    """Advance a plan to its next question, or to its end."""
-    claim, answer = one
-    if answer.done():
-        return  # its run was cancelled
-    try:
-        ids = next(plan) if found is None else plan.send(found)
-        open_.append((one, plan, ids))
-    except StopIteration as end:
-        answer.set_result(replace(claim, args=end.value))
-    except InvalidArguments as error:
-        answer.set_exception(error)
-    except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
-        answer.set_exception(UnrecognizedData(f"its arguments: {error!r:.200}", id=claim.id))
+            pending.fail(error)

@@ -1,4 +1,8 @@
-"""The process of a task with `isolation="process"`; isolated_process.py is the worker's side."""
+"""The process of a task with `isolation="process"`.
+
+It receives one *job*, which is a claim with the worker's settings, runs it with an `Executor` of
+its own, and sends back the outcome. `isolated_process.py` is the worker's side.
+"""
 
 from __future__ import annotations
 
@@ -63,12 +67,12 @@ class _ParentPipe:
 def _read_job(sock: socket.socket) -> dict[str, Any]:
     with sock.makefile("rb") as stream:
         (size,) = LENGTH.unpack(stream.read(LENGTH.size))
-        job: dict[str, Any] = json.loads(stream.read(size))[1]
-    return job
+        _kind, job = json.loads(stream.read(size))
+    return dict(job)
 
 
 def _die_with_worker(sock: socket.socket) -> None:
-    """Wait until the worker closes the socket, then kill this process and all that it started."""
+    """Kills this process and all that it has started, once the worker closes the socket."""
     with contextlib.suppress(OSError):
         while sock.recv(1):
             pass
@@ -104,13 +108,22 @@ async def _run(
 
 def _claim(job: dict[str, Any]) -> Claim:
     spec = read_spec(job["spec"].encode())
-    numbers = (job["fence"], job["version"], job["attempt"], job["crashes"])
-    memory = SavedState(**job["saved_state"]) if job["saved_state"] else None
-    return Claim(job["id"], *numbers, spec, job["args"].encode(), job["member"], saved_state=memory)
+    saved_state = SavedState(**job["saved_state"]) if job["saved_state"] else None
+    return Claim(
+        id=job["id"],
+        fence=job["fence"],
+        version=job["version"],
+        attempt=job["attempt"],
+        crashes=job["crashes"],
+        spec=spec,
+        args=job["args"].encode(),
+        key=job["member"],
+        saved_state=saved_state,
+    )
 
 
 def _load(targets: Sequence[str], name: str) -> Handler:
-    """The task's handler, to be run in this process. Raises InvalidInput (invalid-agent)."""
+    """Returns the task's handler, set to run in this process. Raises InvalidInput."""
     for agent in load(targets):
         if name in agent.handlers:
             handler = agent.handlers[name]
@@ -121,14 +134,19 @@ def _load(targets: Sequence[str], name: str) -> Handler:
     )
 
 
-def _outcome_message(outcome: TaskOutcome) -> tuple[Any, ...]:
+def _outcome_message(outcome: TaskOutcome | None) -> tuple[Any, ...]:
+    if outcome is None:
+        return ("lost",)
     return "outcome", outcome.kind, outcome.body.decode(), outcome.delay_ms, outcome.units
 
 
 def _run_and_report(
     job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
 ) -> None:
-    """Send the outcome before the loop closes, which waits for what the handler has left on it."""
+    """Runs the job and sends its outcome.
+
+    It is sent before the loop closes, since closing waits for what the handler has left running.
+    """
     with contextlib.closing(threads), asyncio.Runner() as runner:
         try:
             outcome = run_until_done(runner.get_loop(), _run(job, pipe, handler, threads))
@@ -139,7 +157,7 @@ def _run_and_report(
             exit_now(1)
         else:
             flush_output()
-            pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
+            pipe.send(*_outcome_message(outcome))
             if tracing.tracer is not None:  # after the outcome: the collector may be down
                 tracing.tracer.flush()
 
@@ -150,7 +168,7 @@ def _change_directory(folder: str) -> None:
 
 
 def main() -> None:
-    """Run the one task that the worker sends over the inherited socket."""
+    """Runs the one task that the worker sends over the inherited socket."""
     sock = socket.socket(fileno=int(sys.argv[1]))
     forks.close_in_forks(sock)
     forks.install()

@@ -58,9 +58,11 @@ _START: Final = (
 class Isolation:
     """What the process of an isolated task must know of the worker.
 
-    targets: what the worker's agents were loaded from.
-    url, namespace, shards, consensus: where `ctx.client` connects to.
-    cwd: the folder in which the process runs, wherever a handler has gone since.
+    `url`, `namespace`, `shards` and `consensus` say where `ctx.client` connects to.
+
+    Attributes:
+        targets: What the worker's agents were loaded from.
+        cwd: The folder in which the process runs, even if a handler has changed the worker's.
     """
 
     targets: Sequence[str] = ()
@@ -72,7 +74,7 @@ class Isolation:
 
 
 def frame(message: list[Any]) -> bytes:
-    """A message as bytes: its length, then JSON."""
+    """Returns a message as bytes: its length, then JSON."""
     body = json.dumps(message, ensure_ascii=False).encode(errors="replace")
     return LENGTH.pack(len(body)) + body
 
@@ -86,18 +88,23 @@ async def run_isolated(
     result_max: int,
     on_outcome: Callable[[], None],
 ) -> TaskOutcome | None:
-    """Run a claim's task in a new process and return its outcome; None if the claim was lost.
+    """Runs a claim's task in a new process. Returns its outcome, or None for a lost claim.
 
-    on_outcome: called before the wait for the process to exit, which is no part of the run.
+    When it is cancelled, it kills the process and its whole group.
 
-    When cancelled, kills the process and its whole group. Raises Crashed if the process ended
-    without an outcome, InvalidInput (invalid-agent) if it could not load the task.
+    Args:
+        on_outcome: Called before the wait for the process to exit, which is no part of the run.
+
+    Raises:
+        Crashed: If the process has ended without an outcome.
+        InvalidInput: With the code invalid-agent, if the process could not load the task.
     """
     ours, theirs = socket.socketpair()
     forks.close_in_forks(ours)
+    command = (sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT)
     try:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT),
+            *command,
             stdin=asyncio.subprocess.DEVNULL,
             pass_fds=(theirs.fileno(),),
             start_new_session=True,
@@ -127,6 +134,7 @@ async def run_isolated(
 def _job(
     claim: Claim, isolation: Isolation, remaining_s: float | None, result_max: int
 ) -> dict[str, Any]:
+    """Returns all that `isolated_main.py` needs to run the claim, as JSON values."""
     left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
     headers = {**claim.spec.headers, **tracing.current_context()}
     return {
@@ -138,7 +146,7 @@ def _job(
         "spec": write_spec(replace(claim.spec, timeout_ms=left_ms, headers=headers)),
         "args": claim.args.decode(),
         "member": claim.key,
-        "saved_state": claim.saved_state and claim.saved_state.to_json(),
+        "saved_state": claim.saved_state.to_json() if claim.saved_state else None,
         "result_max": result_max,
         "targets": list(isolation.targets),
         "import_cwd": working_directory.at_import or isolation.cwd,
@@ -158,11 +166,13 @@ async def _listen(  # noqa: C901 - one case for each message
     reporter: ReporterProtocol,
     process: asyncio.subprocess.Process,
 ) -> TaskOutcome | None:
-    """Pass on what the process reports, until it sends the outcome."""
+    """Passes on what the process reports, until it sends the outcome."""
     while (message := await _receive(reader)) is not None:
         match message:
-            case ["progress", facts] if (progress := read_progress(facts)) is not None:
-                reporter.progress(claim, progress)
+            case ["progress", fields]:
+                progress = read_progress(fields)
+                if progress is not None:
+                    reporter.progress(claim, progress)
             case ["log", line]:
                 reporter.log(claim, line)
             case ["wait", change, queue]:
@@ -179,9 +189,11 @@ async def _listen(  # noqa: C901 - one case for each message
 
 
 async def _receive(reader: asyncio.StreamReader) -> Any:
-    """The next message; None when the process has closed the socket."""
+    """Returns the next message; None when the process has closed the socket."""
     try:
         (size,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
-        return json.loads(await reader.readexactly(size)) if size <= FRAME_MAX else None
+        if size > FRAME_MAX:
+            return None
+        return json.loads(await reader.readexactly(size))
     except (asyncio.IncompleteReadError, ConnectionError, ValueError):
         return None

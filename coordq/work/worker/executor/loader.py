@@ -63,6 +63,10 @@ class _Target:
     attribute: str
 
     @property
+    def is_django_project(self) -> bool:
+        return self.path is None and not self.module
+
+    @property
     def folder(self) -> Path | None:
         """The folder of its files; None for a module."""
         if self.path is None:
@@ -74,7 +78,9 @@ class _Target:
         """The folder of the application around a file or folder, if there is one."""
         folder = self.folder
         # The name `workers` is left to the user's own folder.
-        return None if folder is None or folder in _builtin_places() else import_root(folder)
+        if folder is None or folder in _builtin_places():
+            return None
+        return import_root(folder)
 
     @property
     def files(self) -> list[Path]:
@@ -88,39 +94,42 @@ class _Target:
 
 
 def load(targets: Sequence[str]) -> list[Agent]:
-    """Import every target and return its agents, in order and each once.
+    """Imports every target and returns its agents, in order and each once.
 
     A target is a file (`app/crawl.py`), a folder (`./app`: each `.py` in it, except tests and
     names that start with `_`), a module (`app.crawl`), or any of the first and third with an
     object (`app/crawl.py:agent`). Like an import, loading the same place twice in one process
     gives the same objects. With DJANGO_SETTINGS_MODULE, Django is set up first.
 
-    Raises InvalidInput (invalid-agent) for a target that does not exist, does not import or holds
-    no agent, and for two agents with a task of the same name. Facts: target, file, line, cause.
+    Raises:
+        InvalidInput: With the code invalid-agent, for a target that does not exist, does not import
+            or holds no agent, and for two tasks of the same name. Its facts are `target`, `file`,
+            `line` and `cause`.
     """
     if not targets:
         raise InvalidInput(
             "nothing to load: name a file, a folder or a module.", code="invalid-agent", target=""
         )
-    modules = set(sys.modules)
-    path = list(sys.path)
+    modules_before = set(sys.modules)
+    path_before = list(sys.path)
     parsed = [_parse(text) for text in targets]
     try:
         _extend_path(parsed)
-        if (project := settings.django_settings_module()) and find_spec("django"):
+        project = settings.django_settings_module()
+        if project and find_spec("django"):
             with _explained(project, _django_folder()):
                 with features.loading:
                     from coordq.integrations.django.discovery import set_up
                 set_up()
         return _distinct([agent for target in parsed for agent in _agents_of(target)])
     except BaseException:
-        _forget(modules, parsed)
-        sys.path[:] = path
+        _forget(modules_before, parsed)
+        sys.path[:] = path_before
         raise
 
 
 def source_files(targets: Sequence[str]) -> list[Path]:
-    """The Python files whose changes are a reason to load the targets again.
+    """Returns the Python files whose changes are a reason to load the targets again.
 
     They are found on disk without importing anything, so this works for targets that do not load
     (yet), and in a worker's parent process, which never runs the user's code. Targets that do not
@@ -136,13 +145,13 @@ def source_files(targets: Sequence[str]) -> list[Path]:
 
 
 def application_folders(targets: Sequence[str]) -> list[str]:
-    """The folders of the applications around the targets, from which those may import."""
+    """Returns the folders of the applications around the targets, from which those may import."""
     roots = dict.fromkeys(target.root for target in _parse_valid(targets))
     return [str(root) for root in roots if root]
 
 
 def builtin_workers() -> Path:
-    """The folder of the agents that come with coordq: in the wheel, or beside a checkout.
+    """Returns the folder of the agents that come with coordq: in the wheel, or beside a checkout.
 
     Raises CoordqError (script-missing) if there is none, because the installation is incomplete.
     """
@@ -164,9 +173,9 @@ def _builtin_places() -> tuple[Path, Path]:
 
 
 def _parse(text: str) -> _Target:
-    """Parse a target. What exists as a path is a path; anything else must be a module's name."""
+    """Parses a target. What exists as a path is a path; anything else must be a module's name."""
     if text == DJANGO_TARGET and settings.django_settings_module():
-        return _Target(text, None, "", "")
+        return _Target(text, path=None, module="", attribute="")
     whole = Path(text)
     if whole.exists():
         return _parse_place(text, text, "")
@@ -186,18 +195,25 @@ def _parse_valid(texts: Sequence[str]) -> Iterator[_Target]:
 
 
 def _parse_place(text: str, place: str, attribute: str) -> _Target:
+    """Parses `place`, the part of a target before `:attribute`, as a module or a path."""
     path = Path(place)
-    dotted = bool(place) and all(part.isidentifier() for part in place.split("."))
-    if dotted and (path / "__init__.py").is_file() and path.resolve() not in _builtin_places():
-        return _Target(text, None, place, attribute)  # a real package: its imports say `place.x`
+    is_module_name = bool(place) and all(part.isidentifier() for part in place.split("."))
+    if (
+        is_module_name
+        and (path / "__init__.py").is_file()
+        and path.resolve() not in _builtin_places()
+    ):
+        # A package is imported by its name, since its own imports use that name.
+        return _Target(text, path=None, module=place, attribute=attribute)
     if place and path.exists():
-        return _Target(text, _loadable(text, path, attribute), "", attribute)
-    if dotted and not place.endswith(".py"):
-        return _Target(text, None, place, attribute)
+        return _Target(text, path=_loadable(text, path, attribute), module="", attribute=attribute)
+    if is_module_name and not place.endswith(".py"):
+        return _Target(text, path=None, module=place, attribute=attribute)
     raise _refusal(text, "there is no such file or folder, and it cannot be the name of a module")
 
 
 def _loadable(text: str, path: Path, attribute: str) -> Path:
+    """Returns the absolute path of a folder or Python file, or raises InvalidInput."""
     if path.is_dir():
         if attribute:
             raise _refusal(text, "a folder has no objects; name the file that defines it")
@@ -225,11 +241,12 @@ def _extend_path(targets: Sequence[_Target]) -> None:
 
 
 def _agents_of(target: _Target) -> list[Agent]:
+    """Imports a target, prepares its handlers, and returns its agents."""
     modules = list(_modules(target))
-    agents = [one for module in modules for one in _agents_in(module)]
+    agents = [agent for module in modules for agent in _agents_in(module)]
     if target.attribute:
         agents = [_named(target, modules[0])]
-    if not (target.path or target.module):
+    if target.is_django_project:
         with _explained(target.text, _django_folder()):
             with features.loading:
                 from coordq.integrations.django.discovery import discover_agents
@@ -238,7 +255,7 @@ def _agents_of(target: _Target) -> list[Agent]:
             raise _refusal(target.text, "no app in INSTALLED_APPS has a tasks.py with an agent")
     if not agents:
         raise _refusal(target.text, "it defines no agent (agent = Agent('name'))")
-    handlers = [one for agent in agents for one in agent.handlers_and_listeners]
+    handlers = [handler for agent in agents for handler in agent.handlers_and_listeners]
     if not handlers:
         raise _refusal(target.text, "its agents have no tasks (@agent.task) and no listeners")
     for handler in handlers:
@@ -254,9 +271,9 @@ def _agents_in(module: ModuleType) -> list[Agent]:
 
 
 def _source_of(handler: Handler, target: _Target) -> str:
-    """The smallest target that contains a handler, for the process of an isolated task."""
+    """Returns the smallest target that contains a handler, for the process of an isolated task."""
     module = sys.modules.get(handler.fn.__module__)
-    if module is None or not any(one is handler.agent for one in _agents_in(module)):
+    if module is None or not any(agent is handler.agent for agent in _agents_in(module)):
         return str(target.path) if target.path else target.text
     if module.__name__.startswith(APP) or _is_in(module, target.folder):
         return str(module.__file__)
@@ -269,13 +286,14 @@ def _is_in(module: ModuleType, folder: Path | None) -> bool:
 
 
 def _named(target: _Target, module: ModuleType) -> Agent:
-    found: object = module
+    """Returns the agent that a target names after its colon."""
+    value: object = module
     for part in target.attribute.split("."):
-        found = getattr(found, part, None)
-    if isinstance(found, Agent):
-        return found
-    what = "does not exist" if found is None else f"is {type(found).__name__}, not an Agent"
-    raise _refusal(target.text, f"{target.attribute!r} {what}")
+        value = getattr(value, part, None)
+    if isinstance(value, Agent):
+        return value
+    problem = "does not exist" if value is None else f"is {type(value).__name__}, not an Agent"
+    raise _refusal(target.text, f"{target.attribute!r} {problem}")
 
 
 def _modules(target: _Target) -> Iterator[ModuleType]:
@@ -287,7 +305,7 @@ def _modules(target: _Target) -> Iterator[ModuleType]:
 
 
 def _stands_alone(file: Path) -> bool:
-    """Whether a file in a folder is loaded by itself: not if private, a test or a set-up file."""
+    """Returns whether a folder's file is loaded. Private, test and set-up files are not."""
     stem = file.stem
     if stem.startswith(("_", ".", "test_")) or stem.endswith("_test"):
         return False
@@ -311,10 +329,10 @@ def _import_module(target: _Target) -> ModuleType:
 
 
 def _forget(before: set[str], targets: Sequence[_Target]) -> None:
-    """Drop the targets' modules imported since `before`, so that a retry starts anew."""
+    """Drops the targets' modules imported since `before`, so that a retry starts anew."""
     folders = {target.folder for target in targets}
     for name in sys.modules.keys() - before:
-        if name.startswith(APP) or any(_is_in(sys.modules[name], one) for one in folders):
+        if name.startswith(APP) or any(_is_in(sys.modules[name], folder) for folder in folders):
             del sys.modules[name]
 
 
@@ -323,7 +341,7 @@ def _forget(before: set[str], targets: Sequence[_Target]) -> None:
 
 @contextmanager
 def _explained(text: str, folder: Path | None) -> Iterator[None]:
-    """Turn whatever an import raises into an InvalidInput that says where and why."""
+    """Turns whatever an import raises into an InvalidInput that says where and why."""
     try:
         yield
     except (Exception, SystemExit) as error:
@@ -339,7 +357,7 @@ def _explained(text: str, folder: Path | None) -> Iterator[None]:
 
 @contextmanager
 def _located(handler: Handler) -> Iterator[None]:
-    """Put the place of a handler in front of the message of its InvalidInput (invalid-agent)."""
+    """Puts the place of a handler in front of the message of its InvalidInput (invalid-agent)."""
     try:
         yield
     except InvalidInput as error:
@@ -359,16 +377,18 @@ def _one_line(error: BaseException) -> str:
 
 
 def _place_of(error: BaseException, folder: Path | None) -> tuple[str, int]:
-    """The last line of the user's own code in a traceback; for a syntax error the wrong line."""
+    """Returns the file and line of a syntax error, or of the last frame inside `folder`."""
     if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):  # noqa: PTH113
         return error.filename, error.lineno or 0
     frames = traceback.extract_tb(error.__traceback__)
-    own = [one for one in frames if folder and Path(one.filename).is_relative_to(folder)]
-    return (own[-1].filename, own[-1].lineno or 0) if own else ("", 0)
+    for frame in reversed(frames):
+        if folder and Path(frame.filename).is_relative_to(folder):
+            return frame.filename, frame.lineno or 0
+    return "", 0
 
 
 def _relative_hint(error: BaseException, folder: Path | None) -> str:
-    """A hint for the most common mistake: `import shared` for a file beside this one."""
+    """Returns a hint for the most common mistake: `import shared` for a file beside this one."""
     if not isinstance(error, ModuleNotFoundError) or folder is None or not error.name:
         return ""
     neighbour = folder / error.name.partition(".")[0]
@@ -385,7 +405,7 @@ def _short(file: str) -> str:
 
 
 def _distinct(agents: list[Agent]) -> list[Agent]:
-    """Each agent once, however many files import it. Raises if two share a task's name."""
+    """Returns each agent once. Raises InvalidInput if two have a task of the same name."""
     unique = list({id(agent): agent for agent in agents}.values())
     owners: dict[str, Handler] = {}
     for agent in unique:
@@ -398,7 +418,8 @@ def _distinct(agents: list[Agent]) -> list[Agent]:
 
 def _clash(first: Handler, second: Handler) -> InvalidInput:
     file, line = _defined_at(second)
-    there = ":".join(map(str, _defined_at(first)))
+    first_file, first_line = _defined_at(first)
+    there = f"{first_file}:{first_line}"
     cause = f"{second.name!r} is already defined by agent {first.agent.name!r} at {there}"
     return InvalidInput(
         f"{_short(file)}:{line}: {cause}; give one of them another name.",
@@ -419,7 +440,7 @@ def _defined_at(handler: Handler) -> tuple[str, int]:
 
 
 def _module_place(module: str) -> Path | None:
-    """The file or folder of a module's top-level package, found without importing it."""
+    """Returns the file or folder of a module's top-level package, found without importing it."""
     top = module.partition(".")[0]
     spec = PathFinder.find_spec(top, [str(Path.cwd()), *sys.path])
     if spec is None:
@@ -430,32 +451,38 @@ def _module_place(module: str) -> Path | None:
 
 
 def _django_folder() -> Path | None:
-    """The folder from which Django's settings are imported: usually that of `manage.py`."""
+    """Returns the folder from which Django's settings are imported: usually that of `manage.py`."""
     place = _module_place(settings.django_settings_module())
-    return place and place.parent
+    return place.parent if place else None
 
 
 def _sources(target: _Target) -> Iterator[Path]:
-    """The source files of a target: for a file also its neighbours, which it may import."""
-    place = _module_place(target.module) if target.module else target.path or _django_folder()
+    """Yields the source files of a target, and for a file its neighbours, which it may import."""
+    if target.is_django_project:
+        place = _django_folder()
+    elif target.module:
+        place = _module_place(target.module)
+    else:
+        place = target.path
     if place is None:
         return
     if place.is_file():
         yield from sorted(place.parent.glob("*.py")) if target.path else [place]
         return
-    for folder, inner, names in islice(os.walk(place), FOLDERS_MAX):
-        inner[:] = sorted(name for name in inner if _is_source(folder, name))
+    for folder, subfolders, names in islice(os.walk(place), FOLDERS_MAX):
+        subfolders[:] = sorted(name for name in subfolders if _is_source(folder, name))
         yield from (Path(folder, name) for name in sorted(names) if name.endswith(".py"))
 
 
 def _is_source(folder: str, name: str) -> bool:
+    """Returns whether a subfolder may hold the user's code, unlike a cache or a virtualenv."""
     if name in {"__pycache__", "node_modules"} or name.startswith("."):
         return False
     return not Path(folder, name, "pyvenv.cfg").exists()
 
 
 def import_root(folder: Path) -> Path | None:
-    """The folder from which the modules in `folder` are named; None outside of any application.
+    """Returns the folder from which `folder`'s modules are named, or None outside an application.
 
     It is the nearest one that is no package and is the current folder, is on `sys.path`, has a
     project file, or holds the outermost package (as `src` does).
@@ -464,8 +491,9 @@ def import_root(folder: Path) -> Path | None:
     known = {here, *(Path(entry).resolve() for entry in sys.path)}
     above_package = False
     for place in (folder, *folder.parents):
-        if (place / "__init__.py").is_file() and place.name.isidentifier():
-            if place == here != folder:
+        is_package = (place / "__init__.py").is_file() and place.name.isidentifier()
+        if is_package:
+            if place == here and place != folder:
                 return place
             above_package = True
             continue
@@ -480,7 +508,7 @@ def import_root(folder: Path) -> Path | None:
 
 
 def add_to_path(root: Path, files: Sequence[Path]) -> None:
-    """Put a folder first on `sys.path`, as `python -m` does; last if it would hide a library.
+    """Puts a folder first on `sys.path`, as `python -m` does; last if it would hide a library.
 
     That is so if it has a module with the name of a standard or already imported one, or of one
     that the worker may import later, or if one of the worker's `files` in it has the name of
@@ -490,15 +518,18 @@ def add_to_path(root: Path, files: Sequence[Path]) -> None:
         return
     names = {file.stem for file in root.glob("[!_]*.py")}
     names.update(file.parent.name for file in root.glob("*/__init__.py"))
-    taken = (names & {*sys.stdlib_module_names, *sys.modules, *_IMPORTED_LATER}) | {
-        file.stem for file in files if file.parent == root
-    }
-    hides = any(_folder_of(name) not in (None, root) for name in taken)
-    sys.path.insert(len(sys.path) if hides else 0, str(root))
+    library_names = {*sys.stdlib_module_names, *sys.modules, *_IMPORTED_LATER}
+    target_names = {file.stem for file in files if file.parent == root}
+    possible_clashes = (names & library_names) | target_names
+    hides_library = any(_folder_of(name) not in (None, root) for name in possible_clashes)
+    if hides_library:
+        sys.path.append(str(root))
+    else:
+        sys.path.insert(0, str(root))
 
 
 def module_name(file: Path, root: Path | None) -> str:
-    """The name that imports a file: its own below `root`, else one in a private package."""
+    """Returns a file's module name: its own below `root`, or one in a private package."""
     last = () if file.stem == "__init__" else (file.stem,)
     if root is not None:
         parts = (*file.parent.relative_to(root).parts, *last)
@@ -506,20 +537,26 @@ def module_name(file: Path, root: Path | None) -> str:
         if parts and not needs_package and _folder_of(parts[0]) == root:
             return ".".join(parts)
     package = APP + short_hash(os.fsencode(file.parent))
-    if (entry := str(file.parent / package)) not in sys.path:
+    entry = str(file.parent / package)
+    if entry not in sys.path:
         sys.path.append(entry)
     return ".".join((package, *last))
 
 
 def _folder_of(name: str) -> Path | None:
-    """The folder in which `import name` finds its module; None if it finds none."""
+    """Returns the folder in which `import name` finds its module.
+
+    Returns None if there is no such module, and an empty path for a module without a file.
+    """
     try:
         spec = None if "." in name else find_spec(name)
     except ValueError:  # imported, but not from a file
         return Path()
     if spec is None:
         return None
-    place = next(iter(spec.submodule_search_locations or ()), spec.has_location and spec.origin)
+    file = spec.origin if spec.has_location else None
+    package_folders = spec.submodule_search_locations or ()
+    place = next(iter(package_folders), file)
     return Path(place).parent.resolve() if place else Path()
 
 

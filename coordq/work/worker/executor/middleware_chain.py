@@ -27,7 +27,8 @@ _log: Final = logging.getLogger("coordq.worker")
 class MiddlewareChain:
     """Calls the handlers of one executor with everything around them.
 
-    grace_s: how long hooks and the closing of dependencies may take.
+    Args:
+        grace_s: How long hooks and the closing of dependencies may take.
     """
 
     def __init__(self, threads: RunThreads, *, grace_s: float) -> None:
@@ -36,20 +37,20 @@ class MiddlewareChain:
         self._grace_s = grace_s
 
     async def close(self) -> None:
-        """Close the dependencies that live as long as the worker."""
+        """Closes the dependencies that live as long as the worker."""
         await self._resources.close(self._grace_s)
 
-    async def notify(self, hooks: Hooks, name: str, *args: Any, **more: Any) -> None:
-        """Call a hook whose failure, or slowness, has no consequences."""
+    async def notify(self, hooks: Hooks, name: str, *args: Any, **kwargs: Any) -> None:
+        """Calls a hook whose failure, or slowness, has no consequences."""
         try:
             async with asyncio.timeout(self._grace_s):
-                await hooks.notify(name, *args, **more)
+                await hooks.notify(name, *args, **kwargs)
         except TimeoutError:
-            took = format_duration(self._grace_s * 1000)
-            _log.error("%s took longer than %s: cancelled", name, took)
+            limit = format_duration(self._grace_s * 1000)
+            _log.error("%s took longer than %s: cancelled", name, limit)
 
     def call(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Awaitable[Any]:
-        """Call the handler inside its middleware. Raises what that raises."""
+        """Calls the handler inside its middleware. Raises what that raises."""
         # Each layer is a coroutine that costs time, so begin with the first one that is needed.
         if run.handler.hooks.has_run_hooks:
             return self._with_hooks(run, ctx, arguments)
@@ -89,9 +90,9 @@ class MiddlewareChain:
         stack = AsyncExitStack()
         try:
             run.phase = "dependency"
-            given = await self._resources.open_all(graph, ctx, stack)
+            dependencies = await self._resources.open_all(graph, ctx, stack)
             run.phase = "exception"
-            value = await self._call_handler(run, ctx, {**arguments, **given})
+            value = await self._call_handler(run, ctx, {**arguments, **dependencies})
         except BaseException as error:
             await self._close_dependencies(run, stack, error)
             raise
@@ -102,22 +103,24 @@ class MiddlewareChain:
     async def _close_dependencies(
         self, run: Execution, stack: AsyncExitStack, error: BaseException | None
     ) -> None:
-        """Close the task's dependencies. After a success, a failure to close is a failure.
+        """Closes the task's dependencies. After a success, a failure to close is a failure.
 
         Closing a dependency may commit its work: a task must not succeed without that.
         """
         run.mark_ended()
+        error_type = type(error) if error else None
         trace = error.__traceback__ if error is not None else None
         try:
             async with asyncio.timeout(self._grace_s):
-                await stack.__aexit__(type(error) if error else None, error, trace)
-        except Exception as second:
+                await stack.__aexit__(error_type, error, trace)
+        except Exception as close_error:
             if error is None:
                 raise
-            if second is not error:
-                _log.warning("task %s: closing a dependency failed: %r", run.claim.id, second)
+            if close_error is not error:
+                _log.warning("task %s: closing a dependency failed: %r", run.claim.id, close_error)
 
     async def _call_handler(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
+        """Calls the handler, and raises `Suspended` again if the handler has caught it."""
         try:
             value = await self._call(run.handler, ctx, arguments)
             await run_control.check_all_awaited(ctx)
@@ -126,9 +129,8 @@ class MiddlewareChain:
             await self._threads.wait(run)
             raise
         except Exception as error:
-            await run_control.finish_steps(
-                ctx, reopen=run.handler.hooks.has_run_hooks
-            )  # these may go on
+            # Hooks may still use the context, or call the handler again.
+            await run_control.finish_steps(ctx, reopen=run.handler.hooks.has_run_hooks)
             wait = run_control.stop_reason(ctx)
             if wait is None:
                 raise
@@ -139,8 +141,8 @@ class MiddlewareChain:
         return value
 
     async def _call(self, handler: Handler, ctx: Context, arguments: dict[str, Any]) -> Any:
-        before = (ctx,) if handler.signature.shape.wants_context else ()
+        positional = (ctx,) if handler.signature.shape.wants_context else ()
         if handler.is_async:
-            return await handler.fn(*before, **arguments)
-        value = await self._threads.call(handler.fn, *before, **arguments)
+            return await handler.fn(*positional, **arguments)
+        value = await self._threads.call(handler.fn, *positional, **arguments)
         return await value if inspect.isawaitable(value) else value

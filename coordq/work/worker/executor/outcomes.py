@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
 Chance = Callable[[], float]
+"""Returns a random number from 0 to 1, for the jitter of a backoff."""
 REASON_MAX: Final = 500
 FINAL_CODES: Final = (
     "ambiguous-key",
@@ -63,13 +64,14 @@ FINAL_CODES: Final = (
     "result-not-json",
     "spawn-key-reused",
 )
+"""The codes of errors that a retry cannot repair."""
 
 
 class Crashed(Exception):
     """The process of an isolated task ended without an outcome."""
 
     def __init__(self, code: int) -> None:
-        """code: the exit code, or the number of the signal, negative."""
+        """Takes the exit code of the process, or the negated number of the signal."""
         self.reason = f"crashed: exit code {code}" if code >= 0 else f"crashed: signal {-code}"
         end = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
         super().__init__(f"its process {end} without an outcome")
@@ -80,18 +82,18 @@ class BatchResultCountMismatch(Exception):
 
 
 def attempts_of(claim: Claim, handler: Handler) -> int:
-    """How often the task may be tried: its own number, else that of its definition."""
+    """Returns how often the task may be tried: its own number, else that of its definition."""
     return claim.spec.max_attempts or handler.options.max_attempts or MAX_ATTEMPTS
 
 
 def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
-    """The task comes back later, without costing an attempt. `coordq why` shows the reason."""
+    """Returns an outcome that postpones the task at no attempt. `coordq why` shows `because`."""
     reason = because[:REASON_MAX].encode(errors="replace")
     return TaskOutcome("snooze", claim.id, claim.fence, reason, _ms(seconds))
 
 
 def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
-    """The task gives up its slot until what it waits for has come, or its time is over."""
+    """Returns an outcome that frees the task's slot until its wait ends or times out."""
     body = {
         "kind": wait.kind,
         "key": wait.key,
@@ -103,22 +105,23 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     if wait.kind == "approval":
         body |= {"request": digest(claim.id, wait.id), "proposal": wait.proposal}
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+    # 0 means no timeout, so the shortest real one is 1 ms.
     limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
 
 
 def released(claim: Claim, *, because: str = "its worker process was shutting down") -> TaskOutcome:
-    """The task goes back to the head of its queue, without costing an attempt."""
+    """Returns an outcome that puts the task first in its queue, and refunds its attempt."""
     return TaskOutcome("release", claim.id, claim.fence, because.encode())
 
 
 def cancelled(claim: Claim, why: str) -> TaskOutcome:
-    """The task ends because somebody cancelled it."""
+    """Returns the outcome of a task that somebody has cancelled."""
     return TaskOutcome("cancelled", claim.id, claim.fence, error_body(Cancelled(why), "cancelled"))
 
 
 def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
-    """The task becomes a dead letter."""
+    """Returns an outcome that makes the task a dead letter."""
     return TaskOutcome("failed", claim.id, claim.fence, error_body(error, reason))
 
 
@@ -130,19 +133,19 @@ def of_error(
     reason: str = "exception",
     chance: Chance = random.random,
 ) -> TaskOutcome:
-    """The outcome of a run that raised an exception."""
+    """Returns the outcome of a run that raised an exception."""
     error = _decisive(error)
     if isinstance(error, Snooze | RateLimited):
         return _postponed(claim, error)
     if isinstance(error, Reject):
         return failed(claim, error, f"rejected: {error.reason}" if error.reason else "rejected")
-    final = _final_reason(error)
-    if final:
-        return failed(claim, error, final)
+    final_reason = _final_reason(error)
+    if final_reason:
+        return failed(claim, error, final_reason)
     if isinstance(error, Retry):
         reason = f"exception: {error.reason}" if error.reason else "exception"
-    permanent = not isinstance(error, ControlException) and not handler.may_retry(error)
-    if permanent or claim.attempt >= attempts_of(claim, handler):
+    is_permanent = not isinstance(error, ControlException) and not handler.may_retry(error)
+    if is_permanent or claim.attempt >= attempts_of(claim, handler):
         return failed(claim, error, reason)
     after = error.after if isinstance(error, Retry) else None
     if after is None:
@@ -151,43 +154,53 @@ def of_error(
 
 
 def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
-    """The task comes back later, without costing an attempt; its limit may be paused until then."""
+    """Returns an outcome that postpones the task. `RateLimited` also pauses a limit."""
     if isinstance(error, Snooze):
         return snoozed(claim, error.seconds, because="its handler raised Snooze")
-    try:
-        # the one that was named, else the task's own first one
-        slot = encode_limit_name(error.key) if error.key else next(iter(claim.spec.limits), "")
-    except InvalidInput as bad:
-        if not is_error(bad, "invalid-limit"):
-            raise
-        return failed(claim, bad, "exception")
-    if not slot:
+    if error.key:
+        try:
+            limit = encode_limit_name(error.key)
+        except InvalidInput as invalid_name:
+            if not is_error(invalid_name, "invalid-limit"):
+                raise
+            return failed(claim, invalid_name, "exception")
+    else:
+        limit = next(iter(claim.spec.limits), "")
+    if not limit:
         return snoozed(claim, error.seconds, because="its handler raised RateLimited")
-    return TaskOutcome("rate-limited", claim.id, claim.fence, slot.encode(), _ms(error.seconds))
+    return TaskOutcome("rate-limited", claim.id, claim.fence, limit.encode(), _ms(error.seconds))
 
 
 def _decisive(error: BaseException) -> BaseException:
-    """The final error or control exception inside a group, as from a TaskGroup; else `error`."""
+    """Returns the exception that decides the outcome, also inside a TaskGroup's errors.
+
+    An error that no retry can repair comes first, then a control exception, then the whole group.
+    """
     if not isinstance(error, BaseExceptionGroup):
         return error
-    found = error.subgroup(lambda one: bool(_final_reason(one))) or error.subgroup(ControlException)
-    return _decisive(found.exceptions[0]) if found else error
+    group = error.subgroup(lambda inner: bool(_final_reason(inner)))
+    if group is None:
+        group = error.subgroup(ControlException)
+    if group is None:
+        return error
+    return _decisive(group.exceptions[0])
 
 
 def _final_reason(error: BaseException) -> str:
-    """The reason of an error that a retry cannot repair; "" for others."""
+    """Returns the reason of an error that a retry cannot repair; "" for others."""
     if isinstance(error, BatchResultCountMismatch):
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
+    is_replayed = hasattr(error, REPLAYED)  # it is stored, so each retry would raise it again
     if not isinstance(error, CoordqError):
-        return "exception" if hasattr(error, REPLAYED) else ""
-    is_final = isinstance(error, PayloadTooLarge) or hasattr(error, REPLAYED)
-    return error.code if is_final or is_error(error, *FINAL_CODES) else ""
+        return "exception" if is_replayed else ""
+    is_final = is_replayed or isinstance(error, PayloadTooLarge) or is_error(error, *FINAL_CODES)
+    return error.code if is_final else ""
 
 
 def result_too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
-    """The error for a result of `size` bytes where `most` are allowed."""
+    """Returns the error for a result of `size` bytes where `most` are allowed."""
     advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
     if handler.handles_messages or most == VALUE_MAX:
         advice = "Store the data elsewhere and return where it is"
@@ -199,7 +212,7 @@ def result_too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
 
 
 def invalid_arguments(claim: Claim, error: InvalidArguments) -> TaskOutcome:
-    """The arguments do not fit the handler, or are gone: a retry cannot repair that."""
+    """Returns a dead letter, for arguments that are gone or do not fit the handler."""
     return failed(claim, error, error.code)
 
 
@@ -208,6 +221,6 @@ def _ms(seconds: float) -> int:
 
 
 def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
-    """The stored error of a failed attempt, together with the exception that caused it."""
-    frames = error.__traceback__ and own_frames(error.__traceback__)
+    """Returns the stored error of a failed attempt, together with the exception that caused it."""
+    frames = own_frames(error.__traceback__) if error.__traceback__ else None
     return AttemptError(read_json(outcome.body), (type(error), error, frames))

@@ -42,22 +42,24 @@ class ProgressReporter:
         self._engine = engine
         self._loop = loop
         self._pending: dict[str, _PendingOutput] = {}
+        """By `member`, which is the key of a claim."""
         self._lock = Lock()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = BackgroundTasks()
         self._sending: dict[str, asyncio.Task[None]] = {}
 
     def progress(self, claim: Any, progress: Progress, /) -> None:
-        """Note the progress of a task; only the latest is sent. From any thread."""
+        """Notes the progress of a task; only the latest is sent. From any thread."""
         with self._lock:
             self._output_of(claim.key).progress = progress.to_json()
 
     def log(self, claim: Any, line: str, /) -> None:
-        """Note a log line. From any thread."""
+        """Notes a log line. From any thread."""
         with self._lock:
             self._output_of(claim.key).lines.append(line)
 
     def _output_of(self, member: str) -> _PendingOutput:
+        """Returns the unsent output of a claim, creating it if needed. Hold the lock."""
         output = self._pending.get(member)
         if output is None:
             if not self._pending:
@@ -80,12 +82,13 @@ class ProgressReporter:
         self._sending.pop(member, None)
 
     def pending(self, member: str) -> bool:
-        """Whether Redis lacks some output of a task."""
+        """Returns whether Redis lacks some output of a task."""
         return member in self._pending or member in self._sending
 
     async def flush(self, member: str) -> None:
-        """Send the remaining output of a task; returns when Redis has taken or refused it."""
-        if (sending := self._sending.get(member)) is not None:
+        """Sends the remaining output of a task; returns when Redis has taken or refused it."""
+        sending = self._sending.get(member)
+        if sending is not None:
             await asyncio.wait([sending])
         await self._send(member)
 
@@ -96,8 +99,16 @@ class ProgressReporter:
             return
         progress = output.progress
         try:
-            for chunk in list(chunks(output.lines, LINES_MAX, lambda line: 4 * len(line))) or [[]]:
-                await self._engine.run(append_output(member, progress=progress, lines=chunk))
+            pages = list(chunks(output.lines, LINES_MAX, _max_utf8_bytes))
+            if not pages:
+                pages = [[]]  # one call for the progress alone
+            for lines in pages:
+                await self._engine.run(append_output(member, progress=progress, lines=lines))
                 progress = None
         except CoordqError as error:
-            _log.warning("output of task %s is lost: %s", member.partition("|")[0], error)
+            task_id, _, _fence = member.partition("|")
+            _log.warning("output of task %s is lost: %s", task_id, error)
+
+
+def _max_utf8_bytes(line: str) -> int:
+    return 4 * len(line)

@@ -46,7 +46,11 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 class Rerouter:
-    """Decides what happens to tasks that this child cannot read. version: its code version."""
+    """Decides what happens to tasks that this child cannot read.
+
+    Args:
+        version: The child's own `code_version`.
+    """
 
     def __init__(self, engine: AsyncEngine, version: str) -> None:
         self._engine = engine
@@ -57,20 +61,20 @@ class Rerouter:
         self._valid_until = -math.inf
 
     async def register(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
-        """Tell other workers that this version exists, so that they wait for its restart."""
+        """Tells other workers that this version exists, so that they wait for its restart."""
         try:
             await self._engine.run(register_code_version(self._version, queues, agents))
         except CoordqError as failure:
             _log.warning("cannot register the version of the code: %s", failure)
 
     async def renew(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
-        """Repeat `register`, for ever."""
+        """Repeats `register`, for ever."""
         while True:
             await asyncio.sleep(RENEW_S)
             await self.register(queues, agents)
 
     async def outcome(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
-        """A reroute, or a dead letter if no live or recent version is still untried."""
+        """Returns a reroute, or a dead letter if no live or recent version is still untried."""
         try:
             task = (await self._engine.run(get_task(claim.id))).task
             workers, recent = await self._live_and_recent()
@@ -80,12 +84,14 @@ class Rerouter:
             _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
             reason = f"a worker could neither read it nor look for other versions: {failure}"
             return outcomes.snoozed(claim, DELAYS_S[0], because=reason)
-        earlier = task.error or {}
-        rounds = earlier.get("reroutes", 0)
-        tried = sorted({*earlier.get("unreadable_by", ()), self._version})
+        earlier_error = task.error or {}
+        rounds = earlier_error.get("reroutes", 0)
+        tried = sorted({*earlier_error.get("unreadable_by", ()), self._version})
         untried = _untried(task, workers, tried) or _untried(task, recent, tried)
         body: dict[str, Any] = read_json(error_body(error, error.code))
-        if not untried and not (rounds < len(DELAYS_S) and _any_loading(task, workers)):
+        # A worker that is still loading may turn out to have another version.
+        awaits_loading = not untried and rounds < len(DELAYS_S) and _any_loading(task, workers)
+        if not untried and not awaits_loading:
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
             return TaskOutcome("failed", claim.id, claim.fence, _dump(body))
         _log.info("task %s is left to workers with another version of the code", claim.id)
@@ -99,33 +105,40 @@ class Rerouter:
         return TaskOutcome("reroute", claim.id, claim.fence, _dump(body), delay_s * 1000)
 
     async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
-        """The workers that take new tasks, and the recent versions.
+        """Returns the workers that take new tasks, and the recent versions.
 
         Calls at the same time share one request.
         """
-        asked = clock.monotonic()
+        asked_at = clock.monotonic()
         async with self._lock:
-            if self._valid_until < asked:
+            if self._valid_until < asked_at:
                 began = clock.monotonic()
                 workers = await read_workers(self._engine)
-                self._workers = [one for one in workers if one.info.get("state") != "draining"]
+                self._workers = [
+                    worker for worker in workers if worker.info.get("state") != "draining"
+                ]
                 self._recent = await self._engine.run(list_code_versions())
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
         return self._workers, self._recent
 
 
 def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
+    """Returns the code versions of the workers that could claim the task, except `tried`."""
     from coordq.work.explain.sentences import can_claim
 
-    found = (one.info.get("code_version") for one in workers if can_claim(one, task))
-    versions = {version for version in found if isinstance(version, str) and version}
-    return [one for one in sorted(versions) if one not in tried]
+    reported = (worker.info.get("code_version") for worker in workers if can_claim(worker, task))
+    versions = {version for version in reported if isinstance(version, str) and version}
+    return [version for version in sorted(versions) if version not in tried]
 
 
 def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
-    """Whether a worker that may serve the task's queue has not loaded its code yet."""
-    loading = (one.info.get("queues") for one in workers if one.info.get("code_version") == "")
-    return any(not queues or task.queue in queues for queues in loading)
+    """Returns whether a worker that may serve the task's queue has not loaded its code yet."""
+    for worker in workers:
+        is_loading = worker.info.get("code_version") == ""
+        queues = worker.info.get("queues")
+        if is_loading and (not queues or task.queue in queues):
+            return True
+    return False
 
 
 def _dump(body: dict[str, Any]) -> bytes:
@@ -136,35 +149,36 @@ def _dump(body: dict[str, Any]) -> bytes:
 
 
 def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
-    """A hash that is the same for children that claim the same tasks and read them alike.
+    """Returns a hash that is the same for children that claim the same tasks and read them alike.
 
     It covers the schemas of all arguments, and the source files of their classes and validators.
     """
     seen: dict[int, str] = {}
-    parts = [
-        f"{name} {agent.role} {sorted(agent.capabilities)} {_hash_of(one.signature.schema, seen)}"
-        for agent in agents
-        for name, one in agent.handlers.items()
-    ]
+    parts = []
+    for agent in agents:
+        for name, handler in agent.handlers.items():
+            schema = _hash_of(handler.signature.schema, seen)
+            parts.append(f"{name} {agent.role} {sorted(agent.capabilities)} {schema}")
     return short_hash(repr((sorted(queues), sorted(parts))).encode())
 
 
-def listener_route(one: Listener) -> str:
-    """A hash that is the same for listeners that take the same messages and read them alike."""
-    schema = _hash_of(one.signature.schema, {})
-    return short_hash(repr((one.name, one.kind, sorted(one.patterns), schema)).encode())
+def listener_route(listener: Listener) -> str:
+    """Returns a hash that listeners share if they take the same messages and read them alike."""
+    schema = _hash_of(listener.signature.schema, {})
+    identity = (listener.name, listener.kind, sorted(listener.patterns), schema)
+    return short_hash(repr(identity).encode())
 
 
 def _hash_of(part: Any, seen: dict[int, str]) -> str:
     """Describes a part of a schema without what differs between processes, such as addresses."""
     if isinstance(part, dict):
         if id(part) not in seen:  # schemas share their parts
-            seen[id(part)] = ""
+            seen[id(part)] = ""  # ends the recursion if the schema contains itself
             is_schema = isinstance(part.get("type"), str)
             skipped = ("ref", "schema_ref", "metadata", "default") if is_schema else ()
             items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
             if part.get("type") == "tuple":  # the only list whose order has a meaning
-                items.append(repr([_hash_of(one, seen) for one in part.get("items_schema", ())]))
+                items.append(repr([_hash_of(item, seen) for item in part.get("items_schema", ())]))
             seen[id(part)] = short_hash(repr(sorted(items)).encode())
         return seen[id(part)]
     if isinstance(part, list | tuple | set | frozenset):

@@ -2,7 +2,7 @@
 
 The result is saved in Redis, a task `validate` is created for an agent of that role, and the
 run waits for it without holding a slot. When the task runs again its handler is not called: if the
-verdict is good, the saved result counts; if not, the attempt has failed, and the next one starts
+answer accepts it, the saved result counts. If not, the attempt has failed, and the next one starts
 without checkpoint and steps. The id of the `validate` task follows from the result, so the same
 result is validated once, however often the run is interrupted.
 """
@@ -27,26 +27,30 @@ TASK: Final = "validate"
 
 
 def saved_result(claim: Claim) -> bytes | None:
-    """The result of an earlier run, as JSON, that waits for its validation; None without one."""
+    """Returns the JSON of an earlier run's result that awaits its validation, or None."""
     saved = claim.saved_state
     return saved.pending_result.encode() if saved and saved.pending_result else None
 
 
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:
-    """Return when the second agent accepts a saved result. ctx: one whose calls are awaited.
+    """Returns once a second agent has accepted a saved result.
 
-    Raises Suspended until there is a verdict, CoordqError (result-rejected) if it is bad, and the
-    errors of waiting for a task.
+    Args:
+        ctx: A context with async methods.
+        body: The result, as JSON.
+
+    Raises:
+        Suspended: Until the agent has answered.
+        CoordqError: With the code result-rejected, or an error of `ctx.wait_for`.
     """
     key = f"{TASK}-{hashlib.sha256(body).hexdigest()[:16]}"
     question = {"task": ctx.name, "args": read_json(claim.args), "result": read_json(body)}
     task_id = await ctx.spawn(TASK, question, key=key, role=role)
-    good, note = _verdict(await ctx.wait_for(task_id, key=key))
-    if good:
+    is_accepted, note = _read_answer(await ctx.wait_for(task_id, key=key))
+    if is_accepted:
         return
-    await run_control.start_over(
-        ctx
-    )  # the next attempt must not continue from a state that led here
+    # The next attempt must not continue from the state that led to this result.
+    await run_control.start_over(ctx)
     raise CoordqError(
         f"The result of task {ctx.task_id} was rejected by an agent with the role {role!r} "
         f"({task_id}): {note or 'no reason was given'}.",
@@ -57,10 +61,10 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     )
 
 
-def _verdict(answer: Any) -> tuple[bool, str]:
-    """Whether an answer accepts the result, and its note. An invalid answer does not accept it."""
+def _read_answer(answer: Any) -> tuple[bool, str]:
+    """Returns whether an answer accepts the result, and its note. An invalid one rejects it."""
     if isinstance(answer, bool):
         return answer, ""
     if isinstance(answer, Mapping) and isinstance(answer.get("ok"), bool):
         return answer["ok"], str(answer.get("note", ""))[:1000]
-    return False, f"{answer!r:.100} is not a verdict"
+    return False, f"{answer!r:.100} is not a valid answer"

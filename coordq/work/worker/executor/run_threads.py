@@ -46,14 +46,14 @@ class _ThreadCall:
         unfinished.add(self)
 
     def follow(self, future: Future[Any]) -> asyncio.Future[Any]:
-        """Stand for a call in a process pool, to which `run` cannot be sent."""
+        """Tracks a call in a process pool by its future, since `run` cannot be sent there."""
         self.in_other_process = True
         future.add_done_callback(lambda _: self._unfinished.discard(self))
         self.future = asyncio.wrap_future(future)
         return self.future
 
     def run(self, fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Make the call in the current thread."""
+        """Makes the call in the current thread."""
         # In this order: either the event loop sees the thread, or the thread sees the cancellation.
         self.thread_id = threading.get_ident()
         try:
@@ -67,7 +67,7 @@ class _ThreadCall:
         return self.future is not None and self.future.cancelled()
 
     def holds_up(self, run: Execution) -> bool:
-        """Whether the run has to wait for this call before it may end."""
+        """Returns whether the run has to wait for this call before it may end."""
         if self.is_cancelled and self.thread_id is None and not self.in_other_process:
             return False  # it will never begin
         if self.job is not None:
@@ -95,7 +95,7 @@ class RunThreads:
     # -- starting calls ------------------------------------------------------------------------
 
     async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a sync handler, step or dependency in the worker's pool."""
+        """Calls a sync handler, step or dependency in the worker's pool."""
         run = self._current_run()
         if run is None:
             return await self._pool.call(fn, *args, **kwargs)
@@ -115,7 +115,7 @@ class RunThreads:
         return job.result()
 
     def watch_loop(self) -> None:
-        """Also track `run_in_executor`, which `asyncio.to_thread` and `sync_to_async` use."""
+        """Tracks `run_in_executor` too, which `asyncio.to_thread` and `sync_to_async` use."""
         loop = asyncio.get_running_loop()
         original = loop.run_in_executor
 
@@ -144,7 +144,7 @@ class RunThreads:
     # -- waiting for them ----------------------------------------------------------------------
 
     async def wait(self, run: Execution) -> None:
-        """Wait until the calls of a run have returned, or until `stop_waiting`."""
+        """Waits until the calls of a run have returned, or until `stop_waiting`."""
         if not self._calls_holding_up(run):
             return
         stuck_at = clock.monotonic() + STUCK_AFTER_S
@@ -175,24 +175,24 @@ class RunThreads:
         )
 
     def stuck_keys(self) -> set[str]:
-        """The keys of the claims whose runs are stuck, in a thread or in an async handler."""
+        """Returns the keys of the claims that are stuck, in a thread or in an async handler."""
         keys = {claim.key for claims in self._stuck.values() for claim in claims}
         keys.update(key for key, run in self._runs.items() if run.ignores_cancellation)
         return keys
 
     def blocked_keys(self) -> set[str]:
-        """`stuck_keys`, and those of runs that need a thread while all threads are stuck."""
+        """Returns `stuck_keys`, and the keys of runs that need a thread while all are stuck."""
         stuck_jobs = [call.job for run in self._stuck for call in self._calls_holding_up(run)]
-        stuck_threads = sum(job is not None and not job.abandoned for job in stuck_jobs)
+        counted_jobs = [job for job in stuck_jobs if job is not None and not job.abandoned]
         blocked = self.stuck_keys()
-        if stuck_threads >= self._pool.limit:
+        if len(counted_jobs) >= self._pool.limit:
             blocked.update(key for key, calls in self.calls.items() if calls)
         return blocked
 
     # -- before the process ends ---------------------------------------------------------------
 
     def interrupt(self) -> bool:
-        """Raise CancelledError in the threads that runs wait for. Returns whether there are any.
+        """Raises CancelledError in the threads that runs wait for. Returns whether there are any.
 
         A thread gets it at its next line of Python, which may be between taking a lock and the
         `try` that releases it. So the process must not be used afterwards.
@@ -204,7 +204,7 @@ class RunThreads:
         return bool(calls)
 
     def stop_waiting(self) -> None:
-        """Let runs end without their threads from now on."""
+        """Lets runs end without their threads from now on."""
         self._waits_for_threads = False
         for key in self.calls:
             for call in self._unfinished_calls(key):

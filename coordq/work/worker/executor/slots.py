@@ -28,6 +28,7 @@ class ActiveClaim:
 
     def __init__(self, slot: int, claim: Claim, *, waiting: bool) -> None:
         self.slot = slot
+        """Its row in the claim table."""
         self.claim = claim
         self.waiting = waiting
         """The handler has not started."""
@@ -54,15 +55,15 @@ class Slots:
     ) -> None:
         self._claim_table = claim_table
         self._times = times or TimeAccounting()
-        self._free = list(range(claim_table.slots - 1, -1, -1))
+        self._free_rows = list(reversed(range(claim_table.slots)))
         self._reserved = 0
         self._waits: dict[str, list[str]] = {}
-        """By member: for each wait of its handler the queue in which it needs room, or ""."""
+        """By claim key: for each wait of its handler, the queue in which it needs room, or ""."""
         self.size = size
         self.held_by_predecessors = 0
         """Slots that are still in use in older children which this one replaces."""
         self.active: dict[str, ActiveClaim] = {}
-        """By member ("id|fence")."""
+        """By claim key ("id|fence")."""
         self._room = asyncio.Event()
         self._empty = asyncio.Event()
         self.update_waiters()
@@ -76,10 +77,10 @@ class Slots:
     def free(self) -> int:
         """How many slots can be reserved; negative when handlers have gone on after a wait."""
         unused = self.size - self.in_use - self.held_by_predecessors
-        return min(unused, len(self._free)) - self._reserved
+        return min(unused, len(self._free_rows)) - self._reserved
 
     def count_wait(self, claim: Claim, change: int, queue: str) -> None:
-        """Note that a wait of a handler begins (1) or ends (-1); see `blocking_waits.waiting`."""
+        """Notes that a wait of a handler begins (1) or ends (-1); see `blocking_waits.waiting`."""
         if claim.key not in self.active:
             return
         waits = self._waits.setdefault(claim.key, [])
@@ -92,16 +93,16 @@ class Slots:
         self.update_waiters()
 
     def saturated_names(self) -> Collection[str]:
-        """Task names not to claim now: each has as many waiting handlers as there are slots.
+        """Returns the task names not to claim now: each has as many waiting handlers as slots.
 
         Tasks of a queue in which somebody needs room do not count, since claiming makes that room.
         """
         if len(self._waits) < self.size:
             return ()
-        full = {queue for waits in self._waits.values() for queue in waits}
-        claims = (self.active[member].claim for member in self._waits)
-        names = Counter(claim.name for claim in claims if claim.queue not in full)
-        return {name for name, amount in names.items() if amount >= self.size}
+        full_queues = {queue for waits in self._waits.values() for queue in waits}
+        claims = (self.active[key].claim for key in self._waits)
+        waiting_by_name = Counter(claim.name for claim in claims if claim.queue not in full_queues)
+        return {name for name, amount in waiting_by_name.items() if amount >= self.size}
 
     @property
     def busy(self) -> bool:
@@ -109,57 +110,56 @@ class Slots:
         return bool(self.active) or self._reserved > 0
 
     def reserve(self, most: int) -> int:
-        """Reserve up to `most` free slots for a claim call; returns how many."""
+        """Reserves up to `most` free slots for a claim call; returns how many."""
         amount = max(0, min(most, self.free))
         self._reserved += amount
         self.update_waiters()
         return amount
 
     def release(self, amount: int) -> None:
-        """Release reserved slots after the call."""
+        """Releases reserved slots after the call."""
         self._reserved -= amount
         self.update_waiters()
 
     def add(self, claim: Claim, *, phase: ClaimPhase) -> ActiveClaim:
-        """Put a claim into a free slot and the claim table. After the last, `update_waiters`."""
-        slot = self._free.pop()
-        self._claim_table.write(slot, claim.key.encode(), phase=phase)
-        active = self.active[claim.key] = ActiveClaim(
-            slot, claim, waiting=phase is ClaimPhase.WAITING
-        )
+        """Puts a claim into a free slot. Call `update_waiters` after a series of changes."""
+        row = self._free_rows.pop()
+        self._claim_table.write(row, claim.key.encode(), phase=phase)
+        active = ActiveClaim(row, claim, waiting=phase is ClaimPhase.WAITING)
+        self.active[claim.key] = active
         return active
 
     def set_phase(self, active: ActiveClaim, phase: ClaimPhase, *, deadline_ns: int = 0) -> None:
-        """Write the phase of a claim into the claim table."""
+        """Writes the phase of a claim into the claim table."""
         member = active.claim.key.encode()
         self._claim_table.write(active.slot, member, phase=phase, deadline_ns=deadline_ns)
 
     def remove(self, active: ActiveClaim) -> None:
-        """Free a slot whose outcome was acknowledged. After the last, `update_waiters`."""
+        """Frees the slot of a claim. Call `update_waiters` after a series of changes."""
         self._claim_table.clear(active.slot)
         del self.active[active.claim.key]
         self._waits.pop(active.claim.key, None)
-        self._free.append(active.slot)
+        self._free_rows.append(active.slot)
 
     def update_waiters(self) -> None:
-        """Wake those who wait for a free slot, or until all are free."""
+        """Wakes those who wait for a free slot, or until all are free."""
         self._times.set_held(min(self.size, len(self.active)))
-        _set(self._room, self.free > 0)
-        _set(self._empty, not self.busy)
+        _update_event(self._room, is_set=self.free > 0)
+        _update_event(self._empty, is_set=not self.busy)
 
     async def wait_for_room(self) -> None:
-        """Wait until a slot is free."""
+        """Waits until a slot is free."""
         while self.free <= 0:
             await self._room.wait()
 
     async def wait_until_empty(self) -> None:
-        """Wait until no claim is held."""
+        """Waits until no claim is held."""
         while self.busy:
             await self._empty.wait()
 
 
-def _set(event: asyncio.Event, state: bool, /) -> None:  # noqa: FBT001 - the whole of the message
-    if state:
+def _update_event(event: asyncio.Event, *, is_set: bool) -> None:
+    if is_set:
         event.set()
     else:
         event.clear()

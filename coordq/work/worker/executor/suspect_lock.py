@@ -1,4 +1,8 @@
-"""Lets one suspect run at a time in a worker, whichever of its children holds it."""
+"""Lets one suspect run at a time in a worker, whichever of its children holds it.
+
+A *suspect* is a task or message that was running during several crashes, and may have caused them.
+When only one runs, the next crash shows which is to blame.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,9 @@ class SuspectLock(asyncio.Lock):
     """A lock on a file that all children have inherited; the system frees it when a child dies.
 
     A lock for each child is not enough, since the children of a container are killed together.
-    fd: the file's descriptor; 0 for a child without siblings.
+
+    Args:
+        fd: The file's descriptor, or 0 for a child without siblings.
     """
 
     def __init__(self, fd: int) -> None:
@@ -21,7 +27,7 @@ class SuspectLock(asyncio.Lock):
         self._fd = fd
 
     async def acquire(self) -> Literal[True]:
-        """Wait until no other suspect of the worker runs."""
+        """Waits until no other suspect of the worker runs."""
         await super().acquire()
         try:
             while not self._lock_file(fcntl.LOCK_EX | fcntl.LOCK_NB):  # noqa: ASYNC110 - no event
@@ -32,11 +38,12 @@ class SuspectLock(asyncio.Lock):
         return True
 
     def release(self) -> None:
-        """Let the next suspect run."""
+        """Lets the next suspect run."""
         self._lock_file(fcntl.LOCK_UN)
         super().release()
 
     def _lock_file(self, operation: int) -> bool:
+        """Locks or unlocks the file. Returns False if another child holds the lock."""
         try:
             if self._fd:
                 fcntl.lockf(self._fd, operation)

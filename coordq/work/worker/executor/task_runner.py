@@ -2,6 +2,10 @@
 
 Every claim ends with an outcome that is sent to Redis, also one that was lost or cut off: it is
 released. If another worker has the task by now, Redis refuses the release and records that.
+
+`TaskConsumer` passes each claim to `TaskRunner.start`, with a function that commits its outcome.
+The runner loads its inputs, awaits its turn if it is a suspect (see `suspect_lock.py`), has the
+executor run it, and stores a large result.
 """
 
 from __future__ import annotations
@@ -51,13 +55,13 @@ class TaskExecutorProtocol(Protocol):
     """The part of an executor that a task runner uses."""
 
     async def run(self, claim: Any, /) -> TaskOutcome | None:
-        """Run a claim's handler; None gives the task back as if it had not started."""
+        """Runs a claim's handler; None gives the task back as if it had not started."""
 
     def cancel(self, member: str, reason: Any, /) -> Any:
-        """Tell the handler of a claim to stop: cancelled, deadline, shutdown or lost."""
+        """Tells the handler of a claim to stop: cancelled, deadline, shutdown or lost."""
 
     async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
-        """End a claim whose arguments cannot be loaded, or whose result cannot be stored."""
+        """Ends a claim whose arguments cannot be loaded, or whose result cannot be stored."""
 
 
 class TaskRunner:
@@ -100,24 +104,27 @@ class TaskRunner:
         self._failed = 0
 
     def start(self, claim: Claim, commit: Commit) -> None:
-        """Put a claim into a slot and run its handler; `commit` is called with the outcome."""
+        """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
         self.started += 1
         if claim.unreadable:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
             self._fail_unreadable(active, claim.unreadable, commit)
         elif needs_inputs(claim) or claim.crashes >= SUSPECT_CRASHES:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            wait = self._run_suspect if claim.crashes >= SUSPECT_CRASHES else self._load_and_start
-            active.task = self._tasks.start(wait(active, commit))
+            if claim.crashes >= SUSPECT_CRASHES:
+                active.task = self._tasks.start(self._run_suspect(active, commit))
+            else:
+                active.task = self._tasks.start(self._load_and_start(active, commit))
             self._release_if_cancelled(active, commit)
         else:
-            timed = claim.spec.timeout_ms or claim.name in self._timeouts_ms
-            phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
+            # The deadline is written when the handler starts, which the pacer may delay.
+            may_time_out = claim.spec.timeout_ms or claim.name in self._timeouts_ms
+            phase = ClaimPhase.WAITING if may_time_out else ClaimPhase.RUNNING
             active = self._slots.add(claim, phase=phase)
             self._pacer.start(lambda: self._start_handler(active, commit))
 
     def _release_if_cancelled(self, active: ActiveClaim, commit: Commit) -> None:
-        """Give a waiting claim back if its asyncio task is cancelled, even before that began."""
+        """Gives a waiting claim back if its asyncio task is cancelled, even before that began."""
 
         def release(task: asyncio.Task[Any]) -> None:
             if task.cancelled() and not active.ended:
@@ -127,18 +134,19 @@ class TaskRunner:
         active.task.add_done_callback(release)
 
     def count_waits(self, claimed: ClaimResult) -> None:
-        """Count how long the tasks of one call had been ready; one of them stands for all."""
+        """Records how long claimed tasks had been ready. Redis measures only the middle one."""
         claims = claimed.claims
         if claimed.waited_ms < 0:
             return
         self._times.add_waits(len(claims), claimed.waited_ms)
         if metrics.records_runs:
-            queue = claims[(len(claims) - 1) // 2].queue
+            middle = (len(claims) - 1) // 2
+            queue = claims[middle].queue
             amount = [claim.spec.queue for claim in claims].count(queue)
             metrics.TASK_WAIT.observe(claimed.waited_ms / 1000, queue, times=amount)
 
     def _fail_unreadable(self, active: ActiveClaim, why: str, commit: Commit) -> None:
-        """Make a dead letter of a task; its options and arguments stay as they are stored."""
+        """Makes a dead letter of a task; its options and arguments stay as they are stored."""
         _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
         error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
         active.outcome = failed(active.claim, error, "unrecognized-data")
@@ -151,22 +159,23 @@ class TaskRunner:
             self._pacer.start(lambda: self._start_handler(active, commit))
 
     async def _load_inputs(self, active: ActiveClaim, commit: Commit) -> None:
-        """Load what the task needs; if that fails, its claim ends."""
+        """Loads what the task needs; if that fails, its claim ends."""
         claim = active.claim
         try:
             active.claim = await self._input_loader.load(claim)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
-                return self._finish(active, await self._executor.refuse(claim, error), commit)
+                self._finish(active, await self._executor.refuse(claim, error), commit)
+                return
             if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
-                return self._fail_unreadable(active, str(error), commit)
+                self._fail_unreadable(active, str(error), commit)
+                return
             _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
             reason = f"its inputs could not be loaded: {error}"
-            return self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
-        return None
+            self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
 
     def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
-        """Start the handler."""
+        """Marks the claim as running, and starts the asyncio task of its handler."""
         if active.waiting:
             active.waiting = False
             deadline_ns = self._deadline_ns(active.claim)
@@ -174,12 +183,12 @@ class TaskRunner:
         active.task = self._tasks.start(self._run(active, commit))
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
-        """Give a claim back without running it, because it came while the child was draining."""
+        """Gives a claim back without running it, because it came while the child was draining."""
         active = self._slots.add(claim, phase=ClaimPhase.WAITING)
         self._finish(active, None, commit)
 
     def cancel(self, active: ActiveClaim, reason: str) -> None:
-        """Tell a handler to stop. The first reason counts, unless the claim is lost."""
+        """Tells a handler to stop. The first reason counts, unless the claim is lost."""
         if active.ended or active.reason in {reason, "lost"}:
             return
         active.reason = reason
@@ -193,28 +202,29 @@ class TaskRunner:
     def cancel_all(
         self, reason: str, *, where: Callable[[ActiveClaim], bool] = lambda _: True
     ) -> None:
-        """Tell all handlers to stop, or those for which `where` is true."""
+        """Tells all handlers to stop, or those for which `where` is true."""
         for active in list(self._slots.active.values()):
             if where(active):
                 self.cancel(active, reason)
 
     def write_counters(self) -> None:
-        """Write the counters into the claim table."""
+        """Writes the counters into the claim table."""
         self._claim_table.put(CounterField.SUCCEEDED, self._succeeded)
         self._claim_table.put(CounterField.FAILED, self._failed)
         self._claim_table.put(CounterField.RUNNING, len(self._slots.active))
 
     def write_times(self) -> None:
-        """Write times and agents' counters into the claim table. Call it before `write_counters`.
+        """Writes times and agents' counters into the claim table, before `write_counters`.
 
         So when the parent reads how many runs have ended, it finds the times of all of them.
         """
         claims = self._slots.active.values()
-        self._times.write(self._claim_table, (one.started_at for one in claims if one.started_at))
-        self._agent_counters.write(self._claim_table, (one.claim.name for one in claims))
+        start_times = (active.started_at for active in claims if active.started_at)
+        self._times.write(self._claim_table, start_times)
+        self._agent_counters.write(self._claim_table, (active.claim.name for active in claims))
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
-        """Run a task alone. Redis knows its start and end, so a crash between is its own."""
+        """Runs a task alone. Redis knows its start and end, so a crash between is its own."""
         async with self.suspect_lock:
             await self._prepare_suspect(active, commit)
             if not active.ended:
@@ -226,11 +236,12 @@ class TaskRunner:
                 # Unless it has cancelled all asyncio tasks: then that crash is its own.
                 if not (self._main_task and self._main_task.cancelling()):
                     self._slots.set_phase(active, ClaimPhase.WAITING)
+            # Keep the lock until Redis has the outcome.
             while active.claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
                 await asyncio.sleep(POLL_S)
 
     async def _prepare_suspect(self, active: ActiveClaim, commit: Commit) -> None:
-        """Tell Redis that its turn has come, and then load its inputs, which may be the cause."""
+        """Tells Redis that a suspect starts, before loading its inputs, which may crash too."""
         claim = active.claim
         try:
             is_held = await self._engine.run(start_suspect(claim.key))
@@ -245,6 +256,7 @@ class TaskRunner:
             await self._load_inputs(active, commit)
 
     async def _run(self, active: ActiveClaim, commit: Commit) -> None:
+        """Runs the handler, sends its remaining output, and commits its outcome."""
         claim = active.claim
         outcome = None
         if active.reason:  # told to stop before it started
@@ -268,8 +280,8 @@ class TaskRunner:
         self._times.add_run(active.took_s)
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
-        large = DECODED_MAX if claim.spec.conditions else PAYLOAD_MAX
-        if outcome is not None and len(outcome.body) > large and outcome.kind == "succeeded":
+        inline_max = DECODED_MAX if claim.spec.conditions else PAYLOAD_MAX
+        if outcome is not None and len(outcome.body) > inline_max and outcome.kind == "succeeded":
             self._release_if_cancelled(active, commit)
             outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
@@ -291,6 +303,7 @@ class TaskRunner:
             return replace(put_off, units=outcome.units)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
+        """Counts an outcome and commits it. Without an outcome, the task is given back."""
         if active.reason == "lost" and (outcome is None or outcome.kind != "succeeded"):
             outcome = released(active.claim, because="its worker could not renew its lease")
         elif outcome is None:
@@ -312,7 +325,7 @@ class TaskRunner:
             commit(active, outcome)
 
     def _deadline_ns(self, claim: Claim) -> int:
-        """When the parent may assume that the child cannot stop this handler; 0 for never."""
+        """Returns when the parent may assume that this handler cannot be stopped; 0 for never."""
         timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(claim.name, 0)
         if not timeout_ms:
             return 0
@@ -337,7 +350,7 @@ class StartPacer:
         self._scheduled = False
 
     def start(self, begin: Callable[[], None]) -> None:
-        """Call `begin` in this iteration of the event loop, or in a later one."""
+        """Calls `begin` in this iteration of the event loop, or in a later one."""
         self._queue.append(begin)
         if not self._scheduled:
             self._scheduled = True
@@ -351,7 +364,8 @@ class StartPacer:
             self._began = 0.0
             return
         for _ in range(min(self._slice, len(self._queue))):
-            self._queue.popleft()()
+            begin = self._queue.popleft()
+            begin()
         self._began = clock.monotonic()
         # the loop runs what was begun here before it calls this again
         asyncio.get_running_loop().call_soon(self._start_slice)

@@ -31,10 +31,12 @@ class PoolJob:
         self.loop = asyncio.get_running_loop()
         self.future: asyncio.Future[Any] = self.loop.create_future()
         self.call = call
-        self.started = self.ended = self.abandoned = False
+        self.started = False
+        self.ended = False
+        self.abandoned = False
 
     def result(self) -> Any:
-        """Return the result of the call, or raise its error. Await `future` first."""
+        """Returns the result of the call, or raises its error. Await `future` first."""
         result, error = self.future.result()
         if error is not None:
             raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
@@ -55,11 +57,12 @@ class ThreadPool:
         self._abandoned = 0
         """How many threads run a call that nobody waits for any more."""
         self._blocked = 0
+        """How many threads wait for other work, inside `_make_room`."""
         self._results: dict[asyncio.AbstractEventLoop, list[tuple[PoolJob, Any, Any]]] = {}
         """The ended calls that their event loop has not heard of, each with result and error."""
 
     async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function in a thread. If the caller is cancelled, the call is abandoned."""
+        """Calls a function in a thread. If the caller is cancelled, the call is abandoned."""
         job = self.submit(partial(fn, *args, **kwargs))
         try:
             await job.future
@@ -69,7 +72,7 @@ class ThreadPool:
         return job.result()
 
     def submit(self, fn: Callable[..., Any], *args: Any) -> PoolJob:
-        """Queue a call, which gets the caller's context variables."""
+        """Queues a call, which gets the caller's context variables."""
         context = contextvars.copy_context()
         context.run(blocking_call_hook.set, self._make_room)
         job = PoolJob(partial(context.run, fn, *args))
@@ -79,14 +82,14 @@ class ThreadPool:
         return job
 
     def adopt_thread(self) -> Callable[[], None]:
-        """Count an existing thread as one of the pool; it must call the returned function."""
+        """Counts an existing thread as one of the pool; it must call the returned function."""
         with self._lock:
             self._live += 1
         return self._work
 
     @contextmanager
     def _make_room(self) -> Iterator[None]:
-        """Do not count the calling thread meanwhile: it may wait for a call that is queued."""
+        """Exempts the calling thread from the limit, since it may wait for a queued call."""
         with self._lock:
             self._blocked += 1
             if not self._jobs.empty():
@@ -98,7 +101,7 @@ class ThreadPool:
                 self._blocked -= 1
 
     def _grow(self) -> None:
-        """Start a thread if none is idle and the limit allows it. Under the lock."""
+        """Starts a thread if none is idle and the limit allows it. Under the lock."""
         if self._idle:
             self._idle -= 1
         elif self._live < self.limit + self._abandoned + self._blocked:
@@ -107,7 +110,7 @@ class ThreadPool:
             BackgroundTasks.start_thread(self._work, name=name)
 
     def abandon(self, job: PoolJob) -> None:
-        """Drop the result of a call. If it is running, another thread may take its place."""
+        """Drops the result of a call. If it is running, another thread may take its place."""
         job.future.cancel()
         with self._lock:
             if job.abandoned or job.ended or not job.started:
@@ -118,12 +121,13 @@ class ThreadPool:
                 self._grow()
 
     def _work(self) -> None:
+        """Runs jobs in a thread, until the pool is closed or has a thread too many."""
         while (job := self._next()) is not None:
             with self._lock:
                 job.started = not job.future.cancelled()
             if job.started:
                 self._run_job(job)
-            if self._is_spare():
+            if self._leave_if_spare():
                 break
         else:
             with self._lock:
@@ -134,6 +138,7 @@ class ThreadPool:
             close_connections()
 
     def _next(self) -> PoolJob | None:
+        """Waits for the next job. Returns None when the pool is closed."""
         with self._lock:
             try:
                 return self._jobs.get_nowait()
@@ -141,12 +146,13 @@ class ThreadPool:
                 self._idle += 1
         return self._jobs.get()
 
-    def _is_spare(self) -> bool:
-        """Whether there is a thread too many, because one was replaced while it was stuck."""
+    def _leave_if_spare(self) -> bool:
+        """Takes this thread out of a pool that is over its limit, and returns whether it did."""
         with self._lock:
-            spare = self._live > self.limit + self._abandoned + self._blocked
-            self._live -= spare
-            return spare
+            is_spare = self._live > self.limit + self._abandoned + self._blocked
+            if is_spare:
+                self._live -= 1
+            return is_spare
 
     def _run_job(self, job: PoolJob) -> None:
         result: Any = None
@@ -169,7 +175,8 @@ class ThreadPool:
             working_directory.release(thread)
         with self._lock:
             job.ended = True
-            self._abandoned -= job.abandoned
+            if job.abandoned:
+                self._abandoned -= 1
             is_first = job.loop not in self._results
             self._results.setdefault(job.loop, []).append((job, result, error))
         if is_first:  # waking the event loop is slow, so later results go with this one
@@ -184,7 +191,7 @@ class ThreadPool:
                 job.future.set_result((result, error))
 
     def close(self) -> None:
-        """Let idle threads end. Those that are stuck end with the process."""
+        """Lets idle threads end. Those that are stuck end with the process."""
         with self._lock:
             live = self._live
         for _ in range(live):

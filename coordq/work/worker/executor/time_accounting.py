@@ -26,6 +26,7 @@ class TimeAccounting:
         self._held = 0
         self._held_at = 0.0
         self._held_s = 0.0
+        """The seconds for which slots were held, summed over all slots, until `_held_at`."""
         self._worked_s = 0.0
         self._wait_counts = [0] * BUCKETS
         self._run_counts = [0] * BUCKETS
@@ -34,7 +35,7 @@ class TimeAccounting:
         """Note that a handler has ended, after so many seconds."""
 
     def set_held(self, amount: int) -> None:
-        """Note that so many claims are held from now on."""
+        """Notes that so many claims are held from now on."""
         if amount == self._held:
             return
         now = clock.monotonic()
@@ -43,31 +44,37 @@ class TimeAccounting:
         self._held_at = now
 
     def add_waits(self, amount: int, waited_ms: int) -> None:
-        """Count that tasks had been ready for so long when they were claimed."""
-        self._wait_counts[min(BUCKETS - 1, (waited_ms * 1000).bit_length())] += amount
+        """Records that `amount` tasks had been ready for `waited_ms` when they were claimed."""
+        bucket = min(BUCKETS - 1, (waited_ms * 1000).bit_length())
+        self._wait_counts[bucket] += amount
 
     def write(self, claim_table: SharedClaimTable, started_at: Iterable[float] = ()) -> None:
-        """Write all into the claim table. started_at: when the running handlers started."""
+        """Writes the sums and histograms into the claim table.
+
+        Args:
+            started_at: When each of the running handlers started, in monotonic seconds.
+        """
         self._add_runs()
         now = clock.monotonic()
         held_s = self._held_s + self._held * (now - self._held_at)
-        worked_s = self._worked_s + sum(now - at for at in started_at)
+        worked_s = self._worked_s + sum(now - start for start in started_at)
         claim_table.put(CounterField.HELD_MS, int(held_s * 1000))
         claim_table.put(CounterField.WORKED_MS, int(worked_s * 1000))
         claim_table.put_histogram(Histogram.WAITS, self._wait_counts)
         claim_table.put_histogram(Histogram.RUNS, self._run_counts)
 
     def _add_runs(self) -> None:
-        """Add all runs to the sum; of very many only a sample goes into the histogram."""
+        """Adds all runs to the sum; of very many only a sample goes into the histogram."""
         took = self._took
         self._worked_s += sum(took)
         weight = len(took) // RUNS_MAX + 1
         for took_s in took[::weight]:
-            self._run_counts[int(took_s * 1e6).bit_length()] += weight
+            bucket = int(took_s * 1e6).bit_length()
+            self._run_counts[bucket] += weight
         took.clear()
 
 
 def trimmed(counts: list[int]) -> list[int]:
-    """A histogram without the empty buckets at its end."""
-    last = max((at for at, amount in enumerate(counts) if amount), default=-1)
+    """Returns a histogram without the empty buckets at its end."""
+    last = max((bucket for bucket, amount in enumerate(counts) if amount), default=-1)
     return counts[: last + 1]

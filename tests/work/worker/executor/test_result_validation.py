@@ -15,7 +15,7 @@ from coordq.errors import TaskFailed
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
 from coordq.work.tasks.model import TaskState
-from coordq.work.worker.executor.result_validation import _verdict
+from coordq.work.worker.executor.result_validation import _read_answer
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.waiting import wait_until
@@ -118,7 +118,7 @@ def test_invalid_verdict_rejects_the_result(client: Client, pair: Path) -> None:
     """Only a clear yes accepts a result."""
     handle = client.tasks.enqueue("write_nonsense", {"path": str(pair)})
 
-    with pytest.raises(TaskFailed, match="'maybe' is not a verdict"):
+    with pytest.raises(TaskFailed, match="'maybe' is not a valid answer"):
         handle.result(timeout=60)
 
 
@@ -158,7 +158,7 @@ def test_result_survives_a_crash_during_its_validation(
 )
 def test_verdict_is_true_or_an_object_with_ok(answer: object, good: bool) -> None:  # noqa: FBT001 - a table
     """Everything else rejects the result."""
-    assert _verdict(json.loads(json.dumps(answer)))[0] is good
+    assert _read_answer(json.loads(json.dumps(answer)))[0] is good
 
 
 async def write_lines(lines: list[str]) -> list[str]:

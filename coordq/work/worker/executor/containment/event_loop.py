@@ -18,23 +18,24 @@ DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 
 
 def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
-    """Run the loop until `work` has ended; returns its result, or raises its error.
+    """Runs the loop until `work` has ended; returns its result, or raises its error.
 
     asyncio stops a loop when any task raises SystemExit or KeyboardInterrupt. Here the loop goes
     on, as it does after `loop.stop()`, so that the error reaches the handler that awaits the task.
     """
     loop.set_default_executor(_DefaultExecutor(loop))
-    started: list[asyncio.Future[T]] = []
+    main_task: asyncio.Future[T] | None = None
 
     def start() -> None:
-        started.append(BackgroundTasks.start_awaited(work))
-        started[0].add_done_callback(lambda _: loop.stop())
+        nonlocal main_task
+        main_task = BackgroundTasks.start_awaited(work)
+        main_task.add_done_callback(lambda _: loop.stop())
 
     loop.call_soon(start)
-    while not (started and started[0].done()):
+    while main_task is None or not main_task.done():
         with contextlib.suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
-    return started[0].result()
+    return main_task.result()
 
 
 class _DefaultExecutor(ThreadPoolExecutor):

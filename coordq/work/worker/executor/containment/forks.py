@@ -35,13 +35,17 @@ _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
 def close_in_forks(sock: socket.socket) -> None:
-    """Close a socket in forks and subprocesses, so that its peer notices when this process ends."""
+    """Has forks and subprocesses close a socket, so its peer notices when this process ends."""
     sock.set_inheritable(False)
     _sockets.add(sock)
 
 
 def install(signals: Collection[signal.Signals] = ()) -> None:
-    """Apply to all later forks of this process. signals: those that the worker handles."""
+    """Registers the hooks that run around each later fork of this process.
+
+    Args:
+        signals: The signals that the worker handles. A fork gets their default handlers.
+    """
     pid = os.getpid()
     forking = threading.local()
 
@@ -75,7 +79,7 @@ def _reset_signals(signals: Collection[signal.Signals]) -> None:
 
 
 def _close_sockets() -> None:
-    """Replace the descriptors, whose numbers must stay taken while objects refer to them."""
+    """Points the sockets at /dev/null. Their numbers must stay taken while objects use them."""
     null = os.open(os.devnull, os.O_RDWR)
     for sock in _sockets:
         if sock.fileno() >= 0:
@@ -84,7 +88,7 @@ def _close_sockets() -> None:
 
 
 def _exit_on_return(frame: FrameType | None) -> None:
-    """Exit when the stack leaves the user's code, by tracing its outermost frame.
+    """Exits when the stack leaves the user's code, by tracing its outermost frame.
 
     A check after the handler's call would miss an `await`, which returns to the event loop, and
     the tasks and callbacks that the handler has started.
@@ -101,28 +105,33 @@ def _exit_on_return(frame: FrameType | None) -> None:
         frame = frame.f_back
     if frame is None or outermost is None:
         return
+    # A task or callback that a handler has started is called by the event loop itself, so the
+    # user's outermost frame is traced. Other code returns to the frame of ours that called it.
     on_loop = frame.f_code is event_loop.run_until_done.__code__
     traced = outermost if on_loop else frame
-    traced.f_trace = _ExitTracer(is_users=on_loop)
-    sys.settrace(lambda *_: None)
+    traced.f_trace = _ExitTracer(is_user_frame=on_loop)
+    sys.settrace(lambda *_: None)  # Python ignores `f_trace` without a global trace function
 
 
 class _ExitTracer:
     """Exits as soon as a frame of ours goes on, or a frame of the user's is left."""
 
-    def __init__(self, *, is_users: bool) -> None:
-        self._is_users = is_users
+    def __init__(self, *, is_user_frame: bool) -> None:
+        self._is_user_frame = is_user_frame
         self._error: BaseException | None = None
 
     def __call__(self, frame: FrameType, event: str, arg: Any) -> _ExitTracer:
-        if event == "exception" and arg[0] is not StopIteration:  # that is how coroutines return
-            self._error = arg[1]
+        if event == "exception":
+            error_type, error, _traceback = arg
+            if error_type is not StopIteration:  # that is how coroutines return
+                self._error = error
         if event == "return":
+            # This event also comes for an `await` and for an exception that leaves the frame.
             operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
             if operation.startswith("RETURN"):
                 exit_fork(None)
             advice = "coordq: a forked process cannot await on the worker's loop: use asyncio.run."
             exit_fork(self._error or SystemExit(advice))
-        if not self._is_users:
+        if not self._is_user_frame:
             exit_fork(self._error)
         return self

@@ -25,30 +25,30 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 def flush_output() -> None:
-    """Flush stdout and stderr, which a handler may have closed or replaced."""
+    """Flushes stdout and stderr, which a handler may have closed or replaced."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
 
 
 def exit_fork(error: BaseException | None) -> NoReturn:
-    """Exit as a program does that ends with `error`, but without the worker's exit handlers."""
+    """Exits as a program does that ends with `error`, but without the worker's exit handlers."""
     code = 0 if error is None else 1
     try:
-        if not isinstance(error, SystemExit):
-            if error is not None:
-                write_lines(traceback_lines(error), sys.stderr)
-        elif isinstance(error.code, int | None):
-            code = (error.code or 0) % 256
-        else:
-            write_lines([str(error.code)], sys.stderr)
+        if isinstance(error, SystemExit):
+            if isinstance(error.code, int | None):
+                code = (error.code or 0) % 256
+            else:
+                write_lines([str(error.code)], sys.stderr)
+        elif error is not None:
+            write_lines(traceback_lines(error), sys.stderr)
         flush_output()
     finally:
         os._exit(code)
 
 
 def exit_now(code: int) -> NoReturn:
-    """Kill what `multiprocessing` has started, and exit without waiting for threads."""
+    """Kills what `multiprocessing` has started, and exits without waiting for threads."""
     try:
         logging.shutdown()
         flush_output()
@@ -60,7 +60,7 @@ def exit_now(code: int) -> NoReturn:
 
 
 def kill_subprocesses() -> None:
-    """On Linux, kill the descendants of this process, except daemons in their own sessions."""
+    """Kills the descendants of this process on Linux, except daemons in their own sessions."""
     own_session = os.getsid(0)
     children: defaultdict[int, list[int]] = defaultdict(list)
     for folder in Path("/proc").glob("[0-9]*"):
@@ -78,13 +78,14 @@ def kill_subprocesses() -> None:
 
 
 def force_exit_later(code: int) -> None:
-    """Exit with `code` after a few seconds, unless Python has ended normally by then."""
-    began = threading.Lock()
-    atexit.register(began.acquire, blocking=False)  # registered last, so it is called first
+    """Exits with `code` after a few seconds, unless Python has ended normally by then."""
+    # Whoever takes this lock first runs the exit functions: Python's normal exit, or `force`.
+    exit_began = threading.Lock()
+    atexit.register(exit_began.acquire, blocking=False)  # registered last, so it is called first
 
     def force() -> None:
         threading.Event().wait(LEFTOVERS_S)
-        if began.acquire(blocking=False):
+        if exit_began.acquire(blocking=False):
             _log.warning("a handler has left a thread or an asyncio task running: exiting anyway")
             atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
             exit_now(code)

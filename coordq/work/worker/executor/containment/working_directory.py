@@ -36,7 +36,11 @@ class WorkingDirectory:
         self._restoring = False
 
     def watch(self, is_running: Callable[[str], bool]) -> None:
-        """Notice changes from now on. is_running: whether the claim with a key still runs."""
+        """Tracks each later call of `os.chdir`.
+
+        Args:
+            is_running: Returns whether the claim with a key still runs.
+        """
         pid = os.getpid()
 
         def audit(event: str, _: object) -> None:
@@ -48,6 +52,7 @@ class WorkingDirectory:
         sys.addaudithook(audit)
 
     def _before_change(self, is_running: Callable[[str], bool]) -> None:
+        """Remembers the directory to return to, and which runs and thread are leaving it."""
         if not self.changed_by:
             with contextlib.suppress(OSError):
                 self._home = Path.cwd()
@@ -66,7 +71,7 @@ class WorkingDirectory:
                 )
 
     def release(self, owner: str | int) -> None:
-        """Note that a run or a thread's job has ended; after the last one, change back."""
+        """Notes that a run or a thread's job has ended, and changes back after the last one."""
         with self._lock:
             if self.changed_by == {owner}:
                 self._restoring = True
