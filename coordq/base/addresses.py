@@ -1,4 +1,4 @@
-"""Reads and resolves the addresses of gossip members."""
+"""Reads and resolves the addresses of gossip members, and reads that of the consensus store."""
 
 from __future__ import annotations
 
@@ -14,42 +14,54 @@ PORT_MAX: Final = 65_535
 WILDCARDS: Final = ("0.0.0.0", "[::]")  # noqa: S104 - only compared
 LOOPBACK: Final = ("127.", "[::1]")
 _ADDRESS: Final = re.compile(
-    r"(\[[0-9a-fA-F:.]+\]|[\w.-]{1,253})(?::(\d{1,5})(?:-(\d{1,5}))?)?", re.ASCII
+    r"(?P<host>\[[0-9a-fA-F:.]+\]|[\w.-]{1,253})"
+    r"(?::(?P<port>\d{1,5})(?:-(?P<last_port>\d{1,5}))?)?",
+    re.ASCII,
 )
 
 
 def parse_bind(text: str) -> tuple[str, range]:
-    """The host and the ports of HOST:PORT or HOST:FIRST-LAST. Raises InvalidOption."""
-    found = _ADDRESS.fullmatch(text)
-    if not (found and found[2] and int(found[2]) <= int(found[3] or found[2]) <= PORT_MAX):
-        raise InvalidOption(
-            f"{text!r} is not an address to gossip on: write HOST:PORT, such as 0.0.0.0:7946. The "
-            "port may be 0 for any free one, or a range such as 7946-7999.",
-            option="gossip",
-        )
-    return found[1], range(int(found[2]), int(found[3] or found[2]) + 1)
+    """Returns the host and the ports of HOST:PORT or HOST:FIRST-LAST. Raises InvalidOption."""
+    match = _ADDRESS.fullmatch(text)
+    if match and match["port"]:
+        first_port = int(match["port"])
+        last_port = int(match["last_port"] or first_port)
+        if first_port <= last_port <= PORT_MAX:
+            return match["host"], range(first_port, last_port + 1)
+    raise InvalidOption(
+        f"{text!r} is not an address to gossip on: write HOST:PORT, such as 0.0.0.0:7946. The "
+        "port may be 0 for any free one, or a range such as 7946-7999.",
+        option="gossip",
+    )
 
 
 def parse_member_address(text: str) -> tuple[str, int | None]:
-    """The host and, if given, the port at which a member is reached. Raises InvalidOption."""
-    found = _ADDRESS.fullmatch(text)
-    if (
-        not found
-        or found[3]
-        or found[1] in WILDCARDS
-        or found[1].isdigit()
-        or not 0 < int(found[2] or DEFAULT_PORT) <= PORT_MAX
-    ):
-        raise InvalidOption(
-            f"{text!r} is not an address at which a gossip member can be reached: write HOST or "
-            "HOST:PORT, such as 10.0.0.5:7946.",
-            option="gossip",
-        )
-    return found[1], int(found[2]) if found[2] else None
+    """Returns the host and, if given, the port at which a member is reached.
+
+    Raises:
+        InvalidOption: If it is not the address of one host and port.
+    """
+    match = _ADDRESS.fullmatch(text)
+    if match and not match["last_port"]:
+        host = match["host"]
+        port = int(match["port"]) if match["port"] else None
+        is_valid_host = host not in WILDCARDS and not host.isdigit()
+        is_valid_port = port is None or 0 < port <= PORT_MAX
+        if is_valid_host and is_valid_port:
+            return host, port
+    raise InvalidOption(
+        f"{text!r} is not an address at which a gossip member can be reached: write HOST or "
+        "HOST:PORT, such as 10.0.0.5:7946.",
+        option="gossip",
+    )
 
 
 def parse_seeds(text: object) -> tuple[str, ...]:
-    """The HOST:PORT of each seed in `a:7946,b`; the default port is 7946. Raises InvalidOption."""
+    """Returns the HOST:PORT of each seed in `a:7946,b`; the default port is 7946.
+
+    Raises:
+        InvalidOption: If a seed is not an address.
+    """
     if not isinstance(text, str):
         raise InvalidOption(
             f"gossip={text!r}: give the seeds as one text, such as 'a:7946,b:7946'.",
@@ -60,22 +72,26 @@ def parse_seeds(text: object) -> tuple[str, ...]:
 
 
 def resolve_host(host: str) -> list[str]:
-    """The IP addresses of a host, IPv4 first and IPv6 in brackets; none if it is unknown."""
+    """Returns the IP addresses of a host, if it has any: IPv4 first, and IPv6 in brackets."""
     try:
-        found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_DGRAM)
+        entries = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError):
         return []
-    return sorted({_bracketed(str(entry[4][0])) for entry in found})
+    ips = {str(socket_address[0]) for *_, socket_address in entries}
+    return sorted(map(_bracketed, ips))
 
 
 def resolve_seed(seed: str) -> list[str]:
-    """Each IP:PORT that HOST:PORT stands for."""
+    """Returns each IP:PORT that HOST:PORT stands for."""
     host, _, port = seed.rpartition(":")
     return [f"{ip}:{port}" for ip in resolve_host(host)]
 
 
 def local_host_towards(address: str) -> str | None:
-    """The local IP address on the route to IP:PORT; None without a route. Sends nothing."""
+    """Returns the local IP address on the route to IP:PORT, or None without a route.
+
+    Sends nothing.
+    """
     host, _, port = address.rpartition(":")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:

@@ -28,7 +28,8 @@ _log = logging.getLogger("coordq")
 class BackgroundTasks:
     """Holds a reference to each task until it ends, and reports the error of one that fails.
 
-    on_error: called with the error of a task that failed; by default it is logged.
+    Args:
+        on_error: Called with the error of a task that failed; by default it is logged.
     """
 
     def __init__(self, on_error: Callable[[BaseException], None] | None = None) -> None:
@@ -38,14 +39,14 @@ class BackgroundTasks:
     def start(
         self, work: Coroutine[Any, Any, T], *, context: Context | None = None
     ) -> asyncio.Task[T]:
-        """Start a coroutine and return its task; nobody has to await it."""
+        """Starts a coroutine and returns its task; nobody has to await it."""
         task = asyncio.create_task(work, context=context)
         self._running.add(task)
         task.add_done_callback(self._ended)
         return task
 
     def keep_running(self, loop: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
-        """Run `loop()` until it returns or is cancelled; after an error, log it and run it again.
+        """Runs `loop()` until it returns or is cancelled. An error is logged, and restarts it.
 
         The pause before a restart doubles from 0.1 s to 10 s while the loop keeps failing.
         """
@@ -53,14 +54,14 @@ class BackgroundTasks:
 
     @staticmethod
     def start_awaited(work: Awaitable[T]) -> asyncio.Future[T]:
-        """Start work that the caller keeps and awaits: its error is raised there, not logged."""
+        """Starts work that the caller keeps and awaits: its error is raised there, not logged."""
         return asyncio.ensure_future(work)
 
     @staticmethod
     def start_thread(
         work: Callable[..., object], *args: object, name: str | None = None
     ) -> threading.Thread:
-        """Call `work(*args)` in a daemon thread, and log the error that ends it."""
+        """Calls `work(*args)` in a daemon thread, and logs the error that ends it."""
 
         def run() -> None:
             try:
@@ -74,7 +75,10 @@ class BackgroundTasks:
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
-        if task.cancelled() or (error := task.exception()) is None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is None:
             return
         if self._on_error is None:
             _log.error("background task %s failed", _name(task.get_coro()), exc_info=error)
@@ -82,38 +86,38 @@ class BackgroundTasks:
             self._on_error(error)
 
     def __len__(self) -> int:
-        """How many are running."""
+        """Returns how many are running."""
         return len(self._running)
 
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
-        """Those that are running now."""
+        """Iterates over the tasks that are running now."""
         return iter(tuple(self._running))
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Wait until all that are running now have ended, or the time is over."""
+        """Waits until all that are running now have ended, or the time is over."""
         if self._running:
             await asyncio.wait(tuple(self._running), timeout=timeout_s)
 
     def cancel(self) -> None:
-        """Cancel all that are running."""
+        """Cancels all that are running."""
         for task in self:
             task.cancel()
 
     async def close(self) -> None:
-        """Cancel all that are running, and wait until they have ended."""
+        """Cancels all that are running, and waits until they have ended."""
         self.cancel()
         await self.wait()
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
-    """Cancel tasks, and wait until they have ended. Their errors are ignored."""
+    """Cancels tasks, and waits until they have ended. Their errors are ignored."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Wait until an event is set or the time is over; returns whether it is set."""
+    """Waits until an event is set or the time is over; returns whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -31,12 +31,12 @@ wait_observer: Final[ContextVar[WaitObserver | None]] = ContextVar("wait_observe
 
 
 def current_message_claim() -> Any:
-    """The claim of the listener that runs in this context; None outside listeners."""
-    return next((one for one in current_claims.get() if hasattr(one, "message")), None)
+    """Returns the claim of the listener that runs in this context, or None outside listeners."""
+    return next((claim for claim in current_claims.get() if hasattr(claim, "message")), None)
 
 
 def report_waits_to(observer: WaitObserver) -> None:
-    """Have `observer` called on the running event loop, for handlers started from this context."""
+    """Reports the waits of handlers that start from this context to `observer`, on this loop."""
     from asyncio import get_running_loop
 
     loop = get_running_loop()
@@ -50,7 +50,7 @@ def report_waits_to(observer: WaitObserver) -> None:
 
 
 def report_wait(change: int, queue: str) -> None:
-    """Tell the worker that a wait of the current handler begins (1) or ends (-1)."""
+    """Tells the worker that a wait of the current handler begins (1) or ends (-1)."""
     if observer := wait_observer.get():
         for claim in current_claims.get():
             observer(claim, change, queue)
@@ -58,10 +58,13 @@ def report_wait(change: int, queue: str) -> None:
 
 @contextmanager
 def waiting(queue: str = "") -> Iterator[None]:
-    """Frees the current handler's slot inside the block. queue: the full one that it waits for.
+    """Frees the current handler's slot inside the block.
 
     The handler goes on at once afterwards, also if all slots are taken: their handlers may need a
     lock that it holds.
+
+    Args:
+        queue: The name of the full queue, if the handler waits for room.
     """
     context = copy_context()  # the garbage collector may end a generator in any other
     report_wait(1, queue)
@@ -86,9 +89,15 @@ def allow_blocking_waits() -> Iterator[None]:
 
 
 def check_may_wait(namespace: str, noun: str, subject: str) -> None:
-    """Raise CoordqError if the caller is a task of `namespace`. noun: task or flow."""
+    """Raises CoordqError if the caller is a task of `namespace`.
+
+    Args:
+        noun: What the caller wants to wait for: "task" or "flow".
+    """
     refused = refused_namespace.get()
-    if namespace == refused or (refused is None and namespace in served_namespaces):
+    # Without a context variable, the caller may still be a thread that a handler has started.
+    may_be_handler_thread = refused is None and namespace in served_namespaces
+    if namespace == refused or may_be_handler_thread:
         instead = "ids of the flow's last nodes" if noun == "flow" else "id from ctx.spawn(...)"
         raise CoordqError(
             f"A task may not block on {noun} {subject}: it holds a slot that the {noun} may need. "

@@ -27,7 +27,7 @@ _monotonic_offset_ms: int | None = None
 
 
 def lease_time() -> float:
-    """Seconds on a clock that never steps and, unlike `monotonic`, runs during a suspend."""
+    """Returns seconds on a steady clock that, unlike `monotonic`, runs during a suspend."""
     return time.clock_gettime(_LEASE_CLOCK)
 
 
@@ -38,7 +38,7 @@ def keep_timers_running(loop: AbstractEventLoop) -> None:
     # A loop with a clock of its own, such as uvloop, is not affected.
     if "freezegun" not in sys.modules or type(loop).time is not asyncio.BaseEventLoop.time:
         return
-    if "time" in vars(loop):
+    if "time" in vars(loop):  # it was replaced before
         return
     # Its time goes on from where it is, since timers may have been set by the frozen clock.
     ahead_s = loop.time() - monotonic()
@@ -46,12 +46,12 @@ def keep_timers_running(loop: AbstractEventLoop) -> None:
 
 
 def now_ms() -> int:
-    """Milliseconds since 1970 by this machine's clock, for display only."""
+    """Returns milliseconds since 1970 by this machine's clock, for display only."""
     return time.time_ns() // 1_000_000
 
 
 def redis_now_ms() -> int:
-    """Milliseconds since 1970 by the clock of the Redis that this process connected to last."""
+    """Returns milliseconds since 1970 by the clock of the Redis that was connected last."""
     offset_ms = _monotonic_offset_ms
     if offset_ms is None:
         return time.time_ns() // 1_000_000
@@ -59,9 +59,10 @@ def redis_now_ms() -> int:
 
 
 def sync_with_redis(redis_ms: int, *, asked_ms: int) -> bool:
-    """Set `redis_now_ms` by a time that Redis has just sent. Returns whether it jumped back.
+    """Sets `redis_now_ms` by a time that Redis has just sent. Returns whether it jumped back.
 
-    asked_ms: `now_ms` before the request.
+    Args:
+        asked_ms: `now_ms` before the request.
     """
     global _monotonic_offset_ms  # noqa: PLW0603 - the clock is process-wide state
     before_ms = redis_now_ms()

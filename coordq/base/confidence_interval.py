@@ -7,12 +7,12 @@ from functools import lru_cache
 from typing import Final
 
 _Z: Final = 1.96
-"""Of a confidence of 95 %."""
+"""The z-score for a confidence of 95 %."""
 
 
 @lru_cache(maxsize=4096)
 def wilson_interval(hits: int, total: int) -> tuple[float, float]:
-    """The bounds of a rate with a confidence of 95 % (Wilson); (0, 1) when `total` is 0.
+    """Returns the bounds of a rate with a confidence of 95 % (Wilson); (0, 1) when `total` is 0.
 
     3 of 3 is at least 0.44, 98 of 100 at least 0.93: the more was measured, the narrower it is.
     """
@@ -22,4 +22,6 @@ def wilson_interval(hits: int, total: int) -> tuple[float, float]:
     square = _Z * _Z / total
     middle = share + square / 2
     spread = _Z * math.sqrt((share * (1 - share) + square / 4) / total)
-    return max(0.0, (middle - spread) / (1 + square)), min(1.0, (middle + spread) / (1 + square))
+    lower = (middle - spread) / (1 + square)
+    upper = (middle + spread) / (1 + square)
+    return max(0.0, lower), min(1.0, upper)

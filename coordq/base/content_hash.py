@@ -10,12 +10,12 @@ _encode: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 def short_hash(data: bytes) -> str:
-    """Twelve hexadecimal digits that identify `data` in a name or a key."""
+    """Returns twelve hexadecimal digits that identify `data` in a name or a key."""
     return sha256(data).hexdigest()[:12]
 
 
 def digest(*values: object) -> str:
-    """A hash of JSON values; the order of keys does not matter.
+    """Returns a hash of JSON values; the order of keys does not matter.
 
     A sender includes the hash of its previous message. So a second run repeats the first one up to
     the first difference, and all later messages are new, also if the first run sent the same.

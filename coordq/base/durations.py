@@ -11,21 +11,25 @@ _MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def parse_duration(text: str) -> float | None:
-    """Seconds in "90", "90s", "5m", "1h30m", "250ms", "2d"; None when it is no length of time."""
+    """Returns the seconds in a text such as "90", "250ms" or "1h30m", or None for other text."""
     total = 0.0
-    at = 0
+    position = 0
     text = text.strip()
-    while at < len(text):
-        match = _PART.match(text, at)
-        if match is None or (match.group(2) is None and match.span() != (0, len(text))):
+    while position < len(text):
+        match = _PART.match(text, position)
+        if match is None:
             return None
-        total += float(match.group(1)) * _SECONDS[match.group(2) or "s"]
-        at = match.end()
+        number, unit = match.groups()
+        stands_alone = match[0] == text
+        if unit is None and not stands_alone:
+            return None
+        total += float(number) * _SECONDS[unit or "s"]
+        position = match.end()
     return total if text else None
 
 
 def format_duration(ms: float) -> str:
-    """A length of time, given in milliseconds, as `parse_duration` reads it: 340ms, 9.1s, 5m12s."""
+    """Formats milliseconds in a way that `parse_duration` reads: 340ms, 9.1s, 5m12s."""
     if ms < 0:
         return "-" + format_duration(-ms)
     if ms < 10:  # noqa: PLR2004 - where a tenth still matters

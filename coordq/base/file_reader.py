@@ -50,7 +50,7 @@ _VARIABLE: Final = re.compile(r"\$(?:\$|\{([^}]*)\}?)")
 
 
 def read_bytes(source: Path | IO[bytes]) -> bytes:
-    """The content of a file or stream. Raises OSError, and ValueError above SIZE_MAX."""
+    """Returns the content of a file or stream. Raises OSError, and ValueError above SIZE_MAX."""
     if isinstance(source, Path):
         with source.open("rb") as file:
             return read_bytes(file)
@@ -61,7 +61,11 @@ def read_bytes(source: Path | IO[bytes]) -> bytes:
 
 
 def read_text(source: Path | IO[bytes]) -> str:
-    """The text of a UTF-8 file or stream. Raises ValueError, which says why it cannot be read."""
+    """Returns the text of a UTF-8 file or stream.
+
+    Raises:
+        ValueError: If it cannot be read. The message says why.
+    """
     try:
         return read_bytes(source).decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -71,8 +75,9 @@ def read_text(source: Path | IO[bytes]) -> str:
 
 
 def read_lines(file: IO[bytes]) -> Iterator[bytes]:
-    """The lines of a file of any size. Raises ValueError for a line above SIZE_MAX."""
-    for number, line in enumerate(iter(lambda: file.readline(SIZE_MAX + 1), b""), 1):
+    """Yields the lines of a file of any size. Raises ValueError for a line above SIZE_MAX."""
+    lines = iter(lambda: file.readline(SIZE_MAX + 1), b"")
+    for number, line in enumerate(lines, 1):
         if len(line) > SIZE_MAX:
             raise ValueError(f"line {number} has more than the {SIZE_MAX:,} bytes allowed")
         yield line
@@ -86,7 +91,7 @@ class UnquotedScalar(str):
 
 
 def scalar_value(text: str) -> float | None:
-    """The number or truth value that a text without quotes stands for in YAML, if any."""
+    """Returns the number or truth value that a text without quotes stands for in YAML, if any."""
     number = _NUMBER.fullmatch(text)
     if number is None:
         return _WORDS.get(text)
@@ -95,28 +100,28 @@ def scalar_value(text: str) -> float | None:
 
 
 def as_value(data: Any) -> Any:
-    """`data` with each `UnquotedScalar` in it as a number or truth value."""
+    """Returns `data` with each `UnquotedScalar` in it as a number or truth value."""
     if isinstance(data, dict):
-        return {key: as_value(one) for key, one in data.items()}
+        return {key: as_value(item) for key, item in data.items()}
     if isinstance(data, list):
-        return [as_value(one) for one in data]
+        return [as_value(item) for item in data]
     return data.value if isinstance(data, UnquotedScalar) else data
 
 
 def as_text(data: Any, *, except_keys: Container[str] = ()) -> Any:
-    """`data` with each `UnquotedScalar` in it as text, but not below these keys."""
+    """Returns `data` with each `UnquotedScalar` in it as text, but not below these keys."""
     if isinstance(data, dict):
         return {
-            key: as_value(one) if key in except_keys else as_text(one, except_keys=except_keys)
-            for key, one in data.items()
+            key: as_value(item) if key in except_keys else as_text(item, except_keys=except_keys)
+            for key, item in data.items()
         }
     if isinstance(data, list):
-        return [as_text(one, except_keys=except_keys) for one in data]
+        return [as_text(item, except_keys=except_keys) for item in data]
     return str(data) if isinstance(data, UnquotedScalar) else data
 
 
 def parse(text: str, suffix: str) -> Any:
-    """Parse JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError.
+    """Parses JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError.
 
     Numbers and truth values of YAML are `UnquotedScalar`: the caller knows where it wants text.
     """
@@ -130,6 +135,7 @@ def parse(text: str, suffix: str) -> Any:
 
 
 def _check_limits(data: Any) -> None:
+    """Raises ValueError if parsed data is too deep or too large. Goes level by level."""
     level = [data]
     count = 0
     too_large = 10**DIGITS_MAX
@@ -139,8 +145,10 @@ def _check_limits(data: Any) -> None:
             raise ValueError(_TOO_MANY)
         below: list[Any] = []
         for value in level:
-            if isinstance(value, dict | list):
-                below += _values_of(value) if isinstance(value, dict) else value
+            if isinstance(value, dict):
+                below += _values_of(value)
+            elif isinstance(value, list):
+                below += value
             elif isinstance(value, int) and abs(value) >= too_large:
                 raise ValueError(_TOO_LONG)
         if not below:
@@ -163,11 +171,11 @@ def _parse_json(text: str) -> Any:
         raise ValueError(f"{word} is not JSON")
 
     def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) < len(pairs):
+        mapping = dict(pairs)
+        if len(mapping) < len(pairs):
             [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
             raise ValueError(f"{key!r:.100} is there twice in one object")
-        return found
+        return mapping
 
     try:
         return json.loads(text, parse_constant=refuse_constant, object_pairs_hook=unique_keys)
@@ -246,13 +254,13 @@ class _YAMLReader:
         self._values = 0
 
     def document(self) -> Any:
-        """The value of the only document; None without one."""
+        """Returns the value of the only document, or None without one."""
         self._loader.get_event()  # the start of the stream
         data = None
         for number, start in enumerate(self._until(self._yaml.StreamEndEvent)):
             if number:
                 _refuse(start, "a second document (---) is not read")
-            [data] = (self._value(one, 0) for one in self._until(self._yaml.DocumentEndEvent))
+            [data] = (self._value(event, 0) for event in self._until(self._yaml.DocumentEndEvent))
         return data
 
     def _until(self, end: type) -> Iterator[Any]:
@@ -261,8 +269,10 @@ class _YAMLReader:
 
     def _value(self, event: Any, depth: int) -> Any:
         self._values += 1
-        if depth > DEPTH_MAX or self._values > VALUES_MAX:
-            _refuse(event, _TOO_DEEP if depth > DEPTH_MAX else _TOO_MANY)
+        if depth > DEPTH_MAX:
+            _refuse(event, _TOO_DEEP)
+        if self._values > VALUES_MAX:
+            _refuse(event, _TOO_MANY)
         if isinstance(event, self._yaml.AliasEvent):
             _refuse(event, "aliases (*name) are not read: write the value itself")
         if event.tag not in {None, _TAG + "str"}:
@@ -271,10 +281,10 @@ class _YAMLReader:
             return self._scalar(event)
         if isinstance(event, self._yaml.MappingStartEvent):
             return self._mapping(depth + 1)
-        return [self._value(one, depth + 1) for one in self._until(self._yaml.SequenceEndEvent)]
+        return [self._value(item, depth + 1) for item in self._until(self._yaml.SequenceEndEvent)]
 
     def _mapping(self, depth: int) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         for event in self._until(self._yaml.MappingEndEvent):
             key = self._value(event, depth)
             self._values -= 1  # a key does not count
@@ -282,23 +292,23 @@ class _YAMLReader:
                 key = event.value
             else:
                 _refuse(event, f"the key {key!r:.100} is not text: put it in quotes")
-            if key in found:
+            if key in mapping:
                 _refuse(event, f"{key!r:.100} is there twice")
-            found[key] = self._value(self._loader.get_event(), depth)
-        return found
+            mapping[key] = self._value(self._loader.get_event(), depth)
+        return mapping
 
     def _scalar(self, event: Any) -> Any:
         text = event.value
-        if event.style or event.tag:
+        if event.style or event.tag:  # quoted, a block, or tagged as text
             return text
         if len(text) > DIGITS_MAX and _NUMBER.fullmatch(text):
             _refuse(event, _TOO_LONG)
         value = scalar_value(text)
         if value is None:
             return None if text in _NULLS else text
-        found = UnquotedScalar(text)
-        found.value = value
-        return found
+        scalar = UnquotedScalar(text)
+        scalar.value = value
+        return scalar
 
 
 def _refuse(event: Any, why: str) -> NoReturn:
@@ -306,9 +316,11 @@ def _refuse(event: Any, why: str) -> NoReturn:
 
 
 def substitute(text: str, variables: Mapping[str, str]) -> str:
-    """`text` with the values of variables in place of each `${NAME}`; `$$` is a `$`.
+    """Returns `text` with the values of variables in place of each `${NAME}`; `$$` is a `$`.
 
-    Raises KeyError for a variable that does not exist, and ValueError for a malformed `${`.
+    Raises:
+        KeyError: If a variable does not exist.
+        ValueError: If a `${` is malformed.
     """
 
     def value_of(match: re.Match[str]) -> str:
@@ -323,17 +335,18 @@ def substitute(text: str, variables: Mapping[str, str]) -> str:
 
 
 def variables_in(text: str) -> list[str]:
-    """The names of the variables that `text` uses, once for each use."""
+    """Returns the names of the variables that `text` uses, once for each use."""
     return list(filter(None, _VARIABLE.findall(text)))
 
 
 def unknown_key(key: str, known: Iterable[str]) -> str:
-    """The error message for a key that does not exist, with the nearest one, or with all."""
+    """Returns the error message for an unknown key. It suggests a similar key, or lists all."""
     names = tuple(known)
-    return f"{key} is not known{did_you_mean(key, names) or '; known here: ' + ', '.join(names)}"
+    hint = did_you_mean(key, names) or f"; known here: {', '.join(names)}"
+    return f"{key} is not known{hint}"
 
 
 def read_duration(value: Any) -> float | None:
-    """Seconds from 90, "90s" or "5m"; None when `value` is not a duration."""
-    found = parse_duration(value) if isinstance(value, str) else value
-    return float(found) if is_number(found) else None
+    """Returns seconds from 90, "90s" or "5m", or None when `value` is not a duration."""
+    seconds = parse_duration(value) if isinstance(value, str) else value
+    return float(seconds) if is_number(seconds) else None

@@ -28,6 +28,9 @@ _ALPHABET: Final = "0123456789abcdefghijklmnopqrstuv"
 _PAIRS: Final = [a + b for a in _ALPHABET for b in _ALPHABET]
 _FORM: Final = re.compile(r"[0-9a-v]{22}\Z")
 _PAIR: Final = len(_PAIRS)
+"""How many values two characters have. Numbers are encoded two characters at a time."""
+_TIME_PART: Final = slice(0, 9)
+_SHARD_PART: Final = slice(9, 11)
 
 _lock = Lock()
 _last_ms = 0
@@ -37,7 +40,7 @@ _prefixes: dict[int, str] = {}
 
 
 def _encode(number: int, length: int) -> str:
-    """`number` in base32hex, padded to `length`."""
+    """Returns `number` in base32hex, padded to `length`."""
     text = ""
     for _ in range((length + 1) // 2):
         number, pair = divmod(number, _PAIR)
@@ -46,13 +49,13 @@ def _encode(number: int, length: int) -> str:
 
 
 def _make_prefix(shard: int) -> str:
-    """All of an id but its last two characters."""
+    """Returns all of an id but its last two characters."""
     prefix = _prefixes[shard] = _encode(_last_ms, 9) + _PAIRS[shard] + _encode(_random, 9)
     return prefix
 
 
 def new_id(shard: int = 0) -> str:
-    """A new id on `shard`. Within a process, later ids sort after earlier ones.
+    """Returns a new id on `shard`. Within a process, later ids sort after earlier ones.
 
     A clock that steps back does not break the order: the last millisecond is used until the clock
     has caught up.
@@ -61,7 +64,10 @@ def new_id(shard: int = 0) -> str:
     now = redis_now_ms()
     with _lock:
         if now > _last_ms:
-            _last_ms, _random, _counter = now, int.from_bytes(os.urandom(6), "big") >> 4, 0
+            # 44 of the 45 bits, which leaves room for overflows of the counter.
+            _random = int.from_bytes(os.urandom(6), "big") >> 4
+            _last_ms = now
+            _counter = 0
             _prefixes.clear()
         elif _counter == _PAIR - 1:
             _random = _random + 1
@@ -69,49 +75,54 @@ def new_id(shard: int = 0) -> str:
             _prefixes.clear()
         else:
             _counter += 1
-        return (_prefixes.get(shard) or _make_prefix(shard)) + _PAIRS[_counter]
+        prefix = _prefixes.get(shard) or _make_prefix(shard)
+        return prefix + _PAIRS[_counter]
 
 
 def allow_earlier_ids() -> None:
-    """Let the next id have an earlier time than the last one, which came from a wrong clock."""
+    """Lets the next id have an earlier time than the last one, which came from a wrong clock."""
     global _last_ms  # noqa: PLW0603 - the generator is process-wide state
     with _lock:
         _last_ms = 0
 
 
 def _reset_after_fork() -> None:
-    """Use new random bits in a forked child, so that it does not repeat its parent's ids."""
-    global _last_ms, _lock
-    _last_ms, _lock = 0, Lock()
+    """Uses new random bits in a forked child, so that it does not repeat its parent's ids."""
+    global _last_ms, _lock  # noqa: PLW0603 - the generator is process-wide state
+    _last_ms = 0
+    _lock = Lock()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def child_id(parent: str, key: str, shard: int | None = None) -> str:
-    """The id of a child of `parent`: always the same for the same key.
+    """Returns the id of a child of `parent`, which is always the same for the same key.
 
-    shard: by default the parent's.
     It has the parent's time, and its random part is derived from parent and key. So creating the
-    child again, after a crash or a lost reply, does not make a second one. A parent that is not an
-    id has no time, and needs `shard`.
+    child again, after a crash or a lost reply, does not make a second one.
+
+    Args:
+        parent: Usually an id. Any other text gives the time 0, and needs `shard`.
+        shard: Defaults to the parent's shard.
     """
     seed = hashlib.blake2b(f"{parent}\0{key}".encode(), digest_size=8).digest()
-    time = parent[:9] if is_id(parent) else "0" * 9
-    where = parent[9:11] if shard is None else _PAIRS[shard]
-    return time + where + _encode(int.from_bytes(seed, "big") >> 9, 11)
+    time = parent[_TIME_PART] if is_id(parent) else "0" * 9
+    shard_part = parent[_SHARD_PART] if shard is None else _PAIRS[shard]
+    derived_bits = int.from_bytes(seed, "big") >> 9  # 55 bits fill 11 characters
+    return time + shard_part + _encode(derived_bits, 11)
 
 
 def is_id(text: str) -> bool:
-    """Whether `text` has the form of an id."""
+    """Returns whether `text` has the form of an id."""
     return _FORM.match(text) is not None
 
 
 def shard_of(task_id: str) -> int:
-    """The shard of a task."""
-    return int(task_id[9:11], 32)
+    """Returns the shard of a task."""
+    return int(task_id[_SHARD_PART], 32)
 
 
 def created_ms(task_id: str) -> int:
-    """When a task was created, in milliseconds since 1970 by its producer's `redis_now_ms`."""
-    return int(task_id[:9], 32)
+    """Returns when an id was made, in milliseconds since 1970 by its maker's `redis_now_ms`."""
+    return int(task_id[_TIME_PART], 32)

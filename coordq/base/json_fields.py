@@ -12,6 +12,8 @@ from typing import Any, ClassVar, Final
 
 READ_DEPTH_MAX: Final = 300
 """The deepest nesting that is read: more than coordq writes, and safe for recursive code."""
+# A cheap test that spares most objects `_sanitize`. After all digits have become 0, it finds long
+# numbers, exponents, NaN, Infinity, escaped or encoded surrogates, and the zero bytes of UTF-16.
 _DIGITS_AS_0: Final = bytes.maketrans(b"123456789", b"000000000")
 _MAY_NEED_SANITIZING: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
 
@@ -27,7 +29,7 @@ class JSONFields:
     """Properties that are added after the fields."""
 
     def to_json(self) -> dict[str, Any]:
-        """The fields as plain JSON: enums by value, sets sorted, dataclasses as objects."""
+        """Returns the fields as plain JSON: enums by value, sets sorted, dataclasses as objects."""
         kind: Any = type(self)  # mypy takes no class with a ClassVar for hashable
         return {name: plain(getattr(self, name)) for name in _names(kind)}
 
@@ -39,7 +41,7 @@ def _names(kind: Any) -> tuple[str, ...]:
 
 
 def plain(value: Any) -> Any:
-    """`value` as plain JSON; what JSON knows already is returned as it is."""
+    """Returns `value` as plain JSON; what JSON knows already is returned as it is."""
     if isinstance(value, str | int | float | None) and not isinstance(value, Enum):
         return value
     if hasattr(value, "to_json"):
@@ -47,9 +49,9 @@ def plain(value: Any) -> Any:
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, Mapping):
-        return {str(plain(key)): plain(one) for key, one in value.items()}
+        return {str(plain(key)): plain(item) for key, item in value.items()}
     if isinstance(value, tuple | list | set | frozenset):
-        listed = [plain(one) for one in value]
+        listed = [plain(item) for item in value]
         return sorted(listed) if isinstance(value, set | frozenset) else listed
     return value
 
@@ -60,13 +62,16 @@ def read_json(text: bytes | str) -> Any:
         value = json.loads(text)
     except (RecursionError, TypeError) as error:
         raise ValueError(f"it cannot be read as JSON: {error}") from None
+    # Each level takes two brackets, so a short text needs no check.
     if len(text) > 2 * READ_DEPTH_MAX and _is_too_deep(text, value):
         raise ValueError(f"it is nested more than {READ_DEPTH_MAX} levels deep")
     return value
 
 
 def _is_too_deep(text: Any, value: Any) -> bool:
-    if sum(map(text.count, "[{" if isinstance(text, str) else b"[{")) <= READ_DEPTH_MAX:
+    """Returns whether `value`, which was parsed from `text`, has over READ_DEPTH_MAX levels."""
+    opening_brackets = "[{" if isinstance(text, str) else b"[{"
+    if sum(map(text.count, opening_brackets)) <= READ_DEPTH_MAX:
         return False
     level = [value] if type(value) in {list, dict} else []
     for _ in range(READ_DEPTH_MAX):
@@ -82,23 +87,21 @@ def _is_too_deep(text: Any, value: Any) -> bool:
 
 
 def parse_object(text: bytes | str) -> dict[str, Any]:
-    """The JSON object in `text`; {} when it is anything else.
+    """Returns the JSON object in `text`; {} when it is anything else.
 
     It is for reports that are computed with and shown. So NaN and numbers beyond 64 bits become 0,
     and half a surrogate pair becomes "?".
     """
     try:
-        found = read_json(text)
+        parsed = read_json(text)
     except ValueError:
         return {}
-    if not isinstance(found, dict):
+    if not isinstance(parsed, dict):
         return {}
     raw = text.encode(errors="surrogatepass") if isinstance(text, str) else text
-    return (
-        dict(_sanitize(found))
-        if _MAY_NEED_SANITIZING.search(raw.translate(_DIGITS_AS_0))
-        else found
-    )
+    if _MAY_NEED_SANITIZING.search(raw.translate(_DIGITS_AS_0)):
+        return dict(_sanitize(parsed))
+    return parsed
 
 
 def _sanitize(value: Any) -> Any:
@@ -108,4 +111,4 @@ def _sanitize(value: Any) -> Any:
         return list(map(_sanitize, value))
     if isinstance(value, str):
         return value.encode(errors="replace").decode()
-    return value if value is None or abs(value) < 2**64 else 0
+    return value if value is None or abs(value) < 2**64 else 0  # NaN fails the comparison too

@@ -46,14 +46,21 @@ class Metric:
         self.description = description
         self.labels = labels
         self.buckets = buckets
-        self.kind = "histogram" if buckets else "counter" if name.endswith("_total") else "gauge"
+        if buckets:
+            self.kind = "histogram"
+        elif name.endswith("_total"):
+            self.kind = "counter"
+        else:
+            self.kind = "gauge"
         self.series: dict[Labels, list[float]] = {}
         """A counter has one number. A histogram has one for each bucket and for +Inf, and a sum."""
         self._first_labels: set[str] = set()
+        """The values of the first label that have series of their own."""
 
     def add(self, amount: float, *labels: str) -> None:
         """Increases a counter."""
-        (self.series.get(labels) or self.numbers(labels))[0] += amount
+        numbers = self.series.get(labels) or self.numbers(labels)
+        numbers[0] += amount
 
     def observe(self, value: float, *labels: str, times: int = 1) -> None:
         """Counts a value in a histogram."""
@@ -68,7 +75,8 @@ class Metric:
                 self._first_labels.add(labels[0])
             else:
                 labels = (OTHER, *labels[1:])
-        return self.series.setdefault(labels, [0] * (len(self.buckets) + 2 if self.buckets else 1))
+        length = len(self.buckets) + 2 if self.buckets else 1  # see `series`
+        return self.series.setdefault(labels, [0] * length)
 
 
 RECORDED: Final[dict[str, Metric]] = {}
@@ -80,8 +88,11 @@ def _recorded(
 ) -> Metric:
     """Defines a metric. Its `known` series start at 0, or Prometheus would miss the first rise."""
     metric = RECORDED[name] = Metric(name, description, *labels, buckets=buckets)
-    for values in [(value,) for value in known] if labels else [()]:
-        metric.numbers(values)
+    if labels:
+        for value in known:
+            metric.numbers((value,))
+    else:
+        metric.numbers(())
     return metric
 
 
@@ -173,29 +184,34 @@ def record_pending_runs() -> None:
         took.sort()
         numbers = TASK_RUN.numbers((task,))
         ends = [0, *(bisect_right(took, bound) for bound in TASK_RUN.buckets), len(took)]
-        for at, (begin, end) in enumerate(pairwise(ends)):
-            numbers[at] += end - begin
+        for bucket, (begin, end) in enumerate(pairwise(ends)):
+            numbers[bucket] += end - begin
         numbers[-1] += sum(took)
         TASK_RUNS.add(len(took), task, outcome)
 
 
 def changes(sent: dict[tuple[str, Labels], list[float]]) -> list[Change]:
     """Returns what was recorded since the last call with the same `sent`, which it updates."""
-    found: list[Change] = []
+    unsent: list[Change] = []
     for name, metric in RECORDED.items():
         for labels, current in list(metric.series.items()):
             numbers = current.copy()
             before = sent.get((name, labels)) or [0] * len(numbers)
             if numbers != before:
-                found.append((name, labels, [a - b for a, b in zip(numbers, before, strict=True)]))
+                growth = [new - old for new, old in zip(numbers, before, strict=True)]
+                unsent.append((name, labels, growth))
                 sent[name, labels] = numbers
-    return found
+    return unsent
 
 
-def add_changes(found: Iterable[Any]) -> None:
+def add_changes(received: Iterable[Any]) -> None:
     """Adds the `changes` of another process. It may have a newer coordq, with other metrics."""
-    for name, labels, amounts in found:
-        if name in RECORDED and len(labels) == len(RECORDED[name].labels):
-            numbers = RECORDED[name].numbers(tuple(labels))
-            for at, amount in enumerate(amounts if len(amounts) == len(numbers) else ()):
-                numbers[at] += amount
+    for name, labels, amounts in received:
+        metric = RECORDED.get(name)
+        if metric is None or len(labels) != len(metric.labels):
+            continue
+        numbers = metric.numbers(tuple(labels))
+        if len(amounts) != len(numbers):
+            continue  # the other process has other buckets
+        for index, amount in enumerate(amounts):
+            numbers[index] += amount

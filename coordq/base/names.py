@@ -23,7 +23,7 @@ _NAMESPACE_RULE: Final = "use 1 to 32 of a-z, 0-9 and '-', not starting with '-'
 
 
 def invalid_name(kind: str, name: object, rule: str) -> InvalidInput:
-    """The error for a name that breaks a rule."""
+    """Returns the error for a name that breaks a rule."""
     shown = repr(name[:60]) if isinstance(name, str) else f"{name!r:.60}"
     message = f"{kind} name {shown} is not allowed: {rule}."
     return InvalidInput(message, code="invalid-name", kind=kind, name=name)
@@ -38,9 +38,10 @@ def _checked(kind: str, text: str) -> str:
 
 
 def check_name(kind: str, text: object) -> str:
-    """`text` itself if it is a valid name for a `kind` ("task", "queue", "role", ...).
+    """Returns `text` itself if it is a valid name for a `kind` ("task", "queue", "role", ...).
 
-    Raises InvalidInput (invalid-name) otherwise.
+    Raises:
+        InvalidInput: If it is not (`invalid-name`).
     """
     if not isinstance(text, str):
         message = f"{kind} name {text!r} is not text but {type(text).__name__}: {_RULE}."
@@ -49,7 +50,7 @@ def check_name(kind: str, text: object) -> str:
 
 
 def check_key(key: object) -> None:
-    """Raise InvalidInput unless `key` can identify a step within a handler: text, not too long."""
+    """Raises InvalidInput unless `key` can identify a step within a handler: text, not too long."""
     if not isinstance(key, str) or len(key) > KEY_MAX:
         raise InvalidInput(f"key={key!r:.80}: use text of at most {KEY_MAX} characters.")
 

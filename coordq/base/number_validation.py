@@ -12,24 +12,32 @@ DIGITS_MAX: Final = 4300
 
 
 def has_long_number(text: bytes) -> bool:
-    """Whether JSON may hold an integer that is too long to be read. Looks at samples only."""
-    step = DIGITS_MAX // 2
-    return any(text[at : at + step].isdigit() for at in range(0, len(text), step))
+    """Returns whether JSON may hold an integer that is too long to be read."""
+    # A run of more than DIGITS_MAX digits covers at least one whole block of half that size.
+    size = DIGITS_MAX // 2
+    return any(text[start : start + size].isdigit() for start in range(0, len(text), size))
 
 
 def is_whole(value: object, least: float = -inf, most: float = inf) -> TypeGuard[int]:
-    """Whether `value` is a whole number from `least` to `most`, both included."""
+    """Returns whether `value` is a whole number from `least` to `most`, both included."""
     return isinstance(value, int) and not isinstance(value, bool) and least <= value <= most
 
 
 def is_number(value: object, least: float = -inf, most: float = inf) -> TypeGuard[float]:
-    """Whether `value` is a number from `least` to `most`, both included. NaN is in no range."""
+    """Returns whether `value` is a number from `least` to `most`, both included.
+
+    NaN is in no range.
+    """
     number = isinstance(value, int | float) and not isinstance(value, bool)
     return number and least <= value <= most  # type: ignore[operator]  # a number here
 
 
 def whole(option: str, value: object, least: int = 0, most: float = inf) -> int:
-    """`value` itself if it is a whole number from `least` to `most`. Raises InvalidOption."""
+    """Returns `value` itself if it is a whole number from `least` to `most`.
+
+    Raises:
+        InvalidOption: If it is not.
+    """
     if not is_whole(value, least, most):
         bounds = f", {least} or more" if most == inf else f" from {least} to {most:,}"
         raise InvalidOption(f"{option}={value!r}: give a whole number{bounds}.", option=option)
@@ -37,7 +45,7 @@ def whole(option: str, value: object, least: int = 0, most: float = inf) -> int:
 
 
 def check_range(option: str, value: float, low: float, high: float) -> None:
-    """Raise InvalidOption unless `value` is from `low` to `high`, both included."""
+    """Raises InvalidOption unless `value` is from `low` to `high`, both included."""
     if not low <= value <= high:
         raise InvalidOption(
             f"{option} = {value:g}: use a value from {low:g} to {high:g}.",

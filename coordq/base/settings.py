@@ -39,39 +39,42 @@ PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git"
 
 
 def get(name: str, default: str | None = None) -> str | None:
-    """The value of `COORDQ_<name>`, or `default` when it is unset or empty."""
+    """Returns the value of `COORDQ_<name>`, or `default` when it is unset or empty."""
     return os.environ.get(PREFIX + name) or default
 
 
 def is_empty(name: str) -> bool:
-    """Whether `COORDQ_<name>` is set to nothing, as by `COORDQ_URL=$UNSET`."""
+    """Returns whether `COORDQ_<name>` is set to nothing, as by `COORDQ_URL=$UNSET`."""
     return os.environ.get(PREFIX + name) == ""
 
 
 def rq_url() -> str | None:
-    """RQ_REDIS_URL, by which RQ's own commands find their Redis."""
+    """Returns RQ_REDIS_URL, by which RQ's own commands find their Redis."""
     return os.environ.get("RQ_REDIS_URL") or None
 
 
 def django_settings_module(chosen: str = "") -> str:
-    """DJANGO_SETTINGS_MODULE, or "". A `chosen` one replaces it, also for child processes."""
+    """Returns DJANGO_SETTINGS_MODULE, or "".
+
+    A `chosen` one replaces it, also for child processes.
+    """
     if chosen:
         os.environ["DJANGO_SETTINGS_MODULE"] = chosen
     return os.environ.get("DJANGO_SETTINGS_MODULE", "")
 
 
 def flask_app() -> str:
-    """FLASK_APP, by which the command `flask` finds the application; or ""."""
+    """Returns FLASK_APP, by which the command `flask` finds the application; or ""."""
     return os.environ.get("FLASK_APP", "")
 
 
 def rq_key_prefix() -> str:
-    """RQ_KEY_PREFIX, with which rq 3 begins its keys."""
+    """Returns RQ_KEY_PREFIX, with which rq 3 begins its keys."""
     return os.environ.get("RQ_KEY_PREFIX") or "rq"
 
 
 def wants_traces() -> bool:
-    """Whether the variables of OpenTelemetry name a destination for spans, and allow coordq's."""
+    """Returns whether the OTEL_* variables name a destination for spans, and allow coordq's."""
     named = ("TRACES_EXPORTER", "EXPORTER_OTLP_ENDPOINT", "EXPORTER_OTLP_TRACES_ENDPOINT")
     return (
         any(map(_otel, named))
@@ -82,7 +85,7 @@ def wants_traces() -> bool:
 
 
 def trace_exporters() -> list[str]:
-    """The exporters of spans that these variables ask for, by the names of their entry points."""
+    """Returns the entry points of the span exporters that the OTEL_* variables ask for."""
     protocol = _otel("EXPORTER_OTLP_TRACES_PROTOCOL") or _otel("EXPORTER_OTLP_PROTOCOL")
     otlp = "otlp_proto_grpc" if protocol == ["grpc"] else "otlp_proto_http"
     names = _otel("TRACES_EXPORTER") or ["otlp"]
@@ -90,11 +93,12 @@ def trace_exporters() -> list[str]:
 
 
 def _otel(name: str) -> list[str]:
+    """Returns the comma-separated values of `OTEL_<name>`, in lower case."""
     return os.environ.get(f"OTEL_{name}", "").lower().replace(",", " ").split()
 
 
 def project_folder() -> Path:
-    """The project that this process belongs to; each has an embedded server of its own.
+    """Returns the project that this process belongs to; each has an embedded server of its own.
 
     It is COORDQ_PROJECT; else the nearest folder with one of PROJECT_FILES, from the working
     directory up to below the home directory; else the working directory. Raises OSError when the
@@ -113,7 +117,7 @@ def project_folder() -> Path:
 
 
 def environment(**changes: str) -> dict[str, str]:
-    """The environment for a child process: ours, with `changes`, and with the location of coordq.
+    """Returns our environment for a child process, with `changes` and the location of coordq.
 
     So a child finds coordq even in a checkout that is not installed, and belongs to our project
     whatever its working directory is.
@@ -122,14 +126,17 @@ def environment(**changes: str) -> dict[str, str]:
     with suppress(OSError):
         values["COORDQ_PROJECT"] = str(project_folder())
     values |= changes
-    home = Path(__file__).resolve().parents[2]
+    package_parent = Path(__file__).resolve().parents[2]
     # An editable install needs no path, and the checkout's `workers` would hide the user's.
     on_path = False
     with suppress(OSError):
-        on_path = any(Path(folder).resolve() == home for folder in sys.path)
-    if on_path and home.name not in {"site-packages", "dist-packages"}:
-        known = values.get("PYTHONPATH")
-        values["PYTHONPATH"] = f"{known}{os.pathsep}{home}" if known else str(home)
+        on_path = any(Path(folder).resolve() == package_parent for folder in sys.path)
+    is_installed = package_parent.name in {"site-packages", "dist-packages"}
+    if on_path and not is_installed:
+        if values.get("PYTHONPATH"):
+            values["PYTHONPATH"] += f"{os.pathsep}{package_parent}"
+        else:
+            values["PYTHONPATH"] = str(package_parent)
     return values
 
 
@@ -140,16 +147,23 @@ def export(name: str, value: str) -> None:
 
 @contextmanager
 def for_children(values: Mapping[str, str]) -> Iterator[None]:
-    """Within the block, exports these settings, and adds `sys.path` to PYTHONPATH.
+    """Exports these settings within the block, and adds `sys.path` to PYTHONPATH.
 
     Python's own folders are left out: a child may start another Python.
     """
     before = dict(os.environ)
-    library = Path(os.__file__).parent
-    folders = (Path(one).absolute() for one in sys.path if not str(one).endswith("-packages"))
-    own = [str(one) for one in folders if one.exists() and not one.is_relative_to(library)]
+    standard_library = Path(os.__file__).parent
+    python_path = []
+    for entry in sys.path:
+        if str(entry).endswith("-packages"):
+            continue
+        folder = Path(entry).absolute()
+        if folder.exists() and not folder.is_relative_to(standard_library):
+            python_path.append(str(folder))
+    if before.get("PYTHONPATH"):
+        python_path.append(before["PYTHONPATH"])
     os.environ.update({PREFIX + name: value for name, value in values.items()})
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*own, before.get("PYTHONPATH")]))
+    os.environ["PYTHONPATH"] = os.pathsep.join(python_path)
     try:
         yield
     finally:

@@ -23,44 +23,68 @@ _NOT_PLAIN_ASCII: Final = re.compile("[^ -~]")
 
 
 def printable(text: str, *, keep: str = "") -> str:
-    r"""`text` with escaped control characters, so that it cannot control the terminal.
+    r"""Returns `text` with escaped control characters, so that it cannot control the terminal.
 
-    keep: characters that are not escaped, such as "\n".
+    Args:
+        keep: Characters that are not escaped, such as "\n".
     """
     if text.isprintable():
         return text
-    return _NOT_PLAIN_ASCII.sub(
-        lambda one: one[0] if _is_safe(one[0], keep) else one[0].encode("unicode_escape").decode(),
-        text,
-    )
+
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        if _is_safe(character, keep):
+            return character
+        return character.encode("unicode_escape").decode()
+
+    return _NOT_PLAIN_ASCII.sub(escape, text)
 
 
 def printable_json(document: str) -> str:
-    """The same JSON document, with JSON's escapes for all that `printable` would escape."""
+    """Returns the same JSON document, with JSON's escapes for all that `printable` would escape."""
     if document.isprintable():
         return document
-    return _NOT_PLAIN_ASCII.sub(
-        lambda one: one[0] if _is_safe(one[0], "\n") else json.dumps(one[0])[1:-1], document
-    )
+
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        return character if _is_safe(character, "\n") else _json_escape(character)
+
+    return _NOT_PLAIN_ASCII.sub(escape, document)
+
+
+def _escape_unencodable(text: str, encoding: str) -> str:
+    """Escapes what an encoding lacks. It uses JSON's escapes, since a line may be JSON."""
+
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        is_encodable = character.encode(encoding, "ignore") != b""
+        return character if is_encodable else _json_escape(character)
+
+    return _NOT_PLAIN_ASCII.sub(escape, text)
+
+
+def _json_escape(character: str) -> str:
+    return json.dumps(character)[1:-1]  # without the quotes
 
 
 def _is_safe(character: str, keep: str) -> bool:
+    """Returns whether a character is printable, in `keep`, or a kind of space (Zs)."""
     return character.isprintable() or character in keep or unicodedata.category(character) == "Zs"
 
 
 def continued_lines(text: str) -> list[str]:
-    """The lines of `text`; all but the first are marked, so that none looks like a new message."""
+    """Splits `text` into lines, and marks the later ones so that none looks like a new message."""
     first, *rest = text.rstrip("\n").split("\n")
     return [first, *(CONTINUATION + line for line in rest)]
 
 
 def traceback_lines(error: BaseException) -> list[str]:
-    """The traceback of `error`, marked as by `continued_lines`."""
+    """Returns the traceback of `error`, marked as by `continued_lines`."""
     return continued_lines("".join(traceback.format_exception(error)))
 
 
 def write_lines(lines: Iterable[Line], stream: TextIO) -> None:
-    """Write exactly one line for each item, and flush.
+    """Writes exactly one line for each item, and flushes.
 
     Escapes line breaks, other control characters, tabs inside cells, and characters that the
     stream's encoding lacks. Raises OSError or ValueError if the stream is closed.
@@ -69,11 +93,8 @@ def write_lines(lines: Iterable[Line], stream: TextIO) -> None:
     text = "".join(f"{_escaped(line)}\n" for line in lines)
     try:
         text.encode(encoding)
-    except UnicodeEncodeError:  # JSON's escapes, because a line may be a JSON document
-        text = _NOT_PLAIN_ASCII.sub(
-            lambda one: one[0] if one[0].encode(encoding, "ignore") else json.dumps(one[0])[1:-1],
-            text,
-        )
+    except UnicodeEncodeError:
+        text = _escape_unencodable(text, encoding)
     stream.write(text)
     stream.flush()
 

@@ -12,13 +12,13 @@ _WORD: Final = re.compile(r"[^\W_]+(?:'[^\W_]+)*")
 
 @lru_cache(maxsize=64)  # as below, and the router compares it with phrases
 def folded(text: str) -> str:
-    """`text` without differences in case, width and composition."""
+    """Returns `text` without differences in case, width and composition."""
     return unicodedata.normalize("NFKC", text).casefold()
 
 
 @lru_cache(maxsize=64)  # the embedder and each guard need those of the same text
 def words(text: str) -> tuple[str, ...]:
-    """The words and numbers of a text, case-folded, in order; an apostrophe joins: `don't`."""
+    """Returns the words and numbers of a text, case-folded and in order. `don't` is one word."""
     return tuple(_WORD.findall(folded(text).replace("\u2019", "'")))
 
 

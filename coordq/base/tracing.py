@@ -29,7 +29,8 @@ tracer: SpanMaker | None = None
 def start_from_environment(*, own_process: bool = False) -> None:
     """Turns tracing on if the variables of OpenTelemetry ask for it.
 
-    own_process: the process is a worker or a command, so nobody else may set up the SDK.
+    Args:
+        own_process: The process is a worker or a command, so nobody else may set up the SDK.
     """
     if not settings.wants_traces():
         return
@@ -44,25 +45,30 @@ def start_from_environment(*, own_process: bool = False) -> None:
 
 
 def sending(operation: str, destination: object) -> AbstractContextManager[NoteResult]:
-    """The span in which tasks or messages are sent. It yields a function to note a list of them."""
+    """Returns the span in which tasks or messages are sent.
+
+    It yields a function to note a list of them.
+    """
     return _NO_SPAN if tracer is None else tracer.sending(operation, destination)
 
 
 def routing() -> AbstractContextManager[NoteResult]:
-    """The span of a routing decision. It yields a function to note the decision."""
+    """Returns the span of a routing decision. It yields a function to note the decision."""
     return _NO_SPAN if tracer is None else tracer.routing()
 
 
 def current_context() -> Mapping[str, str]:
-    """The W3C trace context, as headers, of the current span or else of the running handler."""
-    if tracer is not None and (headers := tracer.current_context()):
-        return headers
+    """Returns the W3C trace headers of the current span, or else of the running handler."""
+    if tracer is not None:
+        headers = tracer.current_context()
+        if headers:
+            return headers
     claims = current_claims.get()
     return context_of(claims[0]) if len(claims) == 1 else _NO_CONTEXT
 
 
 def context_of(claim: Any) -> Mapping[str, str]:
-    """The W3C trace context that a task or message came with, if it is valid."""
+    """Returns the W3C trace context that a task or message came with, if it is valid."""
     message = getattr(claim, "message", None)
     headers = {"traceparent": message.trace} if message else getattr(claim.spec, "headers", None)
     if not headers or not TRACEPARENT.match(headers.get("traceparent", "")):

@@ -31,15 +31,16 @@ _log = logging.getLogger("coordq")
 def read_each(noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) -> list[T]:
     """Returns `read(*row)` for each row. One that cannot be read is logged and left out.
 
-    noun: what a row is, for the log; its first value names it there.
+    Args:
+        noun: What a row is, for the log; its first value names it there.
     """
-    found = []
+    records = []
     for name, *rest in rows:
         try:
-            found.append(read(name, *rest))
+            records.append(read(name, *rest))
         except READ_ERRORS as error:
             log_unreadable(noun, name, error)
-    return found
+    return records
 
 
 def log_unreadable(noun: str, name: object, error: object) -> None:
@@ -75,25 +76,33 @@ def count_or_zero(text: bytes | str | int | None) -> int:
 
 
 def has_shape(value: Any, shape: Any) -> bool:
-    """Whether parsed JSON has a shape.
+    """Returns whether parsed JSON has a shape.
 
-    shape: a type; `[shape]` for a list; `{name: shape}` for an object with at least these fields;
-    `{str: shape}` for one with any names; a tuple of alternatives; None. `float` is any number.
+    A shape is one of these:
+
+    - A type, or None. `float` stands for any number, and numbers must not exceed NUMBER_MAX.
+    - `[shape]`, for a list of such values.
+    - `{"name": shape}`, for an object with at least these fields.
+    - `{str: shape}`, for an object with any names.
+    - A tuple of alternative shapes.
     """
     if shape is int or shape is float:
         return type(value) in {int, shape} and abs(value) <= NUMBER_MAX
     if type(value) is shape:  # the usual case, before the slower ones
         return True
     if isinstance(shape, tuple):
-        return any(has_shape(value, one) for one in shape)
+        return any(has_shape(value, alternative) for alternative in shape)
     if isinstance(shape, list):
-        return type(value) is list and all(has_shape(one, shape[0]) for one in value)
+        return type(value) is list and all(has_shape(item, shape[0]) for item in value)
     if isinstance(shape, dict):
-        return type(value) is dict and all(
-            name in value and has_shape(value[name], inner)
-            for name, inner in (dict.fromkeys(value, shape[str]) if str in shape else shape).items()
-        )
+        return type(value) is dict and _has_fields(value, shape)
     return value is None if shape is None else isinstance(value, shape)
+
+
+def _has_fields(fields: dict[str, Any], shapes: dict[Any, Any]) -> bool:
+    if str in shapes:
+        return all(has_shape(value, shapes[str]) for value in fields.values())
+    return all(name in fields and has_shape(fields[name], shape) for name, shape in shapes.items())
 
 
 def check_shape(value: Any, shape: Any) -> Any:
@@ -105,4 +114,6 @@ def check_shape(value: Any, shape: Any) -> Any:
 
 def valid_fields(fields: dict[str, Any], shapes: dict[str, Any]) -> dict[str, Any]:
     """Returns the fields without those of a wrong shape. Unknown ones stay: they may be newer."""
-    return {name: one for name, one in fields.items() if has_shape(one, shapes.get(name, object))}
+    return {
+        name: value for name, value in fields.items() if has_shape(value, shapes.get(name, object))
+    }

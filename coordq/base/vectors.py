@@ -17,7 +17,7 @@ def require_numpy() -> None:
 
 
 def dot_products(rows: Any, vectors: Any) -> Any:
-    """Dot products along the last axis. Unlike a matrix product, this starts no threads."""
+    """Returns dot products along the last axis. Unlike a matrix product, this starts no threads."""
     import numpy as np
 
     if hasattr(np, "vecdot"):  # new in numpy 2, and faster

@@ -11,40 +11,41 @@ _WORD_MAX: Final = 200
 
 
 def pluralize(amount: int, noun: str) -> str:
-    """An amount with its noun in the right form: 1 worker, 3 workers, 1,200 batches."""
+    """Returns an amount with its noun in the right form: 1 worker, 3 workers, 1,200 batches."""
     if amount != 1:
         noun += "es" if noun.endswith(("s", "x", "ch", "sh")) else "s"
     return f"{amount:,} {noun}"
 
 
 def format_decimal(amount: float) -> str:
-    """`amount` with up to six decimals, without zeros at the end."""
+    """Returns `amount` with up to six decimals, without zeros at the end."""
     return f"{amount:.6f}".rstrip("0").rstrip(".")
 
 
 def join_names(names: Sequence[str], limit: int = LISTED_MAX) -> str:
-    """The first `limit` names in the given order: ann, bob and 3 more."""
+    """Returns the first `limit` names in the given order: ann, bob and 3 more."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
 
 
 def one_line(text: str, limit: int = 500) -> str:
-    """`text` without line breaks and repeated spaces, cut to `limit` characters."""
+    """Returns `text` without line breaks and repeated spaces, cut to `limit` characters."""
     return " ".join(text.split())[:limit]
 
 
 def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:
-    """The known name that is most like `word`, or None when none is.
+    """Returns the known name that is most like `word`, or None when none is.
 
-    cutoff: how alike they must be, from 0 to 1.
+    Args:
+        cutoff: How alike they must be, from 0 to 1.
     """
     import difflib  # only errors need it
 
-    found = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
-    return found[0] if found else None
+    matches = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
+    return matches[0] if matches else None
 
 
 def did_you_mean(word: object, known: Iterable[str]) -> str:
-    """End of an error message: `; did you mean 'priority'?`, or "" when no name is like `word`."""
-    found = closest(word, known)
-    return "" if found is None else f"; did you mean {found!r}?"
+    """Returns a hint such as `; did you mean 'priority'?`, or "" if no name is like `word`."""
+    suggestion = closest(word, known)
+    return "" if suggestion is None else f"; did you mean {suggestion!r}?"

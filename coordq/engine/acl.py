@@ -1,4 +1,10 @@
-"""The rights that coordq needs in Redis: the rules of each role, and the check of a user."""
+"""The rights that coordq needs in Redis: the rules of each role, and the check of a user.
+
+A role is a set of Redis commands, and includes the roles before it in `ROLES`. `coordq acl` prints
+a role as ACL rules. The engines run `check_rights` before their first script on a shard, and
+`redis_errors.py` calls `access_denied` to explain a denial. As in ACL rules, a subcommand is
+written as `xgroup|create`.
+"""
 
 from __future__ import annotations
 
@@ -24,79 +30,140 @@ WRITES: Final = """del unlink copy rename renamenx expire expireat pexpire pexpi
     zremrangebylex zremrangebyrank zremrangebyscore xack xadd xautoclaim xclaim xdel xreadgroup
     xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xtrim"""
 # What is sent outside scripts, or is optional in them. tests/engine/test_acl.py finds gaps.
-_OTHERS: Final = {
+_EXTRA_COMMANDS: Final = {
     "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub",
     "writer": "blpop bzpopmin role wait memory|usage",
     "admin": "scan eval script|load",
 }
-_RQ: Final = "multi exec discard watch unwatch blmove publish subscribe unsubscribe"
-_CAUSES: Final = {  # of denials for which more rights are usually the wrong remedy
-    "keys": "Check the namespace (?ns= or COORDQ_NAMESPACE); RQ's keys need a user with --rq.",
+_RQ_COMMANDS: Final = "multi exec discard watch unwatch blmove publish subscribe unsubscribe"
+# Advice for denials for which more rights are usually the wrong remedy.
+_WRONG_KEYS_HINT: Final = (
+    "Check the namespace (?ns= or COORDQ_NAMESPACE); RQ's keys need a user with --rq."
+)
+_HINTS_BY_OPERATION: Final = {
     "eval": "Let an admin load the scripts with `coordq doctor` of this version.",
     "engine/hello": "The namespace is empty: a reader can connect once a writer has used it.",
 }
 
 
 @cache
-def script_commands(known: str, lua: str = "") -> tuple[str, ...]:
-    """The `known` commands that are a string in `lua` or any Lua file, so also in a variable."""
-    words = set(re.findall(r"'([A-Z]+)'", lua or scripts.read_all()))
-    return tuple(name for name in known.split() if words.issuperset(name.upper().split("|")))
+def script_commands(candidates: str, lua: str = "") -> tuple[str, ...]:
+    """Returns those of the candidates that Lua code uses.
+
+    Every string in capitals counts, because a script may keep a command in a variable.
+
+    Args:
+        candidates: Names of commands, separated by whitespace.
+        lua: The code to search. Defaults to all scripts and libraries.
+    """
+    source = lua or scripts.read_all()
+    strings = set(re.findall(r"'([A-Z]+)'", source))
+    return tuple(name for name in candidates.split() if strings.issuperset(name.upper().split("|")))
 
 
 def commands(role: str, *, with_eval: bool = True, with_rq: bool = False) -> list[str]:
-    """The commands of a role, sorted. Each role has those of the roles before it."""
-    found = {name for one in ROLES[: ROLES.index(role) + 1] for name in _OTHERS[one].split()}
-    for known in (READS,) if role == "reader" else (READS, WRITES):
-        found.update(known.split() if with_rq else script_commands(known))
-    found.update(("eval", "script|load") if with_eval else ())
-    found.update(_RQ.split() if with_rq and role != "reader" else ())
-    return sorted(found)
+    """Returns the commands of a role, sorted.
+
+    Args:
+        with_eval: Whether the user may send scripts. Otherwise an admin has to load them.
+        with_rq: Whether to add what RQ may use, beyond the commands of coordq's scripts.
+    """
+    may_write = role != "reader"
+    allowed: set[str] = set()
+    for included_role in ROLES[: ROLES.index(role) + 1]:
+        allowed.update(_EXTRA_COMMANDS[included_role].split())
+    data_commands = (READS, WRITES) if may_write else (READS,)
+    for candidates in data_commands:
+        allowed.update(candidates.split() if with_rq else script_commands(candidates))
+    if with_eval:
+        allowed.update(("eval", "script|load"))
+    if with_rq and may_write:
+        allowed.update(_RQ_COMMANDS.split())
+    return sorted(allowed)
 
 
 def key_rule(namespace: str) -> str:
-    """The rule that allows the keys of all shards of a namespace."""
+    """Returns the rule that allows the keys of all shards of a namespace."""
     return f"~{keys.root(namespace, '*')}*"
 
 
-def check_rights(ns: str, shard: int) -> Call[None]:
-    """Raises RedisAccessDenied unless the user may run all commands of the scripts, or only reads.
+def check_rights(namespace: str, shard: int) -> Call[None]:
+    """Returns a call that raises RedisAccessDenied if the user has only a part of a role.
 
-    With other rights a script could stop after some of its writes, or take a denial for no data.
-    XREADGROUP does not count as a write here, because %R~ allows it.
+    The user must be allowed either all commands of the scripts, or all reads and no write. With
+    other rights a script could stop after some of its writes, or take a denial for missing data.
     """
 
     def read(reply: list[bytes]) -> None:
-        denied = [name.decode() for name in reply]  # mostly none; then no Lua file is read
-        is_reader = not denied or set(script_commands(WRITES)) <= {*denied, "xreadgroup"}
-        role = "reader" if is_reader else "writer"
-        if denied and (missing := [name for name in commands(role) if name in denied]):
+        denied = {name.decode() for name in reply}
+        if not denied:
+            return  # the usual case, in which no Lua file has to be read
+        # XREADGROUP does not count, because Redis allows it on read-only keys (%R~).
+        allowed_writes = set(script_commands(WRITES)) - denied - {"xreadgroup"}
+        role = "writer" if allowed_writes else "reader"
+        missing = " ".join(f"+{name}" for name in commands(role) if name in denied)
+        if missing:
             raise RedisAccessDenied(
-                f"No script was run: the Redis user lacks +{' +'.join(missing)} on {key_rule(ns)}. "
-                f"Apply the rules that `coordq acl {role} --namespace {ns}` prints."
+                f"No script was run: the Redis user lacks {missing} on {key_rule(namespace)}. "
+                f"Apply the rules that `coordq acl {role} --namespace {namespace}` prints."
             )
 
-    args = (f"{keys.root(ns, shard)}any-key", *READS.split(), *WRITES.split())
-    return Call("engine/check_rights", shard, args, read)
+    sample_key = f"{keys.root(namespace, shard)}any-key"
+    return Call("engine/check_rights", shard, (sample_key, *READS.split(), *WRITES.split()), read)
 
 
-def access_denied(text: str, what: str, namespace: str) -> RedisAccessDenied:
-    """The error for Redis's reply `text`, which denies `what`: a command or a script."""
-    named = re.findall(r"run the '([^']+)'", text)
-    if not named and "/" in what and (at := re.findall(r"@user_script: ?(\d+)", text)):
-        line = scripts.load(what).source.split("\n")[int(at[-1]) - 1]  # all that Redis 7.0 tells
-        named = [*script_commands(f"{READS} {WRITES}", line)]
-    lacks = " or ".join(f"+{name}" for name in named) or "a write (see ACL LOG)"
-    roles = tuple(role for role in ROLES if set(named or ["set"]) <= set(commands(role)))
-    cause = _CAUSES.get("eval" if named == ["eval"] else what, "")
-    if re.search(r"access .*\bkey", text):
-        lacks = f"the keys {key_rule(namespace)}"
-        roles = ROLES
-        cause = _CAUSES["keys"]
-    least = roles[: 2 if "reader" in roles else 1]  # the user may be meant to write, too
-    lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in least)
-    rights = f"the rules that {lines} prints" if roles else "that right"
-    said = re.sub(r"^ACL failure in script: | script: (\w+, )?on @user_script.*", "", text)
-    advice = f"{cause} Otherwise, use" if cause else "Use"
-    message = f"Redis does not allow {what}, because this user lacks {lacks} ({said}). {advice}"
-    return RedisAccessDenied(f"{message} a Redis user with {rights}.", refused="command")
+def access_denied(reply: str, operation: str, namespace: str) -> RedisAccessDenied:
+    """Returns an error that says which right is missing, and how to grant it.
+
+    Args:
+        reply: The text of Redis's denial.
+        operation: The command or the script that was denied, such as "tasks/claim".
+    """
+    is_about_keys = re.search(r"access .*\bkey", reply) is not None
+    if is_about_keys:
+        missing = f"the keys {key_rule(namespace)}"
+        sufficient_roles = list[str](ROLES)
+        hint = _WRONG_KEYS_HINT
+    else:
+        denied = _denied_commands(reply, operation)
+        if denied:
+            missing = " or ".join(f"+{name}" for name in denied)
+            needed = set(denied)
+        else:
+            missing = "a write (see ACL LOG)"
+            needed = {"set"}  # it stands for any write
+        sufficient_roles = [role for role in ROLES if needed.issubset(commands(role))]
+        hint = _HINTS_BY_OPERATION.get("eval" if denied == ["eval"] else operation, "")
+    reason = re.sub(r"^ACL failure in script: | script: (\w+, )?on @user_script.*", "", reply)
+    advice = f"{hint} Otherwise, use" if hint else "Use"
+    return RedisAccessDenied(
+        f"Redis does not allow {operation}, because this user lacks {missing} ({reason}). "
+        f"{advice} a Redis user with {_describe_rights(sufficient_roles, namespace)}.",
+        refused="command",
+    )
+
+
+def _denied_commands(reply: str, operation: str) -> list[str]:
+    """Returns the commands that a denial may refer to, or [] if it gives no clue."""
+    named = re.findall(r"run the '([^']+)'", reply)
+    if named:
+        return named
+    # Redis 7.0 reports only the line of the script.
+    is_script = "/" in operation
+    line_numbers = re.findall(r"@user_script: ?(\d+)", reply)
+    if not is_script or not line_numbers:
+        return []
+    lines = scripts.load(operation).source.split("\n")
+    failed_line = lines[int(line_numbers[-1]) - 1]
+    return list(script_commands(f"{READS} {WRITES}", failed_line))
+
+
+def _describe_rights(sufficient_roles: list[str], namespace: str) -> str:
+    """Returns the words that recommend the smallest of these roles."""
+    if not sufficient_roles:
+        return "that right"
+    recommended = [sufficient_roles[0]]
+    if recommended == ["reader"]:
+        recommended.append("writer")  # the user may be meant to write, too
+    choices = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in recommended)
+    return f"the rules that {choices} prints"

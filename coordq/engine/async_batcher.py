@@ -1,4 +1,8 @@
-"""Sends items of concurrent callers to Redis in common calls."""
+"""Sends the items of concurrent callers to Redis in shared calls.
+
+Items that may share a call are in the same lane, see `BatchCalls.lane`. While a lane has items, one
+background task sends them in order.
+"""
 
 from __future__ import annotations
 
@@ -51,20 +55,33 @@ class AsyncBatcher(Generic[T, R]):
         """Sends batches, in order, until nothing is pending."""
         outage = None
         while pending:
-            batch: list[_Entry[T, R]] = []
-            size = cost = 0
-            while pending and cost < PAGE and size < PAGE_BYTES:
-                entry = pending.popleft()
-                item, future, _ = entry
-                if not future.cancelled():  # else its caller gave up before it was sent
-                    size += self._calls.size(item)
-                    cost += self._calls.redis_cost(item, batch[-1][0]) if batch else 1
-                    batch.append(entry)
-            if batch and outage:
+            batch = self._take_batch(pending)
+            if not batch:
+                continue
+            if outage:
                 outage = await self._send_after_outage(batch, outage)
-            elif batch:
+            else:
                 outage = await self._send(batch)
         del self._lanes[lane]
+
+    def _take_batch(self, pending: deque[_Entry[T, R]]) -> list[_Entry[T, R]]:
+        """Removes and returns the oldest entries, until they fill one call by cost or by size."""
+        batch: list[_Entry[T, R]] = []
+        size = 0
+        cost = 0
+        while pending and cost < PAGE and size < PAGE_BYTES:
+            entry = pending.popleft()
+            item, future, _ = entry
+            if future.cancelled():
+                continue  # its caller gave up before it was sent
+            size += self._calls.size(item)
+            if batch:
+                previous_item, _, _ = batch[-1]
+                cost += self._calls.redis_cost(item, previous_item)
+            else:
+                cost = 1
+            batch.append(entry)
+        return batch
 
     async def _send(
         self, batch: list[_Entry[T, R]], deadline: Deadline | None = None
@@ -77,7 +94,8 @@ class AsyncBatcher(Generic[T, R]):
             for _, future, _ in batch:
                 _fail(future, error)
             was_retried = isinstance(error.__cause__, ConnectionLost)
-            return error if was_retried or isinstance(error, RedisUnreachable) else None
+            is_outage = was_retried or isinstance(error, RedisUnreachable)
+            return error if is_outage else None
         for (_, future, _), result in zip(batch, results, strict=True):
             if not future.done():
                 future.set_result(result)

@@ -22,6 +22,7 @@ async def result_of(future: Future[R]) -> R:
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:
-        if (task := asyncio.current_task()) and task.cancelling():
-            raise
+        task = asyncio.current_task()
+        if task and task.cancelling():
+            raise  # the caller was cancelled, and not only the work
         raise ClientClosed("The client was closed during the call.") from None

@@ -59,7 +59,7 @@ and knows better what went wrong, but it may be stuck, or not have started."""
 
 
 def _thread_timeout(deadline: Deadline) -> AnswerTimeout:
-    """The timeout for a step of a call that runs in a thread."""
+    """Returns the timeout for a part of a call that runs in a thread."""
     return AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline)
 
 
@@ -70,13 +70,13 @@ class AsyncServerConnection(Protocol):
     """
 
     async def send(self, packed: bytes) -> None:
-        """Send an encoded request."""
+        """Sends an encoded request."""
 
     async def receive(self) -> Any:
-        """Receive the reply to the oldest open request."""
+        """Receives the reply to the oldest open request."""
 
     async def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
 
 
 class AsyncRedisPyConnection:
@@ -107,7 +107,7 @@ class AsyncRedisPyConnection:
             self._connection.ssl_context.context = tls.make_context(options)
 
     async def open(self) -> AsyncRedisPyConnection:
-        """Connect and authenticate."""
+        """Connects and authenticates."""
         from ssl import SSLError
 
         try:
@@ -123,15 +123,15 @@ class AsyncRedisPyConnection:
         return self
 
     async def send(self, packed: bytes) -> None:
-        """Send an encoded request."""
+        """Sends an encoded request."""
         await self._connection.send_packed_command(packed, check_health=False)
 
     async def receive(self) -> Any:
-        """Receive the reply to the oldest open request."""
+        """Receives the reply to the oldest open request."""
         return await self._connection.read_response()
 
     async def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
         await self._connection.disconnect(nowait=True)
 
 
@@ -163,9 +163,17 @@ class AsyncEngine(EngineBase):
         """The shards whose last call has failed, and why."""
 
     async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
-        """Run one call. deadline: that of a call which has already begun.
+        """Runs one call, and repeats it if the connection is lost.
 
-        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
+        Args:
+            deadline: The deadline of a call that has already begun. Defaults to a new one.
+
+        Raises:
+            RedisUnreachable: If Redis has not answered by the deadline.
+            RedisFull: If Redis has no memory left.
+            ReadOnly: If the fleet or the server takes no writes.
+            UnrecognizedData: If a key holds something that coordq did not write.
+            CoordqError: If the script fails (`script-error`).
         """
         deadline = deadline or self.new_deadline()
         free_calls = self._pools.get().free_calls
@@ -189,25 +197,26 @@ class AsyncEngine(EngineBase):
             await self._give_back(pool, connection)
 
     async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
-        """Run calls of any shards, a few at once; the results are in order."""
+        """Runs calls of any shards, a few at once; the results are in order."""
         results: dict[int, T] = {}
-        remaining = enumerate(calls)
+        remaining = enumerate(calls)  # the runners share it, so each call runs once
 
         async def run_next() -> None:
-            for at, call in remaining:
-                results[at] = await self.run(call)
+            for index, call in remaining:
+                results[index] = await self.run(call)
 
         runners = [BackgroundTasks.start_awaited(run_next()) for _ in range(WINDOW)]
         try:
             await asyncio.gather(*runners)
         finally:
             await cancel_and_wait(*runners)
-        return [results[at] for at in sorted(results)]
+        return [results[index] for index in sorted(results)]
 
     async def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
-        """Run a plain command on the shard's server and return its raw reply.
+        """Runs a plain command on the shard's server and returns its raw reply.
 
-        timeout_s: how long a blocking command may block, on top of `redis_timeout_s`.
+        Args:
+            timeout_s: How long a blocking command may block, on top of `redis_timeout_s`.
         """
         pool = self._pools.get()
         connection = self._borrow(pool, shard)
@@ -217,12 +226,12 @@ class AsyncEngine(EngineBase):
             await self._give_back(pool, connection)
 
     async def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
-        """Run a command that a managed Redis may have disabled; None if it has."""
+        """Runs a command that a managed Redis may have disabled; None if it has."""
         with ignore_refused_command():
             return await self.execute(shard, *command)
 
     async def dedicated(self, shard: int) -> DedicatedConnection:
-        """A connection of its own to the server of `shard`. Close it after use."""
+        """Returns a connection of its own to the server of `shard`. Close it after use."""
         return DedicatedConnection(self, shard, None)
 
     def _borrow(self, pool: _ConnectionPool, shard: int) -> DedicatedConnection:
@@ -237,13 +246,13 @@ class AsyncEngine(EngineBase):
             connection.connection = None
 
     async def close_idle(self, shard: int) -> None:
-        """Close the idle connections of a shard: they lead to a server that was replaced."""
+        """Closes the idle connections of a shard: they lead to a server that was replaced."""
         idle = self._pools.get().idle.get(shard, deque())
         while idle:
             await idle.pop().close()
 
     def mark_outdated(self, shard: int) -> None:
-        """The shard may have another server: ask the locator again before the next connection.
+        """Makes the next connection to a shard ask the locator again for the server.
 
         To be called when the server broke a connection, when it said that it is not the right one,
         and when a caller gave up waiting: a frozen server breaks no connection.
@@ -251,7 +260,12 @@ class AsyncEngine(EngineBase):
         self._outdated.add(shard)
 
     async def connect(self, shard: int, deadline: Deadline = NO_DEADLINE) -> AsyncServerConnection:
-        """A new connection to the server of `shard`. Raises ConnectionLost, RedisUnreachable."""
+        """Returns a new connection to the server of `shard`.
+
+        Raises:
+            ConnectionLost: If connecting failed, but may be tried again.
+            RedisUnreachable: If the engine is closed, or its embedded server does not start.
+        """
         try:
             connection = await self._connect(shard, deadline)
         except BaseException:
@@ -283,6 +297,7 @@ class AsyncEngine(EngineBase):
             raise await self._explain(error, endpoint, deadline) from error
 
     async def _locate(self, locator: ServerLocator, shard: int, deadline: Deadline) -> Endpoint:
+        """Returns the server of a shard, and closes the idle connections to an earlier one."""
         if isinstance(locator, StaticLocator):
             endpoint = locator.locate(shard)
         else:
@@ -295,6 +310,7 @@ class AsyncEngine(EngineBase):
         return endpoint
 
     async def _explain(self, error: Exception, endpoint: Endpoint, deadline: Deadline) -> Exception:
+        """Returns the error to raise for a failed connection; with the cause, if time allows."""
         try:
             with _thread_timeout(deadline):
                 return await asyncio.to_thread(
@@ -304,10 +320,11 @@ class AsyncEngine(EngineBase):
             return translate(error, "connect", self.address)
 
     async def _options(self, endpoint: Endpoint) -> dict[str, Any]:
-        """The options of a new connection, with the credentials that are valid now."""
+        """Returns the options of a new connection, with the credentials that are valid now."""
         options = dict(endpoint.options)
         if provider := options.pop("credential_provider", None):
             login = await asyncio.to_thread(provider.get_credentials)
+            # The login is (password,) or (username, password).
             options |= zip(("password", "username"), reversed(login), strict=False)
         return connection_options(
             endpoint.kind, options, name=self._name, reply_timeout_s=REPLY_TIMEOUT_S
@@ -316,12 +333,11 @@ class AsyncEngine(EngineBase):
     async def check_not_replaced(
         self, connection: AsyncServerConnection, deadline: Deadline
     ) -> None:
-        """Raise ConnectionError if the server of a connection was replaced as master."""
+        """Raises ConnectionError if the server of a connection was replaced as master."""
         locator = self._locator
-        if not (
-            isinstance(locator, SentinelLocator)
-            and isinstance(connection, AsyncSocketConnection | AsyncRedisPyConnection)
-        ):
+        if not isinstance(locator, SentinelLocator):
+            return
+        if not isinstance(connection, AsyncSocketConnection | AsyncRedisPyConnection):
             return
         if locator.must_ask:
             with _thread_timeout(deadline):
@@ -332,7 +348,7 @@ class AsyncEngine(EngineBase):
             raise ConnectionError(REPLACED)
 
     async def greet(self) -> None:
-        """Check the server, and read the layout of the namespace."""
+        """Checks the server, and reads the layout of the namespace."""
         asked_ms = clock.now_ms()
         info = await self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
@@ -340,14 +356,14 @@ class AsyncEngine(EngineBase):
         self.shards = await self.run(schema.hello(self.address))
 
     async def confirm_layout(self, shard: int, deadline: Deadline) -> None:
-        """Raise SchemaMismatch unless the namespace still has our shards."""
+        """Raises SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
             await self._run_pooled(schema.hello(self.address, known=self.shards), deadline)
         if shard:
             await self._run_pooled(schema.copy_layout(shard, self.shards), deadline)
 
     async def close(self) -> None:
-        """Close all connections. Closing twice is fine."""
+        """Closes all connections. Closing twice is fine."""
         if self._closed:
             return
         self._closed = True
@@ -377,24 +393,25 @@ class DedicatedConnection:
         self.connection = connection
 
     async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
-        """Run one call; the same arguments and errors as AsyncEngine.run."""
+        """Runs one call; the same arguments and errors as AsyncEngine.run."""
         self._deadline = deadline or self._engine.new_deadline()
         packed = self._engine.encoder.pack(call)
         if call.replicas:
             await self._check_replicas()
         reply = await self._repeat_if_lost(lambda: self._run_script(call, packed))
-        while call.paged and reply[0]:
+        while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = await self.run(next_page(call, reply))
         return read_reply(call, reply)
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
-        """Run a plain command; timeout_s as in AsyncEngine.execute."""
+        """Runs a plain command; timeout_s as in AsyncEngine.execute."""
         self._deadline = self._engine.new_deadline()
         packed = pack(command)
         name = str(command[0])
         return await self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
 
     async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeats `attempt` after lost connections, and keeps the engine's `outages` current."""
         engine = self._engine
         try:
             reply = await attempt()
@@ -415,7 +432,7 @@ class DedicatedConnection:
         return reply
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
-        """Run plain commands together, and only once; returns their raw replies.
+        """Runs plain commands together, and only once; returns their raw replies.
 
         Returns None when one of them failed or got no reply: any of them may have had its effect.
         """
@@ -448,10 +465,11 @@ class DedicatedConnection:
         return None if failed else replies
 
     async def block(self, *command: Argument, timeout_s: float) -> Any:
-        """Run a blocking command with `timeout_s` as its last argument; None when it timed out."""
+        """Runs a blocking command with `timeout_s` as its last argument; None when it timed out."""
         return await self.execute(*command, blocking(timeout_s), timeout_s=timeout_s)
 
     async def _run_script(self, call: Call[Any], packed: bytes) -> Any:
+        """Runs a script, after checking the user's rights and, if Redis asks, the layout."""
         if self.shard not in self._engine.rights_checked:
             check = acl.check_rights(self._engine.namespace, self.shard)
             check.read(await self._run_by_sha_or_source(check, self._engine.encoder.pack(check)))
@@ -469,6 +487,7 @@ class DedicatedConnection:
             return await self._run_once(call, self._engine.encoder.pack_eval(call))
 
     async def _run_once(self, call: Call[Any], packed: bytes) -> Any:
+        """Returns the script's reply, or with `call.replicas` (reply, confirming replicas)."""
         reply = await self._round_trip(packed, call.script)
         if not call.replicas:
             return reply
@@ -484,7 +503,16 @@ class DedicatedConnection:
         role = await self._engine.execute_if_allowed(self.shard, "ROLE")
         replication.check(role, self._engine.address.shown)
 
-    async def _round_trip(self, packed: bytes, what: str, block_s: float = 0.0) -> Any:
+    async def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
+        """Sends a request and returns its reply. Connects first if necessary.
+
+        The connection is kept only once its reply has been read. Otherwise the next request would
+        get the reply to this one.
+
+        Args:
+            operation: The name of the command or script, for errors.
+            block_s: How long the command may block. This does not count towards the deadline.
+        """
         connection = self.connection
         if connection is None:
             connection = await self._engine.connect(self.shard, self._deadline)
@@ -498,7 +526,7 @@ class DedicatedConnection:
                 reply = await connection.receive()
             await self._engine.check_not_replaced(connection, self._deadline)
         except connection_errors() as error:
-            translated = translate(error, what, self._engine.address)
+            translated = translate(error, operation, self._engine.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):
                 self._engine.rights_checked.clear()
             if isinstance(translated, ConnectionLost):
@@ -516,7 +544,7 @@ class DedicatedConnection:
         return reply
 
     async def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
         connection, self.connection = self.connection, None
         if connection is not None:
             await connection.close()
@@ -536,7 +564,7 @@ async def open_async_engine(
     name: str = "coordq",
     **objects: object,
 ) -> AsyncEngine:
-    """Open a namespace from an event loop; arguments and errors as in `open_engine`."""
+    """Opens a namespace from an event loop; arguments and errors as in `open_engine`."""
     engine = AsyncEngine(
         parse(url, namespace=namespace, **objects), redis_timeout_s=redis_timeout_s, name=name
     )

@@ -24,14 +24,15 @@ _KNOWN_OPTIONS: Final = frozenset({"host", "port", "path", "db", *LOGIN_OPTIONS}
 
 
 def is_plain(endpoint: Endpoint) -> bool:
-    """Whether an `AsyncSocketConnection` can do all that the endpoint asks for."""
+    """Returns whether an `AsyncSocketConnection` can do all that the endpoint asks for."""
     return endpoint.kind != "ssl" and endpoint.options.keys() <= _KNOWN_OPTIONS
 
 
 class AsyncSocketConnection:
     """An AsyncServerConnection over TCP or a Unix socket. Raises ReplyError and OSError.
 
-    options: those that `wire.connection_options` returns.
+    Args:
+        options: Those that `wire.connection_options` returns.
     """
 
     __slots__ = ("_options", "_parser", "_reader", "_writer", "endpoint")
@@ -44,13 +45,14 @@ class AsyncSocketConnection:
         self._writer: asyncio.StreamWriter
 
     async def open(self) -> AsyncSocketConnection:
-        """Connect and authenticate."""
+        """Connects and authenticates."""
         self._reader, self._writer = await self._connect()
         try:
             self._keep_alive()
             for command in self._handshake():
                 await self.send(pack(command))
-                with ignore_refused_command() if command[0] == "CLIENT" else nullcontext():
+                is_optional = command[0] == "CLIENT"  # a connection can do without a name
+                with ignore_refused_command() if is_optional else nullcontext():
                     await self.receive()
         except BaseException:
             await self.close()
@@ -68,8 +70,11 @@ class AsyncSocketConnection:
                     return await asyncio.open_unix_connection(path)
                 return await asyncio.open_connection(host, port)
         except OSError as error:
-            is_system_error = error.errno and not isinstance(error, socket.gaierror)
-            why = os.strerror(error.errno or 0) if is_system_error else str(error) or "timed out"
+            # A failed name lookup has numbers of its own, which `strerror` does not know.
+            if error.errno and not isinstance(error, socket.gaierror):
+                why = os.strerror(error.errno)
+            else:
+                why = str(error) or "timed out"
             where = f"{host}:{port}" if path is None else path
             raise ConnectionError(f"Error connecting to {where}: {why}") from error
 
@@ -98,16 +103,17 @@ class AsyncSocketConnection:
             raise ConnectionResetError("Connection closed by server.")
 
     async def send(self, packed: bytes) -> None:
-        """Send an encoded request."""
+        """Sends an encoded request."""
         self._check_open()
         self._writer.write(packed)
         if self._writer.transport.get_write_buffer_size():
             await self._writer.drain()
 
     async def receive(self) -> Any:
-        """Receive the reply to the oldest open request."""
-        while (reply := self._parser.gets()) is False:
-            if not (data := await self._reader.read(READ_BYTES)):
+        """Receives the reply to the oldest open request."""
+        while (reply := self._parser.gets()) is False:  # no complete reply yet
+            data = await self._reader.read(READ_BYTES)
+            if not data:
                 raise ConnectionResetError("Connection closed by server.")
             self._parser.feed(data)
         if isinstance(reply, ReplyError):
@@ -115,6 +121,6 @@ class AsyncSocketConnection:
         return reply
 
     async def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
         # `close` would keep the socket until a silent server has taken the rest of a request.
         self._writer.transport.abort()

@@ -17,7 +17,8 @@ class AnswerTimeout:
     After the application has blocked the loop, an ordinary timeout fires although the reply arrived
     long ago. This one notices that its own timer is late, and postpones the call's deadline too.
 
-    block_s: how long the command may block, on top of `seconds`.
+    Args:
+        block_s: How long the command may block, on top of `seconds`.
     """
 
     # It does not wrap `asyncio.timeout`, whose coroutines would slow down every call.
@@ -49,9 +50,10 @@ class AnswerTimeout:
         self._timer = self._task.get_loop().call_later(seconds, self._check)
 
     def _check(self) -> None:
+        """Cancels the task if its time is up, and otherwise sets the next timer."""
         now = monotonic()
         late_s = now - self._check_at
-        if late_s > CHECK_EVERY_S:
+        if late_s > CHECK_EVERY_S:  # the loop was blocked
             self._ends_at += late_s
             self._deadline.postpone(late_s)
         if now < self._ends_at:

@@ -32,7 +32,7 @@ R = TypeVar("R")
 
 
 def blocking(seconds: float) -> str:
-    """The timeout argument of a blocking command, in seconds; at least 2 ms."""
+    """Returns the timeout argument of a blocking command, in seconds; at least 2 ms."""
     return f"{max(seconds, BLOCK_MIN_S):.3f}"
 
 
@@ -78,16 +78,19 @@ def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
 
     Lists are joined. Of other values, the first that is not nil counts.
     """
+    cursor, *values_so_far = reply
 
     def join(page: list[Any]) -> list[Any]:
-        joined = page[:1]
-        for old, new in zip_longest(reply[1:], page[1:]):
+        next_cursor, *new_values = page
+        joined = [next_cursor]
+        for old, new in zip_longest(values_so_far, new_values):
             if isinstance(old, list):
                 old.extend(new or ())
             joined.append(new if old is None else old)
         return joined
 
-    return Call(call.script, call.shard, (*call.args[:-1], reply[0]), join)
+    args_before_cursor = call.args[:-1]
+    return Call(call.script, call.shard, (*args_before_cursor, cursor), join)
 
 
 def sum_of_pages(reply: list[Any]) -> int:
@@ -106,7 +109,8 @@ def chunks(
     size = 0
     for item in items:
         chunk.append(item)
-        size += size_of(item) if size_of else 0
+        if size_of:
+            size += size_of(item)
         if len(chunk) == most or size >= bytes_max:
             yield chunk
             chunk = []

@@ -30,55 +30,84 @@ TIMEOUT_S: Final = 0.5
 def explain(
     error: Exception, endpoint: Endpoint, address: RedisURL, deadline: Deadline
 ) -> Exception:
-    """What to raise because connecting to `endpoint` failed with `error`. It may block."""
-    scheme, _, rest = address.shown.partition("?")[0].partition("://")
+    """Returns the error to raise because connecting to `endpoint` failed with `error`.
+
+    It may block, so the async engine calls it in a thread.
+
+    Raises:
+        InvalidInput: If the URL is for a single server, but a Sentinel or a Cluster answers.
+    """
+    url_without_query, _, _ = address.shown.partition("?")
+    scheme, _, location = url_without_query.partition("://")
     if endpoint.kind == "ssl":
-        is_silent = "Timeout" in repr(error) or "WRONG_VERSION" in str(error) or _was_closed(error)
-        wait_s = deadline.limit(TIMEOUT_S)
-        if is_silent and _first_reply(endpoint, b"PING\r\n", wait_s).startswith((b"+", b"-")):
-            plain = scheme.replace("rediss", "redis")
-            return wrong_url(address, "does not use TLS", f"{plain}://{rest}")
+        if _may_lack_tls(error) and _answers_without_tls(endpoint, deadline):
+            plain_scheme = scheme.replace("rediss", "redis")
+            return wrong_url(address, "does not use TLS", f"{plain_scheme}://{location}")
         error = _tls_alert(endpoint, error)
     elif _was_closed(error):
-        if (reply := _first_reply(endpoint, b"")).startswith(b"-"):
-            error = ConnectionError(reply[1:].decode(errors="replace").strip())
+        greeting = _first_reply(endpoint, request=b"")
+        if greeting.startswith(b"-"):  # an error, such as that of `maxclients`
+            error = ConnectionError(greeting[1:].decode(errors="replace").strip())
         elif endpoint.kind == "tcp" and not scheme.startswith("rediss") and _has_tls(endpoint):
-            secure = scheme.replace("redis", "rediss")
-            return wrong_url(address, "expects TLS", f"{secure}://{rest}")
-    if address.kind == "plain" and ("SELECT" in str(error) or "without any password" in str(error)):
-        _check_mode(endpoint, address, with_login="SELECT" in str(error))
-    found = translate(error, "connect", address)
-    if (db := endpoint.options.get("db")) and getattr(found, "code", "") == "script-error":
+            tls_scheme = scheme.replace("redis", "rediss")
+            return wrong_url(address, "expects TLS", f"{tls_scheme}://{location}")
+    return _explain_handshake(error, endpoint, address)
+
+
+def _may_lack_tls(error: Exception) -> bool:
+    """Returns whether a TLS handshake failed as it would with a server that has no TLS."""
+    return "Timeout" in repr(error) or "WRONG_VERSION" in str(error) or _was_closed(error)
+
+
+def _answers_without_tls(endpoint: Endpoint, deadline: Deadline) -> bool:
+    """Returns whether a plain PING gets a reply of Redis: a status (+) or an error (-)."""
+    reply = _first_reply(endpoint, b"PING\r\n", deadline.limit(TIMEOUT_S))
+    return reply.startswith((b"+", b"-"))
+
+
+def _explain_handshake(error: Exception, endpoint: Endpoint, address: RedisURL) -> Exception:
+    """Translates the error, with better advice if the server refused AUTH or SELECT."""
+    refuses_select = "SELECT" in str(error)
+    wants_no_password = "without any password" in str(error)
+    if address.kind == "plain" and (refuses_select or wants_no_password):
+        _check_mode(endpoint, address, with_login=refuses_select)
+    translated = translate(error, "connect", address)
+    # `translate` gives this code to every reply that has no other meaning.
+    is_unknown_refusal = getattr(translated, "code", "") == "script-error"
+    db = endpoint.options.get("db")
+    if db and is_unknown_refusal:
         return InvalidInput(
             f"The server at {address.shown} refuses database {db}: {str(error).strip()}. Leave the "
             "number out; a Cluster and many services have only database 0.",
             code="invalid-url",
             url=address.shown,
         )
-    return found
+    return translated
 
 
 def _check_mode(endpoint: Endpoint, address: RedisURL, *, with_login: bool) -> None:
-    """Raise InvalidInput if it was a Sentinel or a Cluster that refused a database or password."""
+    """Connects without what was refused, and raises InvalidInput for a Sentinel or a Cluster."""
     from coordq.engine.sync_connection import RedisPyConnection
 
-    without = {} if with_login else {"password": None, "credential_provider": None}
-    given = {**endpoint.options, "db": 0, **without}
-    options = connection_options(endpoint.kind, given, name="coordq", reply_timeout_s=TIMEOUT_S)
-    with suppress(*connection_errors()), closing(RedisPyConnection(endpoint, options)) as asked:
-        asked.send(pack(("INFO",)))
-        schema.check_mode(schema.read_info(asked.receive()), address)
+    options = {**endpoint.options, "db": 0}
+    if not with_login:
+        options |= {"password": None, "credential_provider": None}
+    options = connection_options(endpoint.kind, options, name="coordq", reply_timeout_s=TIMEOUT_S)
+    with suppress(*connection_errors()), closing(RedisPyConnection(endpoint, options)) as probe:
+        probe.send(pack(("INFO",)))
+        info = schema.read_info(probe.receive())
+        schema.check_mode(info, address)
 
 
 def _was_closed(error: Exception) -> bool:
-    """Whether the server closed the connection, as reported by redis-py or by the system."""
+    """Returns whether redis-py or the system reports that the server closed the connection."""
     closed = BrokenPipeError | ConnectionResetError
     causes = (error, error.__cause__, error.__context__)
-    return any(isinstance(one, closed) for one in causes) or "closed by server" in str(error)
+    return any(isinstance(cause, closed) for cause in causes) or "closed by server" in str(error)
 
 
 def _tls_alert(endpoint: Endpoint, error: Exception) -> Exception:
-    """The server's reason for closing a TLS connection, or `error` if it gives none."""
+    """Returns the server's reason for closing a TLS connection, or `error` if it gives none."""
     if not _was_closed(error) and "EOF occurred" not in str(error):
         return error
     from coordq.engine.sync_connection import TLSConnection
@@ -94,7 +123,7 @@ def _tls_alert(endpoint: Endpoint, error: Exception) -> Exception:
 
 
 def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) -> bytes:
-    """What the server answers to `request` without TLS; empty if it does not."""
+    """Returns what the server answers to `request` without TLS; empty if it does not."""
     with suppress(OSError), _connect(endpoint, wait_s) as connection:
         if request:
             connection.sendall(request)
@@ -103,7 +132,7 @@ def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) 
 
 
 def _has_tls(endpoint: Endpoint) -> bool:
-    """Whether the server presents a certificate; it need not be one that we trust."""
+    """Returns whether the server presents a certificate; it need not be one that we trust."""
     import ssl
 
     try:

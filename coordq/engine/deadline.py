@@ -10,11 +10,11 @@ from coordq.base.clock import monotonic
 ANSWER_MIN_S: Final = 1.0
 """A healthy server or network can take this long. A shorter timeout only limits the retries."""
 WAIT_MIN_S: Final = 0.1
-"""A step that begins at the deadline still gets this long, so a call that is answered goes on."""
+"""A wait that begins at the deadline still gets this long, so a call that is answered goes on."""
 
 
 class Deadline:
-    """When a call gives up. All its steps and attempts share one."""
+    """When a call gives up. All its waits and attempts share one."""
 
     __slots__ = ("_ends_at",)
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coordq.base.number_validation import is_number
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import CommandEncoder
@@ -13,11 +14,11 @@ from coordq.errors import InvalidOption, SchemaMismatch
 
 
 def _check_redis_timeout(seconds: object) -> None:
-    is_duration = isinstance(seconds, int | float) and seconds >= 0
-    if seconds is not None and not is_duration:
+    if seconds is not None and not is_number(seconds, 0):
         raise InvalidOption(
             f"redis_timeout is {seconds!r}. Give a number of seconds that is not negative, "
-            "or None for no limit."
+            "or None for no limit.",
+            option="redis_timeout",
         )
 
 
@@ -31,6 +32,7 @@ class EngineBase:
         self.redis_timeout_s = redis_timeout_s
         self.encoder = CommandEncoder(address.namespace)
         self.rights_checked: set[int] = set()
+        """The shards on which `acl.check_rights` has passed since the last outage or denial."""
         self._name = name
         self._shards = 1
         self._closed = False
@@ -47,17 +49,18 @@ class EngineBase:
         return max(self.redis_timeout_s, ANSWER_MIN_S)
 
     def new_deadline(self) -> Deadline:
-        """The deadline of a call that begins now."""
+        """Returns the deadline of a call that begins now."""
+        # An outdated shard is the sign that Redis has stopped answering.
         if self._closing is not None and self._outdated:
             return Deadline(self._closing.left_s)
         return Deadline(self.call_timeout_s)
 
     def begin_closing(self) -> None:
-        """Let the last calls of a client share one deadline, if Redis does not answer them."""
+        """Lets the last calls of a client share one deadline, if Redis does not answer them."""
         self._closing = self.new_deadline()
 
     def limit_only_retries(self, seconds: float) -> None:
-        """Repeat a failed call for `seconds`, but give every attempt its full time.
+        """Repeats a failed call for `seconds`, but gives every attempt its full time.
 
         This is for processes that repeat their calls themselves. With a short deadline, a slow
         Redis would get none of their heartbeats.

@@ -12,7 +12,7 @@ from coordq.errors import InvalidInput
 
 @cache
 def get_server(name: str) -> Any:
-    """The fake server of this name: `fake://a` and `fake://b` share nothing."""
+    """Returns the fake server of this name: `fake://a` and `fake://b` share nothing."""
     try:
         import fakeredis
     except ImportError as error:
@@ -24,7 +24,7 @@ def get_server(name: str) -> Any:
 
 
 def decode_commands(packed: bytes) -> list[list[bytes]]:
-    """The parts of each encoded command."""
+    """Returns the parts of each encoded command."""
     reader = hiredis.Reader()
     reader.feed(packed)
     return list(iter(reader.gets, False))  # noqa: FBT003 - what `gets` returns at the end
@@ -42,21 +42,21 @@ class FakeServerConnection:
         self._sent: list[list[bytes]] = []
 
     def set_timeout(self, seconds: float) -> None:
-        """Do nothing: a fake server always answers."""
+        """Does nothing: a fake server always answers."""
 
     def send(self, packed: bytes) -> None:
-        """Store the request; `receive` runs it."""
+        """Stores the request; `receive` runs it."""
         self._sent += decode_commands(packed)
 
     def receive(self) -> Any:
-        """Run the oldest request."""
+        """Runs the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
             return b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
         return self._client.execute_command(name.decode(), *args)
 
     def close(self) -> None:
-        """Drop requests that have not run."""
+        """Drops requests that have not run."""
         self._sent.clear()
 
 
@@ -73,17 +73,17 @@ class AsyncFakeServerConnection:
         self._sent: list[list[bytes]] = []
 
     async def send(self, packed: bytes) -> None:
-        """Store the request; `receive` runs it."""
+        """Stores the request; `receive` runs it."""
         self._sent += decode_commands(packed)
 
     async def receive(self) -> Any:
-        """Run the oldest request."""
+        """Runs the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
             return b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
         return await self._client.execute_command(name.decode(), *args)
 
     async def close(self) -> None:
-        """Drop requests that have not run."""
+        """Drops requests that have not run."""
         self._sent.clear()
         await self._client.connection_pool.disconnect()

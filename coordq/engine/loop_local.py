@@ -14,7 +14,7 @@ class AsyncClosableProtocol(Protocol):
     """Something that may be closed."""
 
     async def close(self) -> None:
-        """Release what it holds."""
+        """Releases what it holds."""
 
 
 T = TypeVar("T", bound=AsyncClosableProtocol)
@@ -32,7 +32,7 @@ class LoopLocal(Generic[T]):
         self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
 
     def get(self) -> T:
-        """The value of the running loop."""
+        """Returns the value of the running loop."""
         loop = asyncio.get_running_loop()
         return self._values.get(loop) or self._add(loop)
 
@@ -46,11 +46,11 @@ class LoopLocal(Generic[T]):
         # A loop has no shutdown hook, but it closes the async generators that were started on it.
         closer = self._closers[loop] = _close_at_end(value)
         with suppress(StopIteration):
-            closer.asend(None).send(None)
+            closer.asend(None).send(None)  # runs it up to its `yield`, without an `await`
         return value
 
     async def close(self) -> None:
-        """Close the value of this loop now, and those of other loops when they next run."""
+        """Closes the value of this loop now, and those of other loops when they next run."""
         self.get()  # so that a later caller finds a closed value
         closer = self._closers.pop(asyncio.get_running_loop(), None)
         self._closers.clear()  # a loop also closes an async generator that nobody refers to

@@ -38,7 +38,7 @@ def _retry_options(redis_timeout_s: float | None, deadline: Deadline) -> dict[st
 
 
 def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float | None) -> NoReturn:
-    """Raise the error of a call that gives up after `error`."""
+    """Raises the error of a call that gives up after `error`."""
     if error.refusal is not None:
         raise error.refusal from error
     raise RedisUnreachable(
@@ -51,9 +51,11 @@ def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float 
 def retry_until_connected(
     attempt: Callable[[], T], *, where: str, redis_timeout_s: float | None, deadline: Deadline
 ) -> T:
-    """Repeat `attempt` on ConnectionLost, until the deadline and for `redis_timeout_s` at most.
+    """Repeats `attempt` on ConnectionLost, until the deadline and for `redis_timeout_s` at most.
 
-    Raises RedisUnreachable, or the error that the last ConnectionLost carries.
+    Raises:
+        RedisUnreachable: If the time is up. The last ConnectionLost may carry a better error, which
+            is raised instead.
     """
     import tenacity
 
@@ -70,7 +72,7 @@ async def retry_until_connected_async(
     redis_timeout_s: float | None,
     deadline: Deadline,
 ) -> T:
-    """`retry_until_connected` for coroutines."""
+    """Does the same as `retry_until_connected`, for coroutines."""
     import tenacity
 
     async def attempted() -> T:

@@ -65,23 +65,26 @@ class NoScriptError(Exception):
 
 
 def reply_errors() -> tuple[type[Exception], ...]:
-    """The errors after which a connection can still be used."""
+    """Returns the errors after which a connection can still be used."""
     return (ReplyError, *_if_imported("ResponseError"))
 
 
 def connection_errors() -> tuple[type[Exception], ...]:
-    """All errors of connections and locators, which `translate` takes."""
+    """Returns all errors of connections and locators, which `translate` takes."""
     return (ReplyError, OSError, *_if_imported("RedisError"))
 
 
 def _if_imported(name: str) -> tuple[type[Exception], ...]:
-    """An error class of redis-py. A process that has not imported it cannot get its errors."""
-    found = getattr(sys.modules.get("redis.exceptions"), name, None)
-    return () if found is None else (found,)
+    """Returns an error class of redis-py.
+
+    A process that has not imported it cannot get its errors.
+    """
+    error_class = getattr(sys.modules.get("redis.exceptions"), name, None)
+    return () if error_class is None else (error_class,)
 
 
-def _code(error: Exception) -> str:
-    """The message with its error code, which redis-py removes for some classes."""
+def _text_with_code(error: Exception) -> str:
+    """Returns the message with its error code, which redis-py removes for some classes."""
     from redis import exceptions
 
     text = str(error)
@@ -103,9 +106,12 @@ def _code(error: Exception) -> str:
 
 
 def translate(error: Exception, script: str, address: RedisURL | None = None) -> Exception:
-    """What to raise instead of one of the `connection_errors`, for a call of `script`.
+    """Returns the error to raise in place of one of the `connection_errors`.
 
-    address: has the namespace for advice. If a provider gives its login, the next one may succeed.
+    Args:
+        script: The name of the script or command that failed.
+        address: Supplies the namespace for advice. If it has a credential provider, a refused
+            login is retried, since the next credentials may be valid.
     """
     translated = _translate(error, script, address.namespace if address else "NAME")
     if address and address.has_rotating_login and is_refused_login(translated):
@@ -114,7 +120,7 @@ def translate(error: Exception, script: str, address: RedisURL | None = None) ->
 
 
 def is_refused_login(error: Exception) -> TypeGuard[RedisAccessDenied]:
-    """Whether a translated error says that the user or the password is wrong or missing."""
+    """Returns whether a translated error says that the user or the password is wrong or missing."""
     return isinstance(error, RedisAccessDenied) and error.facts.get("refused") == "login"
 
 
@@ -130,11 +136,13 @@ def ignore_refused_command() -> Iterator[None]:
         known = translate(error, "a command") if isinstance(error, reply_errors()) else error
         if not isinstance(known, CoordqError):
             raise
-        if known.code != "script-error" and known.facts.get("refused") != "command":
+        is_unknown_refusal = known.code == "script-error"
+        is_denied_command = known.facts.get("refused") == "command"
+        if not (is_unknown_refusal or is_denied_command):
             raise
 
 
-def _translate(error: Exception, script: str, ns: str) -> Exception:
+def _translate(error: Exception, script: str, namespace: str) -> Exception:
     if _BAD_CERTIFICATE.search(str(error)):
         return RedisAccessDenied(
             f"TLS with Redis failed: {str(error).rstrip('.')}. Check the certificates of both "
@@ -144,29 +152,29 @@ def _translate(error: Exception, script: str, ns: str) -> Exception:
     if isinstance(error, OSError):
         return ConnectionLost(str(error) or type(error).__name__)
     if not isinstance(error, ReplyError):
-        return _translate_redis_py(error, script, ns)
+        return _translate_redis_py(error, script, namespace)
     text = str(error).removeprefix("ERR ")
     if text.startswith(LOGIN_REFUSED):
         return _login_refused(text)
     if text.startswith("max number of clients"):
         return ConnectionLost(text)
-    return _translate_reply(text, script, ns)
+    return _translate_reply(text, script, namespace)
 
 
-def _translate_redis_py(error: Exception, script: str, ns: str) -> Exception:
+def _translate_redis_py(error: Exception, script: str, namespace: str) -> Exception:
     from redis import exceptions
 
     denied = exceptions.AuthenticationError | exceptions.AuthorizationError
     if isinstance(error, denied) or str(error).startswith(LOGIN_REFUSED):
         return _login_refused(str(error))
     if isinstance(error, exceptions.NoPermissionError):
-        return access_denied(str(error), script, ns)
+        return access_denied(str(error), script, namespace)
     if isinstance(error, exceptions.BusyLoadingError):
         return ConnectionLost(str(error), moved=False)
     lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.InvalidResponse
     if isinstance(error, lost):
         return ConnectionLost(str(error) or type(error).__name__)
-    return _translate_reply(_code(error), script, ns)
+    return _translate_reply(_text_with_code(error), script, namespace)
 
 
 def _login_refused(text: str) -> RedisAccessDenied:
@@ -175,8 +183,8 @@ def _login_refused(text: str) -> RedisAccessDenied:
     )
 
 
-def _translate_reply(text: str, script: str, ns: str) -> Exception:
-    """By the text of the reply: redis-py's classes cover only some errors."""
+def _translate_reply(text: str, script: str, namespace: str) -> Exception:
+    """Translates an error reply by its text, since redis-py has classes for only some errors."""
     if text.startswith("NOSCRIPT"):
         return NoScriptError()
     if text.startswith("NOLAYOUT"):
@@ -187,14 +195,16 @@ def _translate_reply(text: str, script: str, ns: str) -> Exception:
         return ConnectionLost(f"the slot is being moved to another node ({text})", moved=False)
     if text.startswith(NOT_READY):
         return ConnectionLost(text, moved=False)
-    return _read_only_error(text) or _write_error(text) or _call_error(text, script, ns)
+    return _read_only_error(text) or _write_error(text) or _call_error(text, script, namespace)
 
 
 def _read_only_error(text: str) -> ReadOnly | None:
-    """The error of a read-only fleet: `STOPPED <kind> <since_ms> <who> <why>`."""
+    """Returns the error of a read-only fleet: `STOPPED <kind> <since_ms> <who> <why>`."""
     if not text.startswith("STOPPED "):
         return None
-    kind, since_ms, who, reason = (*text.split(" ", 4)[1:], "", "", "", "")[:4]
+    kind, _, rest = text.removeprefix("STOPPED ").partition(" ")
+    since_ms, _, rest = rest.partition(" ")
+    who, _, reason = rest.partition(" ")
     role = {"operator": "operator ", "voters": ""}.get(kind, "its leader, ")
     set_by = f"set by {role}{who}"
     why = f": {reason}" if reason else ""
@@ -209,7 +219,7 @@ def _read_only_error(text: str) -> ReadOnly | None:
 
 
 def _write_error(text: str) -> Exception | None:
-    """The error of a server that takes no writes, if it is one."""
+    """Returns the error of a server that takes no writes, if it is one."""
     if "OOM command not allowed" in text or text.startswith("OOM"):
         return RedisFull(
             "Redis is at maxmemory and takes no new work; running work goes on. "
@@ -222,32 +232,35 @@ def _write_error(text: str) -> Exception | None:
     return None
 
 
-def _call_error(text: str, script: str, ns: str) -> Exception:
-    """The error for a call that would fail again."""
+def _call_error(text: str, script: str, namespace: str) -> Exception:
+    """Returns the error for a call that would fail again."""
     if text.startswith("DEPOSED"):
+        lowest_epoch = text.removeprefix("DEPOSED ")
         return StaleEpoch(
-            f"{script} was refused: Redis takes no epoch below {text[8:]}. "
+            f"{script} was refused: Redis takes no epoch below {lowest_epoch}. "
             "There is a newer leader, or Redis has failed over or restarted since the election.",
-            epoch=int(text[8:]),
+            epoch=int(lowest_epoch),
         )
     if text.startswith("BADEPOCH"):
+        epoch = text.removeprefix("BADEPOCH").removeprefix(" ")
         return InvalidOption(
-            f"{script} was refused: {text[9:]} is no epoch. Pass the one that the election gave."
+            f"{script} was refused: {epoch} is no epoch. Pass the one that the election gave."
         )
     if text.startswith("WRONGSTORE "):
-        return wrong_store(text.split(" ")[1])
+        _, store_url, *_ = text.split(" ")
+        return wrong_store(store_url)
     if "WRONGTYPE" in text:
         return UnrecognizedData(
             f"A key that {script} needs holds something coordq did not write: {text.rstrip('.')}. "
             "Use another namespace, or move that key away."
         )
     if text.startswith("NOPERM") or "ACL failure in script" in text or "user executing" in text:
-        return access_denied(text.removeprefix("NOPERM "), script, ns)
+        return access_denied(text.removeprefix("NOPERM "), script, namespace)
     return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 
 
 def wrong_store(url: str) -> WrongConsensusStore:
-    """The error for a process that does not use the consensus store of its fleet."""
+    """Returns the error for a process that does not use the consensus store of its fleet."""
     return WrongConsensusStore(
         f"The consensus store {url} elects the leaders of this fleet and keeps its settings, and "
         "this process uses none or another. Give it with --consensus, COORDQ_CONSENSUS or "
@@ -257,5 +270,5 @@ def wrong_store(url: str) -> WrongConsensusStore:
 
 
 def closed(where: str) -> RedisUnreachable:
-    """The error for a call after `close`."""
+    """Returns the error for a call after `close`."""
     return RedisUnreachable(f"This client of {where} was closed: connect again.", url=where)

@@ -35,6 +35,7 @@ from coordq.errors import CoordqError, InvalidInput
 DEFAULT_URL: Final = "embedded://"
 DEFAULT_NAMESPACE: Final = "main"
 _SINGLE_SERVER: Final = {"redis", "rediss", "unix"}
+# The default port of each scheme, and whether it uses TLS.
 _SEVERAL_HOSTS: Final = {
     "redis+sentinel": (26379, False),
     "rediss+sentinel": (26379, True),
@@ -45,7 +46,7 @@ _CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL
 _WITHOUT_HOST: Final = re.compile(r"^(rediss?://[^:/@\[]*:)(?!\d*(?:[/?]|$))[^@]*$")
 """What is not a port may be a password whose `@host` was cut off, as by a shell."""
 _QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
-_ENCODE: Final = "in its credentials, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
+_ENCODING_ADVICE: Final = "in its credentials, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
 _FIXED_OPTIONS: Final = ("protocol", "decode_responses", "encoding", "encoding_errors")
 """Options of a redis-py connection that coordq needs as they are."""
 _UNSUPPORTED_OPTIONS: Final = ("retry", "redis_connect_func", "parser_class")
@@ -91,29 +92,36 @@ class RedisURL:
     @property
     def with_shards(self) -> str:
         """The URL for another process, to which it means the same whatever its settings are."""
-        return f"{self.url}{'&' if '?' in self.url else '?'}shards={self.shards}"
+        separator = "&" if "?" in self.url else "?"
+        return f"{self.url}{separator}shards={self.shards}"
 
     def __str__(self) -> str:
-        """Server and namespace, for logs."""
+        """Returns server and namespace, for logs."""
         return f"{self.shown}, namespace {self.namespace}"
 
 
 def mask_password(url: str) -> str:
-    """`url` with anything hidden that may be a password, even if it is not a valid URL."""
+    """Returns `url` with anything hidden that may be a password, even if it is not a valid URL."""
     secret = _QUERY_SECRET.search(url)
     if secret and "@" in secret[0]:  # it is not known where the password begins
         return "***"
-    url = _WITHOUT_HOST.sub(r"\1***", _QUERY_SECRET.sub(r"\1***", url))
+    url = _QUERY_SECRET.sub(r"\1***", url)
+    url = _WITHOUT_HOST.sub(r"\1***", url)
     is_path = url.startswith(("embedded://", "unix:///"))
     return url if is_path else _CREDENTIALS.sub(r"\1***@", url)
 
 
 def parse(url: str | None = None, *, namespace: str | None = None, **objects: object) -> RedisURL:
-    """Parse `url`; by default COORDQ_URL, else the embedded server of this project.
+    """Parses the URL of a Redis.
 
-    The namespace is the argument, the URL's `ns`, COORDQ_NAMESPACE or "main". `objects` are the
-    OBJECT_OPTIONS, and replace those that the URL names.
-    Raises InvalidInput (invalid-url), also for an empty URL; InvalidInput (invalid-name).
+    Args:
+        url: Defaults to COORDQ_URL, and then to the embedded server of this project.
+        namespace: Defaults to the URL's `ns`, then to COORDQ_NAMESPACE, and then to "main".
+        **objects: The OBJECT_OPTIONS. They replace those that the URL names.
+
+    Raises:
+        InvalidInput: If the URL is empty or not valid (`invalid-url`), or the namespace is not
+            valid (`invalid-name`).
     """
     url = _chosen_url(url)
     scheme, separator, _ = url.partition("://")
@@ -126,16 +134,23 @@ def parse(url: str | None = None, *, namespace: str | None = None, **objects: ob
     except (ValueError, TypeError) as error:
         # the error may quote a part of the password
         has_password = mask_password(url) != url
-        why = f"check its host, port and parameters, and {_ENCODE}" if has_password else str(error)
+        why = (
+            f"check its host, port and parameters, and {_ENCODING_ADVICE}"
+            if has_password
+            else str(error)
+        )
         raise _invalid(url, why) from None
 
 
 def _chosen_url(url: object) -> str:
-    """The argument, the setting or the default. An empty one is most often an unset variable."""
+    """Returns the argument, the setting or the default.
+
+    An empty one is most often an unset variable.
+    """
     if url == "" or (url is None and settings.is_empty("URL")):
-        what = "COORDQ_URL" if url is None else "The URL of Redis"
+        source = "COORDQ_URL" if url is None else "The URL of Redis"
         raise InvalidInput(
-            f"{what} is empty. Set it to the address of your Redis, or to embedded:// for a "
+            f"{source} is empty. Set it to the address of your Redis, or to embedded:// for a "
             "private one on this machine.",
             code="invalid-url",
             url="",
@@ -152,30 +167,42 @@ def _invalid(url: str, why: str) -> InvalidInput:
     return InvalidInput(f"{shown!r} is not a Redis address: {why}.", code="invalid-url", url=shown)
 
 
-def wrong_url(address: RedisURL, what: str, right: str) -> InvalidInput:
-    """The error for a URL that does not fit its server.
+def wrong_url(address: RedisURL, finding: str, suggested_url: str) -> InvalidInput:
+    """Returns the error for a URL that does not fit its server.
 
-    what: what the server is or does. right: a URL without parameters; it gets those that still fit.
+    Args:
+        finding: What the server is or does, such as "expects TLS".
+        suggested_url: A URL without parameters. It gets those of `address` that still apply.
     """
     query = _read_query(address.url.partition("?")[2])
-    query |= {"ns": address.namespace} if address.namespace != DEFAULT_NAMESPACE else {}
-    query |= {"shards": str(address.shards)} if address.shards else {}
-    fits = {"ssl": right.startswith("rediss"), "sentinel": "+sentinel://" in right}
-    kept = {
-        name: "***" if "password" in name.lower() else value
-        for name, value in query.items()
-        if fits.get(name.partition("_")[0], True)
+    if address.namespace != DEFAULT_NAMESPACE:
+        query["ns"] = address.namespace
+    if address.shards:
+        query["shards"] = str(address.shards)
+    applies_by_prefix = {
+        "ssl": suggested_url.startswith("rediss"),
+        "sentinel": "+sentinel://" in suggested_url,
     }
-    right += f"?{urlencode(kept, safe='*:/')}" if kept else ""
+    kept = {}
+    for name, value in query.items():
+        prefix, _, _ = name.partition("_")
+        if applies_by_prefix.get(prefix, True):
+            kept[name] = "***" if "password" in name.lower() else value
+    if kept:
+        suggested_url += f"?{urlencode(kept, safe='*:/')}"
     return InvalidInput(
-        f"The server at {address.shown} {what}. Use {right}", code="invalid-url", url=address.shown
+        f"The server at {address.shown} {finding}. Use {suggested_url}",
+        code="invalid-url",
+        url=address.shown,
     )
 
 
-def _with_objects(address: RedisURL, given: dict[str, object]) -> RedisURL:
+def _with_objects(address: RedisURL, arguments: dict[str, object]) -> RedisURL:
     """Adds the credential provider and the SSL context to the options."""
     query = _read_query(address.url.partition("?")[2])
-    objects = read_objects({name: given.get(name) or query.get(name) for name in OBJECT_OPTIONS})
+    objects = read_objects(
+        {name: arguments.get(name) or query.get(name) for name in OBJECT_OPTIONS}
+    )
     url = address.url
     options = address.options
     if objects and address.kind in {"embedded", "fake"}:
@@ -191,30 +218,32 @@ def _with_objects(address: RedisURL, given: dict[str, object]) -> RedisURL:
 
 def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
     parts = urlsplit(url)
+    _, _, host = parts.netloc.rpartition("@")
+    is_path = scheme in {"embedded", "fake"} or (scheme == "unix" and not host)
     # After an unencoded # / or ? in a password, what stands before it would be taken for the host.
-    is_path = scheme in {"embedded", "fake"} or (
-        scheme == "unix" and not parts.netloc.rpartition("@")[2]
-    )
     if "#" in url or "@" in parts.query or ("@" in parts.path and not is_path):
-        raise _invalid(url, _ENCODE)
+        raise _invalid(url, _ENCODING_ADVICE)
     query = _read_query(parts.query)
-    chosen = namespace or query.pop("ns", None) or settings.get("NAMESPACE") or DEFAULT_NAMESPACE
-    query.pop("ns", None)
-    check_name("namespace", chosen)
+    namespace_in_url = query.pop("ns", None)
+    namespace = namespace or namespace_in_url or settings.get("NAMESPACE") or DEFAULT_NAMESPACE
+    check_name("namespace", namespace)
     shards = _shards(query.pop("shards", "0"))
-    without_own = url.partition("?")[0] + (f"?{urlencode(query)}" if query else "")
+    server_url, _, _ = url.partition("?")
+    if query:
+        server_url += f"?{urlencode(query)}"
     if scheme in _SINGLE_SERVER:
-        options = _single_server_options(url, without_own, parts.path if scheme != "unix" else "")
-        return RedisURL("plain", without_own, chosen, shards, options=options)
+        database_path = "" if scheme == "unix" else parts.path
+        options = _single_server_options(url, server_url, database_path)
+        return RedisURL("plain", server_url, namespace, shards, options=options)
     if scheme in _SEVERAL_HOSTS:
-        return _parse_hosts(without_own, scheme, chosen, shards, query)
+        return _parse_hosts(server_url, scheme, namespace, shards, query)
     if query:
         raise _invalid(url, f"there is no parameter {next(iter(query))!r}")
     path = unquote(parts.netloc + parts.path)
     if scheme == "embedded":
         path = _data_directory(path)
-        without_own = f"embedded://{quote(path, errors='surrogateescape')}"
-    return RedisURL(scheme, without_own, chosen, shards, path=path)
+        server_url = f"embedded://{quote(path, errors='surrogateescape')}"
+    return RedisURL(scheme, server_url, namespace, shards, path=path)
 
 
 def _read_query(text: str) -> dict[str, str]:
@@ -225,7 +254,7 @@ def _read_query(text: str) -> dict[str, str]:
 
 
 def _data_directory(path: str) -> str:
-    """The directory of an embedded server, in a form that a later `chdir` does not change."""
+    """Returns the directory of an embedded server, in a form that survives a later `chdir`."""
     from coordq.engine.embedded.data_dir import default_path
 
     if not path:
@@ -244,7 +273,7 @@ def _shards(text: str) -> int:
 
 
 def server_options(url: str) -> tuple[str, dict[str, Any]]:
-    """The kind of connection (tcp, ssl or unix) and its options, for the URL of a single server."""
+    """Returns the kind of connection (tcp, ssl or unix) and its options, for a single server."""
     parts = urlsplit(url)
     kind = {"unix": "unix", "rediss": "ssl"}.get(parts.scheme, "tcp")
     if parts.query:
@@ -264,15 +293,22 @@ def server_options(url: str) -> tuple[str, dict[str, Any]]:
     return kind, options
 
 
-def _single_server_options(url: str, without_own: str, path: str) -> dict[str, Any]:
+def _single_server_options(url: str, server_url: str, path: str) -> dict[str, Any]:
+    """Returns the checked connection options of a single server.
+
+    Args:
+        url: The URL as the user wrote it, for errors.
+        server_url: The URL without `ns` and `shards`.
+        path: The part of the URL that names the database, such as "/3".
+    """
     if path.strip("/") and not path.strip("/").isdigit():
         raise _invalid(url, f"{path!r} is not the number of a database")
-    kind, options = server_options(without_own)
+    kind, options = server_options(server_url)
     # `redis://:$PASSWORD@$HOST` with an unset variable; a bare `redis://` means localhost
     if urlsplit(url).netloc and not options.keys() & {"host", "path"}:
         raise _invalid(url, "it names no host")
     _check_host(options.get("host", ""))
-    if kind == "ssl" or "?" in without_own:
+    if kind == "ssl" or "?" in server_url:
         from redis import Connection, SSLConnection, UnixDomainSocketConnection
 
         classes = {"tcp": Connection, "ssl": SSLConnection, "unix": UnixDomainSocketConnection}
@@ -288,7 +324,7 @@ def _check_host(host: str) -> None:
 
 
 def _check_options(url: str, connection: Callable[..., object], options: dict[str, Any]) -> None:
-    """Refuse options that a connection cannot have, before the first connection is made."""
+    """Refuses options that a connection cannot have, before the first connection is made."""
     from redis import RedisError
 
     for name, value in options.items():
@@ -299,7 +335,7 @@ def _check_options(url: str, connection: Callable[..., object], options: dict[st
     try:
         connection(**options)
     except TypeError as error:
-        name = str(error).rpartition(" ")[2]
+        _, _, name = str(error).rpartition(" ")  # "... unexpected keyword argument 'name'"
         if name.strip("'") not in mask_password(url):  # it may be the end of a password
             raise
         hint = "; for TLS the scheme begins with rediss" if name.startswith("'ssl") else ""
@@ -311,7 +347,7 @@ def _check_options(url: str, connection: Callable[..., object], options: dict[st
 
 
 def _check_tls(url: str, options: dict[str, Any]) -> None:
-    """Try the TLS options now: when connecting, a missing file would look like an outage."""
+    """Tries the TLS options now: when connecting, a missing file would look like an outage."""
     import ssl
 
     from coordq.engine import tls
@@ -328,31 +364,37 @@ def _check_tls(url: str, options: dict[str, Any]) -> None:
 def _parse_hosts(
     url: str, scheme: str, namespace: str, shards: int, query: dict[str, str]
 ) -> RedisURL:
+    """Parses the URL of Sentinels or of a Cluster, which may name several hosts."""
     port, tls = _SEVERAL_HOSTS[scheme]
     parts = urlsplit(url)
     credentials, _, netloc = parts.netloc.rpartition("@")
     hosts = tuple(_host(text, port) for text in netloc.split(",") if text)
     if not hosts:
         raise _invalid(url, "it names no host")
-    own = (*OBJECT_OPTIONS, *(SENTINEL_OPTIONS if scheme.endswith("sentinel") else ()))
-    others = {name: text for name, text in query.items() if name not in own}
-    options = _options(url, others, credentials, tls=tls)
-    rest = [unquote(text) for text in parts.path.split("/") if text]
+    own_options = set[str](OBJECT_OPTIONS)
+    if scheme.endswith("sentinel"):
+        own_options.update(SENTINEL_OPTIONS)
+    for_redis_py = {name: text for name, text in query.items() if name not in own_options}
+    options = _options(url, for_redis_py, credentials, tls=tls)
+    segments = [unquote(text) for text in parts.path.split("/") if text]
     if scheme.endswith("cluster"):
-        if rest:
+        if segments:
             raise _invalid(url, "a cluster has one database, and no name")
         return RedisURL("cluster", url, namespace, shards, hosts=hosts, options=options)
-    if not rest:
+    if not segments:
         raise _invalid(url, "it lacks the master's name: …://host/name")
-    if len(rest) > 1:
-        options["db"] = int(rest[1])
+    master_name = segments.pop(0)
+    if segments:
+        options["db"] = int(segments[0])
     if query.get("sentinel_ssl", "false") != "false":
         raise _invalid(
             url, "sentinel_ssl can only be false; Sentinels use TLS if their master does"
         )
     address = RedisURL("sentinel", url, namespace, shards, hosts=hosts, options=options)
-    given: dict[str, str] = {name: query[name] for name in SENTINEL_OPTIONS if name in query}
-    return replace(address, service=rest[0], sentinel_options=given)
+    sentinel_options: dict[str, str] = {
+        name: query[name] for name in SENTINEL_OPTIONS if name in query
+    }
+    return replace(address, service=master_name, sentinel_options=sentinel_options)
 
 
 def _options(url: str, query: dict[str, str], credentials: str, *, tls: bool) -> dict[str, Any]:
@@ -370,6 +412,7 @@ def _options(url: str, query: dict[str, str], credentials: str, *, tls: bool) ->
 
 
 def _host(text: str, port: int) -> tuple[str, int]:
+    """Parses `host[:port]` or `[IPv6][:port]`, with `port` as the default."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         separator = rest[:1]
@@ -398,51 +441,52 @@ class CheckedProvider:
 
         name = type(self._provider).__name__
         try:
-            found = self._provider.get_credentials()
+            login = self._provider.get_credentials()
         except Exception as error:
             raise AuthenticationError(f"{name}.get_credentials() raised {error!r}") from error
-        if not (isinstance(found, tuple) and len(found) in {1, 2} and found[-1]):
+        if not (isinstance(login, tuple) and len(login) in {1, 2} and login[-1]):
             raise AuthenticationError(f"{name}.get_credentials() returned no (user, password)")
-        return tuple(part for part in found if part)
+        return tuple(part for part in login if part)
 
 
-def read_objects(given: dict[str, Any]) -> dict[str, Any]:
-    """The OBJECT_OPTIONS of a connection, from objects or import paths; None is left out.
+def read_objects(objects_or_paths: dict[str, Any]) -> dict[str, Any]:
+    """Returns those OBJECT_OPTIONS that are not None, with import paths resolved.
 
-    Raises InvalidInput (invalid-url).
+    Raises:
+        InvalidInput: If an object cannot be loaded or has the wrong type (`invalid-url`).
     """
     objects: dict[str, Any] = {}
-    for name, value in given.items():
+    for name, value in objects_or_paths.items():
         if value is None:
             continue
-        found = _load(name, value) if isinstance(value, str) else value
+        loaded = _load(name, value) if isinstance(value, str) else value
         if name == "credential_provider":
-            is_right = hasattr(found, "get_credentials") and not isinstance(found, type)
-            objects[name] = CheckedProvider(found)
+            is_right = hasattr(loaded, "get_credentials") and not isinstance(loaded, type)
+            objects[name] = CheckedProvider(loaded)
             wanted = "a redis.CredentialProvider"
         else:
             import ssl
 
-            is_right = isinstance(found, ssl.SSLContext)
-            objects[name] = found
+            is_right = isinstance(loaded, ssl.SSLContext)
+            objects[name] = loaded
             wanted = "an ssl.SSLContext"
         if not is_right:
             raise InvalidInput(
-                f"{name} must be {wanted}, not {type(found).__name__}.", code="invalid-url"
+                f"{name} must be {wanted}, not {type(loaded).__name__}.", code="invalid-url"
             )
     return objects
 
 
 @cache
 def _load(name: str, path: str) -> object:
-    """The object at an import path. A class or function is called, once in each process."""
+    """Returns the object at an import path. A class or function is called, once in each process."""
     from pkgutil import resolve_name
 
     try:
         if (here := str(Path.cwd())) not in sys.path:  # the `coordq` program does not search it
             sys.path.append(here)
-        found = resolve_name(path)
-        return found() if callable(found) else found
+        target = resolve_name(path)
+        return target() if callable(target) else target
     except Exception as error:
         raise InvalidInput(
             f"{name}={path} cannot be loaded: {error!r}. Give module:name, where the name is the "

@@ -29,9 +29,10 @@ WRITE_TTL_MS: Final = 1000
 
 
 def replicated(call: Call[T], confirm: Callable[[T, bool], R]) -> Call[R]:
-    """`call`, followed by a wait for one replica.
+    """Returns `call`, followed by a wait for one replica.
 
-    confirm: makes the result from that of `call` and whether a replica has confirmed.
+    Args:
+        confirm: Makes the result from that of `call` and whether a replica has confirmed.
     """
 
     def read(reply: Any) -> R:
@@ -42,20 +43,24 @@ def replicated(call: Call[T], confirm: Callable[[T, bool], R]) -> Call[R]:
 
 
 def wait(namespace: str, call: Call[Any]) -> tuple[bytes, bytes]:
-    """The commands that follow `call` on its connection: a write, and WAIT. Each has a reply."""
+    """Returns the commands that follow `call` on its connection: a write, and WAIT.
+
+    Each has a reply.
+    """
     key = keys.waited(keys.root(namespace, call.shard))
     write = pack(("SET", key, "1", "PX", WRITE_TTL_MS))
     return write, pack(("WAIT", call.replicas, int(WAIT_S * 1000)))
 
 
 def check(role: Any, where: str) -> None:
-    """Raise NotReplicated if a server's ROLE shows no replica, or was refused (None)."""
+    """Raises NotReplicated if a server's ROLE shows no replica, or was refused (None)."""
     if role is None:
         raise NotReplicated(
             f'durability="replica" needs the command ROLE, which the Redis at {where} does not '
             "allow: nothing was sent. Leave durability out.",
             ids=[],
         )
+    # A primary answers ROLE with ["master", its offset, its replicas].
     if isinstance(role, list) and role[0] == b"master" and not role[2]:
         raise NotReplicated(
             f'durability="replica" needs a replica, and none is connected to the Redis at {where}: '
@@ -65,6 +70,6 @@ def check(role: Any, where: str) -> None:
 
 
 def refuse_fake(address: RedisURL) -> None:
-    """Raise InvalidOption for a fake server, which has no replicas."""
+    """Raises InvalidOption for a fake server, which has no replicas."""
     if address.kind == "fake":
         raise InvalidOption('durability="replica": fake:// has no replicas.', option="durability")

@@ -10,21 +10,23 @@ from coordq.engine.call import PAGE
 
 async def scan_set(engine: AsyncEngine, shard: int, key: str) -> set[str]:
     """Returns the members of a SET."""
-    return {one.decode(errors="replace") for one in await scan_as_list(engine, shard, "SSCAN", key)}
+    members = await scan_as_list(engine, shard, "SSCAN", key)
+    return {member.decode(errors="replace") for member in members}
 
 
 async def scan_pairs(engine: AsyncEngine, shard: int, command: str, key: str) -> dict[str, bytes]:
     """Returns the values of a HASH by field (HSCAN), or the scores of a ZSET by member (ZSCAN)."""
     flat = await scan_as_list(engine, shard, command, key)
-    return {flat[at].decode(errors="replace"): flat[at + 1] for at in range(0, len(flat), 2)}
+    pairs = zip(flat[::2], flat[1::2], strict=True)
+    return {name.decode(errors="replace"): value for name, value in pairs}
 
 
 async def scan_as_list(engine: AsyncEngine, shard: int, command: str, key: str) -> list[bytes]:
     """Returns all pages as one list, in which a member may occur twice."""
-    found: list[bytes] = []
+    items: list[bytes] = []
     cursor = b"0"
     while True:
         cursor, page = await engine.execute(shard, command, key, cursor, "COUNT", PAGE)
-        found += page
+        items += page
         if cursor == b"0":
-            return found
+            return items

@@ -20,39 +20,53 @@ OLDEST_SERVER: Final = (6, 2)
 
 
 def read_info(reply: bytes | None) -> dict[str, str]:
-    """The fields of an INFO reply. A managed Redis may leave out any, or refuse INFO (None)."""
-    rows = (row.partition(":") for row in (reply or b"").decode(errors="replace").splitlines())
-    return {name: value.strip() for name, mark, value in rows if mark}
+    """Returns the fields of an INFO reply.
+
+    A managed Redis may leave out any, or refuse INFO (None).
+    """
+    if not reply:
+        return {}
+    fields = {}
+    for line in reply.decode(errors="replace").splitlines():
+        name, colon, value = line.partition(":")
+        if colon:
+            fields[name] = value.strip()
+    return fields
 
 
 def read_time(reply: Any) -> int:
-    """A TIME reply in milliseconds."""
+    """Returns a TIME reply in milliseconds."""
     seconds, micros = reply
     return int(seconds) * 1000 + int(micros) // 1000
 
 
 def check_mode(fields: dict[str, str], address: RedisURL) -> None:
-    """Raise InvalidInput (invalid-url) if the URL is for another kind of server than answers.
+    """Raises InvalidInput (invalid-url) if the URL is for another kind of server than answers.
 
-    fields: the INFO of a server that the URL names.
+    Args:
+        fields: The INFO of a server that the URL names.
     """
     mode = fields.get("server_mode") or fields.get("redis_mode", "")
-    if not mode or mode == address.kind or (mode == "standalone" and not address.hosts):
+    is_expected_single_server = mode == "standalone" and not address.hosts
+    if not mode or mode == address.kind or is_expected_single_server:
         return
     shown = urlsplit(address.shown)
     scheme = shown.scheme.partition("+")[0]
     hosts = shown.netloc
     if mode == "sentinel":
-        master = fields.get("master0", "name=NAME").partition(",")[0].removeprefix("name=")
+        name_field, _, _ = fields.get("master0", "name=NAME").partition(",")
+        master = name_field.removeprefix("name=")
         raise wrong_url(address, "is a Sentinel", f"{scheme}+sentinel://{hosts}/{master}")
     if mode == "cluster":
         raise wrong_url(address, "is a node of a Cluster", f"{scheme}+cluster://{hosts}")
-    db = f"/{number}" if (number := address.options.get("db")) else ""
-    raise wrong_url(address, "is a single server", f"{scheme}://{hosts.partition(',')[0]}{db}")
+    first_host, _, _ = hosts.partition(",")
+    db = address.options.get("db")
+    path = f"/{db}" if db else ""
+    raise wrong_url(address, "is a single server", f"{scheme}://{first_host}{path}")
 
 
 def check(info: bytes | None, address: RedisURL) -> None:
-    """Raise UnsafeServer if tasks would not be safe on this server, or as `check_mode` does.
+    """Raises UnsafeServer if tasks would not be safe on this server, or as `check_mode` does.
 
     What the server does not report is not held against it; `coordq doctor` warns of that.
     """
@@ -80,9 +94,16 @@ def check(info: bytes | None, address: RedisURL) -> None:
 
 
 def compare_clocks(info: bytes | None, *, asked_ms: int) -> None:
-    """Let ids and ages follow the server's clock if ours is wrong. asked_ms: when INFO was sent."""
+    """Lets ids and ages follow the server's clock if ours is wrong.
+
+    Args:
+        asked_ms: When INFO was sent.
+    """
     micros = read_info(info).get("server_time_usec", "")
-    if micros.isdecimal() and clock.sync_with_redis(int(micros) // 1000, asked_ms=asked_ms):
+    if not micros.isdecimal():
+        return
+    has_jumped_back = clock.sync_with_redis(int(micros) // 1000, asked_ms=asked_ms)
+    if has_jumped_back:
         allow_earlier_ids()
 
 
@@ -91,9 +112,10 @@ def _number(text: Any) -> int | None:
 
 
 def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
-    """Returns how many shards the namespace has; the first caller decides it.
+    """Returns the call that reads the number of shards, which the first caller decides.
 
-    known: the number that this client has used so far, if it has connected before.
+    Args:
+        known: The number that this client has used so far, if it has connected before.
     """
 
     def read(reply: Any) -> int:

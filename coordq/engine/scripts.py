@@ -84,7 +84,7 @@ def _script_error(message: str) -> CoordqError:
 
 @cache
 def lua_root() -> Traversable:
-    """The folder of the scripts: COORDQ_LUA_DIR, that of the wheel, or that of a checkout."""
+    """Returns the folder of the scripts: COORDQ_LUA_DIR, the wheel's, or the checkout's."""
     chosen = settings.get("LUA_DIR")
     if chosen is not None:
         if not (Path(chosen) / "tasks").is_dir():

@@ -54,13 +54,18 @@ class ServerLocator(Protocol):
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
-        """The endpoint of `shard`. refresh: look it up again, instead of using the last answer.
+        """Returns the endpoint of `shard`.
 
-        Raises ConnectionLost, or an error of coordq if asking again would not help.
+        Args:
+            refresh: Look it up again, instead of using the last answer.
+
+        Raises:
+            ConnectionLost: If the server was not found this time.
+            CoordqError: If asking again would not help.
         """
 
     def close(self) -> None:
-        """Release what keeps the server running."""
+        """Releases what keeps the server running."""
 
 
 @contextmanager
@@ -76,7 +81,10 @@ def _holding(lock: Lock, deadline: Deadline) -> Iterator[None]:
 
 
 def _node_timeout_s(deadline: Deadline) -> float:
-    """How long to wait for one node. A silent one must leave time for the others, and the call."""
+    """Returns how long to wait for one node.
+
+    A silent one must leave time for the others, and the call.
+    """
     return min(CONNECT_TIMEOUT_S, max(deadline.left_s / 3, WAIT_MIN_S))
 
 
@@ -88,15 +96,18 @@ class _NodeClient:
         self._connection: RedisPyConnection | None = None
         self._pid = 0
         self.has_answered = False
+        """Whether any node has ever given a useful answer. The locator sets it."""
 
     def ask(self, endpoint: Endpoint, *command: str, deadline: Deadline) -> Any:
-        """The raw reply to a command. Raises ConnectionLost, or an error of coordq."""
+        """Returns the raw reply to a command. Raises ConnectionLost, or an error of coordq."""
         kept = self._connection
-        if kept is not None and (self._pid, kept.endpoint) == (os.getpid(), endpoint):
+        is_same_process = self._pid == os.getpid()  # a fork must not use its parent's connection
+        if kept is not None and is_same_process and kept.endpoint == endpoint:
             with suppress(*connection_errors()):  # it may have been closed long ago
                 return self._exchange(command, deadline)
         self.close()
-        self._connection, self._pid = self._connect(endpoint, deadline), os.getpid()
+        self._connection = self._connect(endpoint, deadline)
+        self._pid = os.getpid()
         try:
             return self._exchange(command, deadline)
         except connection_errors() as error:
@@ -128,19 +139,21 @@ class _NodeClient:
                 self.close()
             raise
 
-    def error_for(self, failures: list[Exception], what: str = "") -> Exception:
-        """What to raise when each node has failed.
+    def error_for(self, failures: list[Exception], prefix: str = "") -> Exception:
+        """Returns what to raise when each node has failed.
 
         A refusal is final only at the start: later, an old address may lead to another server.
         """
-        refusals = (one.refusal if isinstance(one, ConnectionLost) else one for one in failures)
-        refusal = next((one for one in refusals if isinstance(one, CoordqError)), None)
-        if refusal in failures and refusal is not None and not self.has_answered:
-            return refusal
-        return ConnectionLost(what + "; ".join(map(str, failures)), refusal=refusal)
+        message = prefix + "; ".join(map(str, failures))
+        for failure in failures:
+            if isinstance(failure, CoordqError):
+                return ConnectionLost(message, refusal=failure) if self.has_answered else failure
+            if isinstance(failure, ConnectionLost) and failure.refusal is not None:
+                return ConnectionLost(message, refusal=failure.refusal)
+        return ConnectionLost(message)
 
     def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
@@ -156,11 +169,11 @@ class StaticLocator:
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
-        """The server."""
+        """Returns the server."""
         return self._endpoint
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Does nothing, since there is nothing to release."""
 
 
 class EmbeddedLocator:
@@ -175,13 +188,13 @@ class EmbeddedLocator:
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
-        """The server's socket."""
+        """Returns the server's socket."""
         if refresh:
             self._ensure(self._handle, deadline=deadline)
         return Endpoint("unix", {"path": str(self._handle.socket)})
 
     def close(self) -> None:
-        """Let the server stop if nobody else uses it."""
+        """Lets the server stop if nobody else uses it."""
         self._handle.close()
 
 
@@ -206,7 +219,7 @@ class SentinelLocator:
         return monotonic() >= self._ask_at
 
     def replaced(self, endpoint: Endpoint, deadline: Deadline = NO_DEADLINE) -> bool:
-        """Whether the sentinels name another master than `endpoint`.
+        """Returns whether the sentinels name another master than `endpoint`.
 
         They are asked once a second at most. A master that was frozen, and was replaced meanwhile,
         continues as before until a sentinel reconfigures it, about ten seconds later. What it
@@ -230,7 +243,7 @@ class SentinelLocator:
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
-        """The master."""
+        """Returns the master."""
         with _holding(self._lock, deadline):
             if self._known is None or refresh:
                 host, port = self._ask_sentinels(deadline)
@@ -238,41 +251,49 @@ class SentinelLocator:
             return self._known
 
     def _sentinel_endpoint(self, host: tuple[str, int]) -> Endpoint:
-        """How to reach a sentinel: with the master's TLS, and its login if the sentinel wants one.
+        """Returns how to reach a sentinel.
 
-        The URL's `sentinel_...` parameters replace either.
+        It gets the master's TLS options, and the master's login if it wants one. The URL's
+        `sentinel_...` parameters replace either.
         """
-        own = {
-            name.partition("_")[2]: text for name, text in self._address.sentinel_options.items()
+        own_options = {
+            name.removeprefix("sentinel_"): text
+            for name, text in self._address.sentinel_options.items()
         }
-        kind = "tcp" if own.pop("ssl", None) else self._kind
-        options: dict[str, Any] = {"host": host[0], "port": host[1], **own}
+        is_tls_off = own_options.pop("ssl", None) == "false"
+        kind = "tcp" if is_tls_off else self._kind
+        uses_master_login = self._needs_login and not own_options
+        host_name, port = host
+        options: dict[str, Any] = {"host": host_name, "port": port, **own_options}
         for name, value in self._options.items():
-            is_login = name in LOGIN_OPTIONS and not own and self._needs_login
-            if is_login or (kind == "ssl" and name.startswith("ssl_")):
+            is_shared_login = uses_master_login and name in LOGIN_OPTIONS
+            is_shared_tls = kind == "ssl" and name.startswith("ssl_")
+            if is_shared_login or is_shared_tls:
                 options[name] = value
         return Endpoint(kind, options)
 
     def _ask_sentinels(self, deadline: Deadline) -> tuple[str, int]:
-        """Ask for the master. The sentinel that answered is asked first the next time."""
+        """Asks for the master. The sentinel that answered is asked first the next time."""
         service = self._address.service
         failures = list[Exception]()
-        for at, host in enumerate(self._hosts):
+        for index, host in enumerate(self._hosts):
             try:
-                found = self._ask(
+                master = self._ask(
                     host, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", service, deadline=deadline
                 )
             except (ConnectionLost, CoordqError) as error:
                 failures.append(error)
                 continue
-            if found:
-                self._hosts[0], self._hosts[at] = host, self._hosts[0]
+            if master:
+                self._hosts[0], self._hosts[index] = host, self._hosts[0]
                 self._client.has_answered = True
-                return _host(found[0]), int(found[1])
+                master_host, master_port = master
+                return _host(master_host), int(master_port)
             failures.append(ConnectionLost("a sentinel does not know it"))
         raise self._client.error_for(failures, f"No master found for {service!r}: ")
 
     def _ask(self, host: tuple[str, int], *command: str, deadline: Deadline) -> Any:
+        """Asks one sentinel. After a denial, tries again with the master's login, or without it."""
         try:
             return self._client.ask(self._sentinel_endpoint(host), *command, deadline=deadline)
         except (ConnectionLost, CoordqError) as error:
@@ -289,7 +310,7 @@ class SentinelLocator:
             ) from error
 
     def close(self) -> None:
-        """Close the connection to the sentinel."""
+        """Closes the connection to the sentinel."""
         self._client.close()
 
 
@@ -303,12 +324,13 @@ class ClusterLocator:
         self._kind = "ssl" if self._options.pop("ssl", False) else "tcp"
         self._nodes: list[tuple[str, int]] = list(dict.fromkeys(address.hosts))
         self._slots: list[tuple[int, int, tuple[str, int]]] = []
+        """The first and last slot of each range, and the host and port of its primary."""
         self._lock = Lock()
 
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
-        """The primary of the shard's slot."""
+        """Returns the primary of the shard's slot."""
         from redis.crc import key_slot
 
         slot = key_slot(keys.root(self._namespace, shard).encode())
@@ -321,7 +343,7 @@ class ClusterLocator:
         raise ConnectionLost(f"no node of the cluster serves slot {slot}")
 
     def _refresh(self, deadline: Deadline) -> None:
-        """Ask the nodes in turn, each time beginning with another.
+        """Asks the nodes in turn, each time beginning with another.
 
         A node that is cut off from the others answers as well, with what was true before.
         """
@@ -338,9 +360,11 @@ class ClusterLocator:
                 slots, known = _read_slots(reply, host)
                 self._slots = slots
                 self._client.has_answered = True
-                asked = self._nodes[: len(failures) + 1]
-                rest = self._nodes[len(failures) + 1 :]
-                self._nodes = list(dict.fromkeys([*rest, *(set(known) - set(asked)), *asked]))
+                asked_count = len(failures) + 1
+                asked = self._nodes[:asked_count]
+                not_asked = self._nodes[asked_count:]
+                discovered = set(known) - set(asked)
+                self._nodes = list(dict.fromkeys([*not_asked, *discovered, *asked]))
                 return
             finally:
                 self._client.close()
@@ -349,33 +373,37 @@ class ClusterLocator:
         raise self._client.error_for(failures)
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Does nothing, since there is nothing to release."""
 
 
 def _read_slots(
     reply: Any, asked: str
 ) -> tuple[list[tuple[int, int, tuple[str, int]]], list[tuple[str, int]]]:
-    """Slots with their primaries, and all nodes, from CLUSTER SLOTS.
+    """Returns slots with their primaries, and all nodes, from CLUSTER SLOTS.
 
-    asked: the host that was asked, for a node that does not know its own name.
+    Args:
+        asked: The host that was asked, for a node that does not know its own name.
     """
     slots: list[tuple[int, int, tuple[str, int]]] = []
     nodes: list[tuple[str, int]] = []
     for first, last, *nodes_of_slot in reply:
-        found = [(_host(row[0]) or asked, int(row[1])) for row in nodes_of_slot]
-        slots.append((int(first), int(last), found[0]))
-        nodes += found
+        primary, *replicas = [(_host(host) or asked, int(port)) for host, port, *_ in nodes_of_slot]
+        slots.append((int(first), int(last), primary))
+        nodes += [primary, *replicas]
     return slots, nodes
 
 
 def _host(name: bytes | str | None) -> str:
-    return name.decode() if isinstance(name, bytes) else name or ""
+    if isinstance(name, bytes):
+        return name.decode()
+    return name or ""
 
 
 def make_locator(address: RedisURL, deadline: Deadline = NO_DEADLINE) -> ServerLocator:
-    """The locator for a URL.
+    """Returns the locator for a URL.
 
-    Raises RedisUnreachable (embedded-server-failed) when its server cannot be started.
+    Raises:
+        RedisUnreachable: If an embedded server cannot be started (`embedded-server-failed`).
     """
     if address.kind == "embedded":
         return EmbeddedLocator(address, deadline)

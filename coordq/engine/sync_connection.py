@@ -55,7 +55,8 @@ CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
 class RedisPyConnection:
     """A ServerConnection that is open and logged in. Raises redis-py's errors and OSError.
 
-    options: those that `wire.connection_options` returns.
+    Args:
+        options: Those that `wire.connection_options` returns.
     """
 
     __slots__ = ("_connection", "_socket", "endpoint")
@@ -77,22 +78,22 @@ class RedisPyConnection:
             raise
 
     def set_timeout(self, seconds: float) -> None:
-        """Limit each wait of `send` and `receive` from now on."""
+        """Limits each wait of `send` and `receive` from now on."""
         if abs(seconds - (self._socket.gettimeout() or 0)) > TIMEOUT_PRECISION_S:
             self._socket.settimeout(seconds)
 
     def send(self, packed: bytes) -> None:
-        """Send an encoded request."""
+        """Sends an encoded request."""
         self._connection.send_packed_command((packed,), check_health=False)
 
     def receive(self) -> Any:
-        """Receive the reply to the oldest open request."""
+        """Receives the reply to the oldest open request."""
         return self._connection.read_response()
 
     def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
         self._connection.disconnect()
 
     def fileno(self) -> int:
-        """The descriptor of its socket, to wait for a reply."""
+        """Returns the descriptor of its socket, to wait for a reply."""
         return self._socket.fileno()

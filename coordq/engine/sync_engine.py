@@ -54,16 +54,16 @@ class ServerConnection(Protocol):
     """One connection: it sends encoded requests, and receives replies in order."""
 
     def set_timeout(self, seconds: float) -> None:
-        """Limit each wait of `send` and `receive` from now on."""
+        """Limits each wait of `send` and `receive` from now on."""
 
     def send(self, packed: bytes) -> None:
-        """Send an encoded request."""
+        """Sends an encoded request."""
 
     def receive(self) -> Any:
-        """Receive the reply to the oldest open request."""
+        """Receives the reply to the oldest open request."""
 
     def close(self) -> None:
-        """Close the connection."""
+        """Closes the connection."""
 
 
 @contextmanager
@@ -77,15 +77,17 @@ def _wait_for_turn(callers: list[threading.Lock], deadline: Deadline) -> Iterato
     try:
         callers.append(gate)
         while gate not in callers[:CALLS_MAX]:
-            if not gate.acquire(timeout=deadline.limit(REPLY_TIMEOUT_S)) or deadline.left_s <= 0:
+            # The first round locks the gate, and the next blocks until a leaving caller opens it.
+            was_open = gate.acquire(timeout=deadline.limit(REPLY_TIMEOUT_S))
+            if not was_open or deadline.left_s <= 0:
                 raise ConnectionLost("earlier calls are still waiting for it")
         yield
     finally:
         callers.remove(gate)
-        for one in callers[:CALLS_MAX]:
-            if one.locked():
+        for admitted_gate in callers[:CALLS_MAX]:
+            if admitted_gate.locked():
                 with suppress(RuntimeError):  # another thread was faster
-                    one.release()
+                    admitted_gate.release()
 
 
 class Engine(EngineBase):
@@ -103,9 +105,17 @@ class Engine(EngineBase):
     # -- calls ---------------------------------------------------------------------------------
 
     def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
-        """Run one call. deadline: that of a call which has already begun.
+        """Runs one call, and repeats it if the connection is lost.
 
-        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
+        Args:
+            deadline: The deadline of a call that has already begun. Defaults to a new one.
+
+        Raises:
+            RedisUnreachable: If Redis has not answered by the deadline.
+            RedisFull: If Redis has no memory left.
+            ReadOnly: If the fleet or the server takes no writes.
+            UnrecognizedData: If a key holds something that coordq did not write.
+            CoordqError: If the script fails (`script-error`).
         """
         packed = self.encoder.pack(call)
         deadline = deadline or self.new_deadline()
@@ -115,12 +125,12 @@ class Engine(EngineBase):
             reply = self._run_script(call, packed, deadline)
         except ConnectionLost as error:
             reply = self._repeat(partial(self._run_script, call, packed, deadline), error, deadline)
-        while call.paged and reply[0]:
+        while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = self.run(next_page(call, reply))
         return read_reply(call, reply)
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
-        """Run calls of any shards, in order. The next is sent before the last has its reply."""
+        """Runs calls of any shards, in order. The next is sent before the last has its reply."""
         if len(self._batches) >= BATCHES_MAX:
             return [self.run(call) for call in calls]
         with _wait_for_turn(self._batches, NO_DEADLINE):
@@ -149,17 +159,22 @@ class Engine(EngineBase):
         return results
 
     def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
-        """Run a plain command on the shard's server and return its raw reply.
+        """Runs a plain command on the shard's server and returns its raw reply.
 
-        timeout_s: how long a blocking command may block, on top of `redis_timeout_s`.
+        Args:
+            timeout_s: How long a blocking command may block, on top of `redis_timeout_s`.
         """
         packed = pack(command)
         name = str(command[0])
         deadline = self.new_deadline()
 
         def execute_once() -> Any:
-            callers = self._callers[shard]
-            with blocking_call_hook.get()() if timeout_s else _wait_for_turn(callers, deadline):
+            if timeout_s:  # a blocking command does not count towards CALLS_MAX
+                around_blocking_call = blocking_call_hook.get()
+                guard = around_blocking_call()
+            else:
+                guard = _wait_for_turn(self._callers[shard], deadline)
+            with guard:
                 connection = self._get_connection(shard, deadline)
                 return self._round_trip(
                     connection, shard, packed, name, deadline, block_s=timeout_s
@@ -171,7 +186,7 @@ class Engine(EngineBase):
             return self._repeat(execute_once, error, deadline)
 
     def _repeat(self, attempt: Callable[[], T], error: ConnectionLost, deadline: Deadline) -> T:
-        """Repeat an attempt that has failed with `error`, if there is time left."""
+        """Repeats an attempt that has failed with `error`, if there is time left."""
         where = self.address.shown
         if deadline.left_s <= 0:
             raise_unreachable(error, where, self.redis_timeout_s)
@@ -180,7 +195,7 @@ class Engine(EngineBase):
         )
 
     def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
-        """Run a command that a managed Redis may have disabled; None if it has."""
+        """Runs a command that a managed Redis may have disabled; None if it has."""
         with ignore_refused_command():
             return self.execute(shard, *command)
 
@@ -193,6 +208,7 @@ class Engine(EngineBase):
             self.rights_checked.add(shard)
 
     def _run_script(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
+        """Runs a script, after checking the user's rights and, if Redis asks, the layout."""
         self._check_rights(call.shard, deadline)
         try:
             return self._run_by_sha_or_source(call, packed, deadline)
@@ -210,7 +226,7 @@ class Engine(EngineBase):
                 return self._run_once(connection, call, self.encoder.pack_eval(call), deadline)
 
     def _confirm_layout(self, shard: int, deadline: Deadline) -> None:
-        """Raise SchemaMismatch unless the namespace still has our shards."""
+        """Raises SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
             self.run(schema.hello(self.address, known=self.shards), deadline)
         if shard:
@@ -219,6 +235,7 @@ class Engine(EngineBase):
     def _run_once(
         self, connection: ServerConnection, call: Call[Any], packed: bytes, deadline: Deadline
     ) -> Any:
+        """Returns the script's reply, or with `call.replicas` (reply, confirming replicas)."""
         if not call.replicas:
             return self._round_trip(connection, call.shard, packed, call.script, deadline)
         reply = self._round_trip(connection, call.shard, packed, call.script, deadline, keep=True)
@@ -241,15 +258,19 @@ class Engine(EngineBase):
         connection: ServerConnection,
         shard: int,
         packed: bytes,
-        what: str,
+        operation: str,
         deadline: Deadline,
         *,
         block_s: float = 0.0,
         keep: bool = False,
     ) -> Any:
-        """Send a request, unless it is empty because it was sent ahead, and receive its reply.
+        """Sends a request, returns its reply, and puts the connection back into the pool.
 
-        keep: the caller keeps the connection, unless this raises.
+        Args:
+            packed: The encoded request, or b"" if it was sent ahead.
+            operation: The name of the command or script, for errors.
+            block_s: How long the command may block. This does not count towards the deadline.
+            keep: Whether the caller keeps the connection instead, unless this raises.
         """
         try:
             connection.set_timeout(block_s + deadline.limit_attempt(self._reply_timeout_s))
@@ -260,7 +281,7 @@ class Engine(EngineBase):
             reply = connection.receive()
             self._check_not_replaced(connection, deadline)
         except redis.RedisError as error:
-            translated = translate(error, what, self.address)
+            translated = translate(error, operation, self.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):
                 self.rights_checked.clear()
             if isinstance(translated, ConnectionLost):
@@ -277,7 +298,7 @@ class Engine(EngineBase):
         return reply
 
     def _check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
-        """Raise redis.ConnectionError if the server of a connection was replaced as master."""
+        """Raises redis.ConnectionError if the server of a connection was replaced as master."""
         locator = self._locator
         if (
             isinstance(locator, SentinelLocator)
@@ -287,7 +308,11 @@ class Engine(EngineBase):
             raise redis.ConnectionError(REPLACED)
 
     def _send(self, call: Call[Any], deadline: Deadline) -> ServerConnection | None:
-        """Send a call. Returns None if that failed; then `_receive` makes the whole call."""
+        """Sends a call ahead, and returns the connection on which its reply will arrive.
+
+        Returns None if sending failed, or if the call needs several round trips. `_receive` then
+        makes the whole call.
+        """
         packed = self.encoder.pack(call)
         if call.replicas or call.paged:
             return None
@@ -306,6 +331,7 @@ class Engine(EngineBase):
         return connection
 
     def _receive(self, call: Call[T], connection: ServerConnection | None, deadline: Deadline) -> T:
+        """Returns the result of a call after `_send`, and runs the call again if necessary."""
         if connection is None:
             return self.run(call, deadline)
         try:
@@ -328,14 +354,14 @@ class Engine(EngineBase):
         return self.open_connection(shard, deadline)
 
     def _forget_server(self, shard: int) -> None:
-        """After a lost connection: the idle ones may be broken too, and the server replaced."""
+        """Closes a shard's idle connections after one was lost, since its server may be gone."""
         self._outdated.add(shard)
         with suppress(IndexError):  # other threads take from the pool too
             while True:
                 self._idle[shard].pop().close()
 
     def locate(self, shard: int, deadline: Deadline = NO_DEADLINE) -> Endpoint:
-        """The real server of a shard."""
+        """Returns the real server of a shard."""
         assert self._locator is not None
         try:
             return self._locator.locate(shard, refresh=shard in self._outdated, deadline=deadline)
@@ -348,7 +374,7 @@ class Engine(EngineBase):
         return self._locator
 
     def open_connection(self, shard: int, deadline: Deadline = NO_DEADLINE) -> RedisPyConnection:
-        """A new connection to a real server, which the caller owns."""
+        """Returns a new connection to a real server, which the caller owns."""
         try:
             connection = self._connect(self.locate(shard, deadline), deadline)
         except ConnectionLost:
@@ -370,7 +396,7 @@ class Engine(EngineBase):
     # -- open and close ------------------------------------------------------------------------
 
     def greet(self) -> None:
-        """Check the server, and read the layout of the namespace."""
+        """Checks the server, and reads the layout of the namespace."""
         asked_ms = clock.now_ms()
         info = self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
@@ -378,17 +404,17 @@ class Engine(EngineBase):
         self.shards = self.run(schema.hello(self.address))
 
     def drop_connections(self) -> None:
-        """Drop all connections without closing them, because they belong to the parent process."""
+        """Starts an empty pool. It closes nothing, since a fork's sockets are its parent's."""
         self._idle: defaultdict[int, deque[ServerConnection]] = defaultdict(deque)
         self._callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
         self._batches: list[threading.Lock] = []
 
     def ignore_forks(self) -> None:
-        """Promise that no fork uses this engine. Then forks spend no time on its connections."""
+        """Promises that no fork uses this engine. Then forks spend no time on its connections."""
         _engines.discard(self)
 
     def close(self) -> None:
-        """Close all connections. Closing twice is fine."""
+        """Closes all connections. Closing twice is fine."""
         if self._closed:
             return
         self._closed = True
@@ -424,13 +450,20 @@ def open_engine(
     name: str = "coordq",
     **objects: object,
 ) -> Engine:
-    """Open a namespace. See `coordq.engine.redis_url` for what `url` may be.
+    """Opens a namespace.
 
-    redis_timeout_s: how long a call may take, with all its attempts; None for ever.
-    objects: `credential_provider` and `ssl_context`, as for `coordq.connect`.
+    Args:
+        url: See `coordq.engine.redis_url`.
+        redis_timeout_s: How long a call may take, with all its attempts. None means no limit.
+        name: The name of the connections in CLIENT LIST.
+        **objects: `credential_provider` and `ssl_context`, as for `coordq.connect`.
 
-    Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer
-    (server-too-old, eviction-enabled), SchemaMismatch.
+    Raises:
+        InvalidInput: If the URL is not valid (`invalid-url`).
+        RedisUnreachable: If Redis does not answer in time.
+        RedisAccessDenied: If Redis refuses the login or a command.
+        UnsafeServer: If Redis is too old (`server-too-old`) or evicts keys (`eviction-enabled`).
+        SchemaMismatch: If the namespace has another version or number of shards.
     """
     address = parse(url, namespace=namespace, **objects)
     engine = Engine(address, redis_timeout_s=redis_timeout_s, name=name)

@@ -56,23 +56,27 @@ _traced_hubs: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
 def _keep_loop_in_greenlet() -> None:
-    """If this thread is a greenlet of gevent or eventlet, hides its loop from the other greenlets.
+    """Hides this thread's loop from other greenlets, if it is a greenlet of gevent or eventlet.
 
     asyncio has one running loop for each thread of the system. So no second loop could start, and
     Django would refuse all queries as made from async code.
     """
     greenlet = sys.modules.get("greenlet")
-    if greenlet is None or (hub := greenlet.getcurrent().parent) is None:
+    if greenlet is None:
         return
+    hub = greenlet.getcurrent().parent
+    if hub is None:
+        return  # an ordinary thread
 
-    def swap(event: str, pair: tuple[Any, Any]) -> None:
-        for one in filter(_hidden.__contains__, pair):
-            loop, hooks = _hidden[one]
-            _hidden[one] = asyncio._get_running_loop(), sys.get_asyncgen_hooks()  # noqa: SLF001
+    def swap(event: str, origin_and_target: tuple[Any, Any]) -> None:
+        """Exchanges asyncio's state whenever a switch leaves or enters a greenlet with a loop."""
+        for loop_greenlet in filter(_hidden.__contains__, origin_and_target):
+            loop, hooks = _hidden[loop_greenlet]
+            _hidden[loop_greenlet] = asyncio._get_running_loop(), sys.get_asyncgen_hooks()  # noqa: SLF001
             asyncio._set_running_loop(loop)  # noqa: SLF001 - documented for event loops
             sys.set_asyncgen_hooks(*hooks)
         if previous is not None:
-            previous(event, pair)
+            previous(event, origin_and_target)
 
     _hidden[greenlet.getcurrent()] = None, sys.get_asyncgen_hooks()
     if hub not in _traced_hubs:
@@ -100,7 +104,8 @@ class LoopThread:
                 loop = _EventLoop(selector())
                 thread = BackgroundTasks.start_thread(self._serve, loop, name="coordq-loop")
                 self._running = loop, thread
-            return asyncio.run_coroutine_threadsafe(_call(work), self._running[0])
+            running_loop, _ = self._running
+            return asyncio.run_coroutine_threadsafe(_call(work), running_loop)
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
         _keep_loop_in_greenlet()
@@ -110,7 +115,9 @@ class LoopThread:
     def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
         """Runs `clean_up()` if the loop was started, cancels what is left, and ends the thread."""
         with self._lock:
-            running, self._running, self._is_closed = self._running, None, True
+            running = self._running
+            self._running = None
+            self._is_closed = True
         if running is None:
             return
         loop, thread = running
@@ -123,7 +130,7 @@ class LoopThread:
     def stop_later(self) -> None:
         """Ends the thread without waiting or locking, as the garbage collector needs it."""
         if self._running is not None:
-            loop = self._running[0]
+            loop, _ = self._running
             loop.call_soon_threadsafe(loop.call_later, STOP_LATER_S, self._stop.set)
 
 

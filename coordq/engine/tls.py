@@ -19,18 +19,19 @@ _VERIFY_MODES: Final = {
 
 
 def without_tls_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a connection that are left for redis-py."""
+    """Returns the options of a connection that are left for redis-py."""
     return {name: value for name, value in options.items() if not name.startswith("ssl_")}
 
 
 def make_context(options: Mapping[str, Any]) -> ssl.SSLContext:
-    """The application's own context, or a new one with the certificates that are on disk now.
+    """Returns the application's own context, or a new one with the certificates now on disk.
 
-    Raises OSError, which names the option that cannot be used.
+    Raises:
+        OSError: If an option cannot be used. The message names it.
     """
-    given: ssl.SSLContext | None = options.get("ssl_context")
-    if given is not None:
-        return given
+    own_context: ssl.SSLContext | None = options.get("ssl_context")
+    if own_context is not None:
+        return own_context
     context = ssl.create_default_context()
     configure(context, options)
     return context

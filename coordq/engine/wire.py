@@ -39,35 +39,38 @@ class CommandEncoder:
         self.expect_shards(None)
 
     def expect_shards(self, shards: int | None) -> None:
-        """Set the number of shards that scripts compare with theirs. None: they do not compare."""
+        """Sets the number of shards that scripts compare with theirs. None: they do not compare."""
         self._shards = shards
         self._starts: dict[tuple[str, int], tuple[Any, ...]] = {}
 
     def _command_start(self, script: str, shard: int) -> tuple[Any, ...]:
+        """Returns the words of an EVALSHA before the script's arguments, from a cache."""
         starts = self._starts
         start = starts.get((script, shard))
         if start is None:
             loaded = scripts.load(script)
-            names = [root := keys.root(self.namespace, shard)]
+            root = keys.root(self.namespace, shard)
+            script_keys = [root]
             if loaded.checks_layout and self._shards is not None:
-                names.append(f"{root}{self._shards}")
-            start = starts[script, shard] = ("EVALSHA", loaded.sha, len(names), *names)
+                script_keys.append(f"{root}{self._shards}")  # see lua/lib/layout.lua
+            start = ("EVALSHA", loaded.sha, len(script_keys), *script_keys)
+            starts[script, shard] = start
         return start
 
     def pack(self, call: Call[Any]) -> bytes:
-        """`call` as an EVALSHA. Raises InvalidArguments for text that is not Unicode."""
+        """Returns `call` as an EVALSHA. Raises InvalidArguments for text that is not Unicode."""
         return pack(self._command_start(call.script, call.shard) + call.args)
 
     def pack_eval(self, call: Call[Any]) -> bytes:
-        """`call` as an EVAL, for a server that does not have the script."""
+        """Returns `call` as an EVAL, for a server that does not have the script."""
         loaded = scripts.load(call.script)
         loaded.check(len(call.args))
-        names = self._command_start(call.script, call.shard)[2:]
-        return pack(("EVAL", loaded.source, *names, *call.args))
+        _command, _sha, *count_and_keys = self._command_start(call.script, call.shard)
+        return pack(("EVAL", loaded.source, *count_and_keys, *call.args))
 
 
 def pack(command: tuple[Argument, ...]) -> bytes:
-    """A command as bytes. Raises InvalidArguments for text that is not Unicode."""
+    """Returns a command as bytes. Raises InvalidArguments for text that is not Unicode."""
     # hiredis crashes the process if a signal handler raises while it formats a number, as on Ctrl-C
     words = [repr(word) if type(word) in _NUMBER_TYPES else word for word in command]
     try:
@@ -79,7 +82,7 @@ def pack(command: tuple[Argument, ...]) -> bytes:
 
 
 def _keepalive() -> dict[int, int]:
-    """Socket options, if this system has them."""
+    """Returns socket options, if this system has them."""
     wanted = {
         "TCP_KEEPIDLE": KEEPALIVE_IDLE_S,
         "TCP_KEEPINTVL": KEEPALIVE_EVERY_S,
@@ -92,9 +95,10 @@ def _keepalive() -> dict[int, int]:
 def connection_options(
     kind: str, options: dict[str, Any], *, name: str, reply_timeout_s: float
 ) -> dict[str, Any]:
-    """Keyword arguments for a redis-py connection; those of the URL have priority.
+    """Returns keyword arguments for a redis-py connection; those of the URL have priority.
 
-    kind: tcp, ssl or unix.
+    Args:
+        kind: "tcp", "ssl" or "unix".
     """
     keepalive: dict[str, Any] = {}
     if kind != "unix":
@@ -110,7 +114,7 @@ def connection_options(
 
 
 def limit_timeouts(options: dict[str, Any], longest_s: float) -> dict[str, Any]:
-    """The `connection_options`, with no timeout above `longest_s`."""
+    """Returns the `connection_options`, with no timeout above `longest_s`."""
     names = ("socket_connect_timeout", "socket_timeout")
     return options | {name: min(options[name], longest_s) for name in names}
 

@@ -36,15 +36,18 @@ _LONGEST_SOCKET: Final = 103  # What fits everywhere: Linux takes 107 bytes, mac
 _LOG_LIMIT: Final = 1 << 20
 _TAIL_LINES: Final = 4
 _TAIL_BYTES: Final = 16_384
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_ACCESS_FOR_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _LOG_PREFIX: Final = re.compile(r"^\d+:\w \d.*?\.\d{3} [.\-*#] ")
 
 
 def default_path() -> Path:
-    """The directory of this project's embedded server, see `settings.project_folder`.
+    """Returns the directory of this project's embedded server, see `settings.project_folder`.
 
     It is `coordq/<project>-<hash of its path>` in `$XDG_DATA_HOME`, by default `~/.local/share`; on
-    macOS in `~/Library/Application Support`. Raises RedisUnreachable (embedded-server-failed).
+    macOS in `~/Library/Application Support`.
+
+    Raises:
+        RedisUnreachable: If there is no home or working directory (`embedded-server-failed`).
     """
     # The only environment variable without our prefix. The standard says to ignore a relative path.
     chosen = Path(os.path.expandvars("$XDG_DATA_HOME"))
@@ -59,21 +62,24 @@ def default_path() -> Path:
             f"there is no home or working directory ({error}). Say where the embedded server may "
             "keep its data: embedded:///a/directory"
         ) from error
-    name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")[:20] or "project"
-    return parent / "coordq" / f"{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:10]}"
+    readable_name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")
+    short_name = readable_name[:20] or "project"
+    path_hash = hashlib.sha256(os.fsencode(project)).hexdigest()[:10]
+    return parent / "coordq" / f"{short_name}-{path_hash}"
 
 
 def prepare(path: Path) -> Path:
-    """The real path of the directory. Creates it if it is missing, for this user only.
+    """Returns the real path of the directory. Creates it if it is missing, for this user only.
 
-    Raises RedisUnreachable (embedded-server-failed) when it belongs to another user, or is open to
-    others and holds other files than coordq's.
+    Raises:
+        RedisUnreachable: If it belongs to another user, or is open to others and holds other files
+            than coordq's (`embedded-server-failed`).
     """
     try:
         directory = Path(os.path.realpath(path.expanduser()))
         directory.mkdir(0o700, parents=True, exist_ok=True)
         status = directory.stat()
-        if status.st_uid == os.geteuid() and status.st_mode & _OTHERS:
+        if status.st_uid == os.geteuid() and status.st_mode & _ACCESS_FOR_OTHERS:
             _tighten(directory)
     except (OSError, ValueError, RuntimeError) as error:
         if is_error(error, "embedded-server-failed"):
@@ -90,8 +96,10 @@ def prepare(path: Path) -> Path:
 
 
 def unusable(path: Path, error: Exception) -> RedisUnreachable:
-    """The error for a directory that the operating system does not let us use."""
-    reason = (error.strerror if isinstance(error, OSError) else None) or error
+    """Returns the error for a directory that the operating system does not let us use."""
+    reason = str(error)
+    if isinstance(error, OSError) and error.strerror:
+        reason = error.strerror
     return server_failed(
         f"the embedded server cannot use {path}: {reason}. It needs a directory that you own and "
         "may write to: embedded:///another/directory",
@@ -100,7 +108,7 @@ def unusable(path: Path, error: Exception) -> RedisUnreachable:
 
 
 def _tighten(directory: Path) -> None:
-    """Close a directory to other users if it is coordq's, never somebody's home, or /tmp."""
+    """Closes a directory to other users if it is coordq's, never somebody's home, or /tmp."""
     names = {entry.name for entry in directory.iterdir()}
     if names and VERSION not in names:
         raise server_failed(
@@ -115,7 +123,7 @@ def _tighten(directory: Path) -> None:
 
 
 def socket_of(directory: Path) -> Path:
-    """The path of the socket. To be called while `start.lock` is held.
+    """Returns the path of the socket. To be called while `start.lock` is held.
 
     It is in the directory itself if that path is short enough for a socket. Otherwise it is in a
     private temporary folder, and a link in the directory leads there.
@@ -151,7 +159,7 @@ def _short_folder(directory: Path) -> Path:
 
 def _is_private(folder: Path) -> bool:
     status = folder.lstat()
-    ours = status.st_uid == os.geteuid() and not status.st_mode & _OTHERS
+    ours = status.st_uid == os.geteuid() and not status.st_mode & _ACCESS_FOR_OTHERS
     return ours and stat.S_ISDIR(status.st_mode)
 
 
@@ -159,14 +167,14 @@ def _is_private(folder: Path) -> bool:
 
 
 def server_pid(directory: Path) -> int:
-    """The pid that the running server wrote into its lock; 0 when it cannot be told."""
+    """Returns the pid that the running server wrote into its lock; 0 when it cannot be told."""
     with contextlib.suppress(OSError, ValueError):
         return int((directory / SERVER).read_text())
     return 0
 
 
 def oldest_usable(directory: Path) -> Version:
-    """The oldest Redis that understands the data here.
+    """Returns the oldest Redis that understands the data here.
 
     Redis 6.2 would not complain about the files of a Redis 7: it would start empty.
     """
@@ -174,12 +182,13 @@ def oldest_usable(directory: Path) -> Version:
     with contextlib.suppress(OSError, ValueError):
         major, minor, *_ = map(int, (directory / VERSION).read_text().split("."))
         written = (major, minor, 0)  # Patch releases never change the format.
-    several = (directory / _MULTI_PART).exists()
-    return max(written, OLDEST, _MULTI_PART_SINCE if several else OLDEST)
+    if (directory / _MULTI_PART).exists():
+        return max(written, _MULTI_PART_SINCE)
+    return max(written, OLDEST)
 
 
 def record_version(directory: Path, version: Version) -> None:
-    """Store which Redis version has written the data."""
+    """Stores which Redis version has written the data."""
     fresh = directory / f"{VERSION}.{os.getpid()}"
     fresh.touch(0o600)
     fresh.write_text(".".join(map(str, version)) + "\n")
@@ -187,18 +196,19 @@ def record_version(directory: Path, version: Version) -> None:
 
 
 def open_log(directory: Path) -> tuple[int, int]:
-    """A descriptor that appends to the log, and the offset at which that begins."""
+    """Returns a descriptor that appends to the log, and the offset at which that begins."""
     log = os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     if os.fstat(log).st_size > _LOG_LIMIT:
         os.ftruncate(log, 0)
     return log, os.fstat(log).st_size
 
 
-def last_words(directory: Path, since: int) -> str:
-    """The last lines of the log after offset `since`, as one line."""
+def log_tail(directory: Path, since: int) -> str:
+    """Returns the last lines of the log after offset `since`, as one line."""
     with contextlib.suppress(OSError), (directory / LOG).open("rb") as log:
         log.seek(since)
         lines = log.read()[-_TAIL_BYTES:].decode(errors="replace").splitlines()
-        target = [_LOG_PREFIX.sub("", line).strip() for line in lines]
-        return "; ".join([line for line in target if line][-_TAIL_LINES:])
+        messages = [_LOG_PREFIX.sub("", line).strip() for line in lines]
+        messages = [message for message in messages if message]
+        return "; ".join(messages[-_TAIL_LINES:])
     return ""

@@ -62,19 +62,21 @@ class ServerHandle:
         self.pid: int = 0
         """The server's process."""
         self._lock = Lock()
-        self._descriptor: weakref.finalize[[int], ServerHandle] | None = None
+        self._leave: weakref.finalize[[int], ServerHandle] | None = None
+        """Closes our descriptor of `clients.lock` when it is called, or the handle is collected."""
 
     @property
     def closed(self) -> bool:
         """Whether this handle was closed."""
-        return self._descriptor is None
+        return self._leave is None
 
     def close(self) -> None:
-        """Release the server, which stops soon after its last handle. Closing twice is fine."""
+        """Releases the server, which stops soon after its last handle. Closing twice is fine."""
         with self._lock:
-            descriptor, self._descriptor = self._descriptor, None
-        if descriptor is not None:
-            descriptor()
+            leave = self._leave
+            self._leave = None
+        if leave is not None:
+            leave()
 
     def __enter__(self) -> Self:
         return self
@@ -87,9 +89,10 @@ class ServerHandle:
         return f"<embedded Redis in {self.path}, {state}>"
 
     def _renew(self, running: _RunningServer) -> None:
+        """Points the handle at a server that was just joined, and releases its earlier lock."""
         with self._lock:
-            old = self._descriptor
-            self._descriptor = weakref.finalize(self, os.close, running.clients)
+            old = self._leave
+            self._leave = weakref.finalize(self, os.close, running.clients)
             self.socket = running.socket
             self.pid = running.pid
         if old is not None:
@@ -99,15 +102,16 @@ class ServerHandle:
 def attach(
     path: Path, *, timeout: float = TIMEOUT_S, deadline: Deadline = NO_DEADLINE
 ) -> ServerHandle:
-    """Use the embedded server of `path`. Starts it if necessary.
+    """Returns a handle on the embedded server of `path`, which is started if necessary.
 
-    timeout: how many seconds to wait without a sign of life. A server that is still loading its
-    data counts as alive.
-    deadline: that of the call. It shortens the wait for a server that already runs.
+    Args:
+        timeout: How many seconds to wait without a sign of life. A server that is still loading
+            its data counts as alive.
+        deadline: The deadline of the call. It shortens the wait for a server that already runs.
 
-    Raises RedisUnreachable (embedded-server-failed): there is no usable program, the directory is
-    not ours, or the server does not start or does not answer. The message says which, and where the
-    log is.
+    Raises:
+        RedisUnreachable: If there is no usable program, the directory is not ours, or the server
+            does not start or answer (`embedded-server-failed`).
     """
     handle = ServerHandle(data_dir.prepare(path))
     handle._renew(_join_or_start(handle.path, timeout, deadline))  # noqa: SLF001 - same file
@@ -117,7 +121,7 @@ def attach(
 def ensure(
     handle: ServerHandle, *, timeout: float = TIMEOUT_S, deadline: Deadline = NO_DEADLINE
 ) -> None:
-    """Make sure that the server of a handle runs. To be called when a connection was lost.
+    """Makes sure that the server of a handle runs. To be called when a connection was lost.
 
     Any number of processes may do so at once; one of them starts it, at the same socket.
     """
@@ -138,7 +142,7 @@ class _RunningServer:
 
 
 def _join_or_start(directory: Path, timeout: float, deadline: Deadline) -> _RunningServer:
-    """Join the clients of a running server, and start it if there is none."""
+    """Joins the clients of a running server, and starts it if there is none."""
     give_up_at = monotonic() + timeout
     try:
         while (running := _try_once(directory, timeout, deadline)) is None:
@@ -154,7 +158,7 @@ def _join_or_start(directory: Path, timeout: float, deadline: Deadline) -> _Runn
 
 
 def _try_once(directory: Path, timeout: float, deadline: Deadline) -> _RunningServer | None:
-    """One attempt. Returns None if a running server was stopped before it answered."""
+    """Joins or starts the server. Returns None if it was stopped before it answered."""
     with ExitStack() as cleanup:
         with _start_lock(directory, timeout):
             clients = _join(directory)
@@ -164,7 +168,7 @@ def _try_once(directory: Path, timeout: float, deadline: Deadline) -> _RunningSe
             starting = None if is_running else start(directory, socket_path)
         wait_s = round(deadline.limit(timeout), 1) if is_running else timeout
         if _answers(directory, socket_path, wait_s):
-            cleanup.pop_all()
+            cleanup.pop_all()  # the handle keeps the descriptor
             if starting is not None:
                 data_dir.record_version(directory, starting.binary.version)
             return _RunningServer(clients, socket_path, data_dir.server_pid(directory))
@@ -174,16 +178,19 @@ def _try_once(directory: Path, timeout: float, deadline: Deadline) -> _RunningSe
 
 
 def _join(directory: Path) -> int:
-    """The descriptor that makes this process a client. Waits while the watchdog checks the lock."""
+    """Returns the descriptor that makes this process a client.
+
+    Waits while the watchdog checks the lock.
+    """
     clients = watchdog.open_lock(str(directory / watchdog.CLIENTS))
     fcntl.flock(clients, fcntl.LOCK_SH)
-    os.utime(clients)
+    os.utime(clients)  # tells the watchdog that a client has joined
     return clients
 
 
 @contextmanager
 def _start_lock(directory: Path, timeout: float) -> Iterator[None]:
-    """Hold `start.lock`: no other process starts or stops the server, or joins its clients."""
+    """Holds `start.lock`: no other process starts or stops the server, or joins its clients."""
     deadline = monotonic() + timeout
     while (lock := watchdog.try_start_lock(str(directory))) is None:
         if monotonic() > deadline:
@@ -196,23 +203,25 @@ def _start_lock(directory: Path, timeout: float) -> Iterator[None]:
 
 
 def _answers(directory: Path, socket_path: Path, timeout: float) -> bool:
-    """Wait until the server answers. Returns False if it is not running."""
+    """Waits until the server answers. Returns False if it is not running."""
     deadline = monotonic() + timeout
     pause = _FIRST_PAUSE_S
-    while not (reply := _ping(socket_path)) or reply.startswith(_ALIVE_BUT_NOT_READY):
-        if reply:
+    while True:
+        reply = _ping(socket_path)
+        if reply.startswith(_ALIVE_BUT_NOT_READY):
             deadline = monotonic() + timeout
+        elif reply:
+            return True
         elif not watchdog.is_locked(str(directory / watchdog.SERVER)):
             return False
         elif monotonic() > deadline:
             raise _no_answer_error(directory, socket_path, timeout)
         time.sleep(pause)
         pause = min(pause * 1.5, _LONGEST_PAUSE_S)
-    return True
 
 
 def _ping(socket_path: Path) -> bytes:
-    """The server's reply to PING, which may be an error, or b""."""
+    """Returns the server's reply to PING, which may be an error, or b""."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(_ANSWER_TIMEOUT_S)
         try:
@@ -266,13 +275,13 @@ class StartingServer:
     """The offset of its first line in the log."""
 
     def was_ready(self) -> bool:
-        """Whether it was ready before it ended: then it was killed, and can be started again."""
-        return _READY in data_dir.last_words(self.directory, self.log_from)
+        """Returns whether the server got ready. If so, it was killed and may be started again."""
+        return _READY in data_dir.log_tail(self.directory, self.log_from)
 
     def died(self) -> RedisUnreachable:
-        """The error for a server that ended instead of starting."""
+        """Returns the error for a server that ended instead of starting."""
         log = self.directory / data_dir.LOG
-        output = data_dir.last_words(self.directory, self.log_from) or "nothing"
+        output = data_dir.log_tail(self.directory, self.log_from) or "nothing"
         return server_failed(
             f"the embedded server in {self.directory} ended right after its start "
             f"({self.binary.path}, {format_version(self.binary.version)}). "
@@ -285,7 +294,7 @@ class StartingServer:
 
 
 def start(directory: Path, socket: Path) -> StartingServer | None:
-    """Start watchdog and server, while `start.lock` is held. None if another server was quicker.
+    """Starts watchdog and server, while `start.lock` is held. None if another server was quicker.
 
     On return the server holds `server.lock`, but does not answer yet.
     """
@@ -309,19 +318,19 @@ def start(directory: Path, socket: Path) -> StartingServer | None:
 
 
 def _watchdog_command() -> list[str]:
-    """By path and without site-packages, so that it starts quickly and stays small."""
+    """Returns the watchdog's command. Without site-packages it starts quickly and stays small."""
     return [_find_python(), "-I", "-S", watchdog.__file__]
 
 
 def _find_python() -> str:
-    """The interpreter. Inside a host such as uWSGI, `sys.executable` is the host."""
+    """Returns the interpreter. Inside a host such as uWSGI, `sys.executable` is the host."""
     if "py" in Path(sys.executable or "").name.lower():
         return sys.executable
     in_prefix = Path(sys.prefix, "bin", "python3")
-    found = str(in_prefix) if in_prefix.exists() else shutil.which("python3")
-    if found is None:
+    interpreter = str(in_prefix) if in_prefix.exists() else shutil.which("python3")
+    if interpreter is None:
         raise server_failed("no Python interpreter found to watch over the embedded server")
-    return found
+    return interpreter
 
 
 def _server_command(binary: RedisBinary, directory: Path, socket: Path) -> list[str | Path]:
@@ -339,5 +348,7 @@ def _server_command(binary: RedisBinary, directory: Path, socket: Path) -> list[
         "maxmemory-policy": "noeviction",
         "daemonize": "no",
     }
-    pairs = ((f"--{name}", value) for name, value in settings.items())
-    return [binary.path, *(part for pair in pairs for part in pair)]
+    command: list[str | Path] = [binary.path]
+    for name, value in settings.items():
+        command += [f"--{name}", value]
+    return command

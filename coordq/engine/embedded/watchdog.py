@@ -47,7 +47,7 @@ _PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
 
 def try_start_lock(directory: str) -> int | None:
-    """The descriptor of `start.lock`, locked; None while another process has it.
+    """Returns the descriptor of `start.lock`, locked, or None while another process has it.
 
     A server that stops removes the file, so a lock on a file that is no longer the one in the
     directory does not count.
@@ -61,18 +61,18 @@ def try_start_lock(directory: str) -> int | None:
 
 
 def unlock(descriptor: int) -> None:
-    """Release a lock, even if a process that was forked meanwhile has a copy of it."""
+    """Releases a lock, even if a process that was forked meanwhile has a copy of it."""
     fcntl.flock(descriptor, fcntl.LOCK_UN)
     os.close(descriptor)
 
 
 def open_lock(path: str) -> int:
-    """A descriptor of the lock file, which is created if it is missing."""
+    """Returns a descriptor of the lock file, which is created if it is missing."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock exclusively if nobody else holds the lock; never waits."""
+    """Locks exclusively if nobody else holds the lock; never waits."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -81,7 +81,10 @@ def try_lock(descriptor: int) -> bool:
 
 
 def is_locked(path: str) -> bool:
-    """Whether a process holds the lock exclusively. Two that check at once ignore each other."""
+    """Returns whether a process holds the lock exclusively.
+
+    Two that check at once ignore each other.
+    """
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -105,7 +108,7 @@ def _is_current(descriptor: int, path: str) -> bool:
 
 
 def main(directory: str, socket: str, command: list[str]) -> int:
-    """Take `server.lock`, then start watchdog and server. Returns an exit code."""
+    """Takes `server.lock`, then starts watchdog and server. Returns an exit code."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If inherited as ignored, waitpid would fail.
     os.umask(0o077)
@@ -124,7 +127,7 @@ def main(directory: str, socket: str, command: list[str]) -> int:
 
 
 def _server_lock(directory: str) -> int | None:
-    """`server.lock`; a process that only checks it also holds it for an instant."""
+    """Takes `server.lock`, or returns None. It retries, since `is_locked` holds it briefly."""
     lock = open_lock(os.path.join(directory, SERVER))  # noqa: PTH118
     for _ in range(_BUSY_TRIES):
         if try_lock(lock):
@@ -134,7 +137,7 @@ def _server_lock(directory: str) -> int | None:
 
 
 def _start_server(command: list[str], lock: int) -> int:
-    """Start the server, which inherits the lock and writes its pid into it. Returns the pid."""
+    """Starts the server, which inherits the lock and writes its pid into it. Returns the pid."""
     watchdog_pid = os.getpid()
     pid = os.fork()
     if pid == 0:
@@ -153,13 +156,13 @@ def _start_server(command: list[str], lock: int) -> int:
 
 
 def _log_error(name: str, error: OSError) -> None:
-    """Write to the server's log, which is our standard error."""
+    """Writes to the server's log, which is our standard error."""
     sys.stderr.write(f"{name}: {error.strerror}\n")
     sys.stderr.flush()
 
 
 def _end_with(watchdog_pid: int) -> None:
-    """Let the kernel end this process when its watchdog has ended (Linux only)."""
+    """Lets the kernel end this process when its watchdog has ended (Linux only)."""
     if sys.platform == "linux":
         with contextlib.suppress(ImportError, OSError, AttributeError):
             import ctypes  # only the server's process loads it, until exec
@@ -177,22 +180,24 @@ class _Watchdog:
         self.socket = socket
         self.server = server
         self.clients = open_lock(self._file(CLIENTS))
+        # It serves as an event: it is locked until the server has ended.
         self.ended = _thread.allocate_lock()
         self.ended.acquire()
         _thread.start_new_thread(self._wait_for_server, ())
 
     def keep(self) -> None:
-        """Wait until nobody uses the server, then end it and this process."""
+        """Waits until nobody uses the server, then ends it and this process."""
         while True:
             self._until_unused()
             start = self._start_lock()
+            # Stop if the directory is gone, or if no client has joined in the meantime.
             if start is None or try_lock(self.clients):
                 self._stop()
                 self._clean_up_and_exit()
             unlock(start)
 
     def _wait_for_server(self) -> None:
-        """Wait for the server to end. If it was not stopped by us, its clients may start another.
+        """Waits for the server to end. If it was not stopped by us, its clients may start another.
 
         That one has a watchdog of its own, and this one ends.
         """
@@ -203,7 +208,9 @@ class _Watchdog:
         os._exit(0)
 
     def _is_taken_over(self) -> bool:
-        """Whether another server is running here. A lock that lasts only a moment does not count.
+        """Returns whether another server is running here.
+
+        A lock that lasts only a moment does not count.
 
         Our own lock outlives a server that ends at once, until the process that started us has
         ended.
@@ -214,7 +221,7 @@ class _Watchdog:
         return is_locked(self._file(SERVER))
 
     def _until_unused(self) -> None:
-        """Wait until there is no client, and none has joined for `LINGER_S`."""
+        """Waits until there is no client, and none has joined for `LINGER_S`."""
         while True:
             fcntl.flock(self.clients, fcntl.LOCK_EX)
             fcntl.flock(self.clients, fcntl.LOCK_UN)
@@ -224,7 +231,7 @@ class _Watchdog:
                 return
 
     def _start_lock(self) -> int | None:
-        """`start.lock`, or None if the directory was deleted."""
+        """Waits for `start.lock` and returns its descriptor, or None if the directory is gone."""
         while True:
             try:
                 descriptor = try_start_lock(self.directory)
@@ -235,7 +242,7 @@ class _Watchdog:
             time.sleep(PAUSE_S)
 
     def _stop(self) -> None:
-        """Ask the server to write its data and exit; kill it if that takes too long."""
+        """Asks the server to write its data and exit; kills it if that takes too long."""
         for _ in range(_STOP_TIMEOUT_S):
             self._signal(signal.SIGTERM)
             if self.ended.acquire(timeout=1):
@@ -249,14 +256,14 @@ class _Watchdog:
                 os.kill(self.server, number)
 
     def _clean_up_and_exit(self) -> NoReturn:
-        """Remove socket and locks, unless there is another server. `start.lock` is held."""
+        """Removes socket and locks, unless there is another server. `start.lock` is held."""
         with contextlib.suppress(OSError):
             if not is_locked(self._file(SERVER)):
                 self._remove_files()
         os._exit(0)
 
     def _remove_files(self) -> None:
-        """Remove the files, `start.lock` last: until then no other process starts anything here."""
+        """Removes the files. `start.lock` is last, since it keeps others from starting here."""
         folder = os.path.dirname(self.socket)  # noqa: PTH120
         for path in (self.socket, *map(self._file, (SOCKET, CLIENTS, SERVER))):
             with contextlib.suppress(FileNotFoundError):

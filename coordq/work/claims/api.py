@@ -88,7 +88,11 @@ class AsyncClaimedTask(AsyncAPIBase):
         return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant or None)
 
     async def beat(self, lease: float | timedelta | None = None) -> None:
-        """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
+        """Renews the lease.
+
+        Args:
+            lease: Seconds from now, this time only; by default as claimed.
+        """
         await self._renew(self._held.lease_ms if lease is None else check_lease(lease))
 
     async def progress(
@@ -182,10 +186,13 @@ class AsyncClaimedTask(AsyncAPIBase):
 
     def _outcome(self, kind: str, body: bytes, delay_s: float = 0) -> TaskOutcome:
         if kind in {"failed", "retry"}:  # a released task keeps the error of an earlier claim
-            body = b'%b,"fence":%d}' % (body[:-1], self.claim.fence)
+            # The fence tells `_check_repeat` which claim has stored the error.
+            open_object = body.removesuffix(b"}")
+            body = b'%b,"fence":%d}' % (open_object, self.claim.fence)
         return TaskOutcome(kind, self.id, self.claim.fence, body, round(delay_s * 1000))
 
     def _failed_attempt(self, body: bytes, delay_s: float | None = None) -> TaskOutcome:
+        """Returns a retry, or a final failure if this was the last attempt."""
         spec = self.claim.spec
         attempt = self.claim.attempt
         if attempt >= (spec.max_attempts or MAX_ATTEMPTS):
@@ -197,15 +204,22 @@ class AsyncClaimedTask(AsyncAPIBase):
     async def _end(
         self, outcome: TaskOutcome, cost: float | None, leads_to: Collection[TaskState]
     ) -> None:
+        """Stores the outcome of the run, unless the claim has already stored the same one.
+
+        Args:
+            leads_to: The states in which this outcome leaves the task. If the task is already in
+                one of them, the call may be a repeat.
+        """
         units = None if cost is None else check_units("cost", cost)
         status = await self._renew(self._held.lease_ms, leads_to, units)
-        if status.verdict == "ended":
+        if status.standing == "ended":
             await self._check_repeat(outcome, status)
             return
         stored = await store_result(self._engine, self.claim, replace(outcome, units=units))
         if not await self._commit(stored):
             # Either the reply was lost, or another process with the token came first.
-            await self._check_repeat(outcome, await self._renew(self._held.lease_ms, leads_to))
+            latest_status = await self._renew(self._held.lease_ms, leads_to)
+            await self._check_repeat(outcome, latest_status)
         await self._count(outcome, status.ran_ms)
 
     async def _check_repeat(self, outcome: TaskOutcome, status: ClaimStatus) -> None:
@@ -213,27 +227,37 @@ class AsyncClaimedTask(AsyncAPIBase):
         _check_repeat(outcome, replace(status, outcome=stored))
 
     async def _renew(
-        self, lease_ms: int, may_be: Collection[TaskState] = (), units: float | None = None
+        self, lease_ms: int, accepted_states: Collection[TaskState] = (), units: float | None = None
     ) -> ClaimStatus:
-        """Raises unless the run may go on, or has left its task in one of these states."""
+        """Renews the lease. If the run must stop instead, stores that outcome and raises.
+
+        Args:
+            accepted_states: States of the task in which an ended claim is no error.
+            units: What the run has spent, which is booked if it is stopped here.
+
+        Raises:
+            TaskCancelled: If the task was cancelled.
+            StaleClaim: If the claim was lost, has timed out or has ended.
+        """
         task_id = self.id
         status = await self._engine.run(renew_claim(self.claim.key, lease_ms))
         if status is None:
             raise claim_lost(task_id)
-        if status.verdict == "held" or status.state in may_be:
+        if status.standing == "held" or status.state in accepted_states:
             return status
         why = f"the task is {status.state.value} now"
-        if status.verdict != "ended":
-            outcome, why = self._stopped(status.verdict)
+        if status.standing != "ended":
+            outcome, why = self._stopped(status.standing)
             await self._commit(replace(outcome, units=units))
             await self._count(outcome, status.ran_ms)
-        if status.verdict == "cancelled" or status.state is TaskState.CANCELLED:
+        if status.standing == "cancelled" or status.state is TaskState.CANCELLED:
             raise TaskCancelled(f"Task {task_id} was cancelled: stop working on it.", id=task_id)
         raise StaleClaim(
             f"The claim of task {task_id} has ended: {why}. Stop working on it.", id=task_id
         )
 
     def _stopped(self, reason: str) -> tuple[TaskOutcome, str]:
+        """Returns the outcome of a run that must stop, and the reason in words."""
         if reason == "timeout":
             why = f"it ran longer than its timeout of {format_duration(self.claim.spec.timeout_ms)}"
             return self._failed_attempt(error_body(TimedOut(why), reason)), why
@@ -244,21 +268,26 @@ class AsyncClaimedTask(AsyncAPIBase):
         return self._outcome("cancelled", error_body(Cancelled(why), reason)), why
 
     async def _commit(self, outcome: TaskOutcome) -> bool:
-        """Returns False if the claim had an outcome before."""
+        """Stores an outcome. Returns False if the claim already had one."""
         shard = shard_of(outcome.id)
-        done = await self._engine.run(finish(shard, [outcome]))
-        if done.statuses[0] == "stale":
+        reply = await self._engine.run(finish(shard, [outcome]))
+        (status,) = reply.statuses
+        if status == "stale":
             raise claim_lost(outcome.id)
         if self._shards > 1:
             with suppress(RedisUnreachable):  # the next claim tries again
                 await flush_outboxes(self._engine, shard)
-        return done.statuses[0] == "ok"
+        return status == "ok"
 
     async def _count(self, outcome: TaskOutcome, ran_ms: int) -> None:
+        """Adds a run that succeeded or failed to the totals of its agent."""
         if outcome.kind not in {"succeeded", "failed", "retry"}:
             return
-        succeeded = int(outcome.kind == "succeeded")
-        counts = {self.me: AgentTotals(succeeded, 1 - succeeded, ran_ms)}
+        if outcome.kind == "succeeded":
+            totals = AgentTotals(succeeded=1, failed=0, worked_ms=ran_ms)
+        else:
+            totals = AgentTotals(succeeded=0, failed=1, worked_ms=ran_ms)
+        counts = {self.me: totals}
         try:
             await self._engine.run(add_agent_totals(self.claim.key, counts, {}, keep_ms=COUNTED_MS))
         except CoordqError as error:  # the outcome is stored, so the caller must not see a failure
@@ -288,37 +317,43 @@ class AsyncClaimedTask(AsyncAPIBase):
 def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:
     """Raises StaleClaim unless this is the outcome that the claim has stored."""
     if outcome.kind == "succeeded":
-        what = "with another result"
+        difference = "with another result"
         is_same = _same_json(outcome.body, status.outcome)
     else:
-        given = parse_object(outcome.body)
+        repeated = parse_object(outcome.body)
         stored = parse_object(status.outcome)
         if stored.get("fence") != outcome.fence:
-            stored = {}
-        what = "with another error" if given else "with an error"
-        what = what if stored else "without an error"
-        is_same = all(given.get(key) == stored.get(key) for key in ("type", "message", "reason"))
+            stored = {}  # it is the error of an earlier claim
+        if not stored:
+            difference = "without an error"
+        elif repeated:
+            difference = "with another error"
+        else:
+            difference = "with an error"
+        is_same = all(repeated.get(key) == stored.get(key) for key in ("type", "message", "reason"))
     if not is_same:
         raise StaleClaim(
-            f"The claim of task {outcome.id} has already ended {what}. That outcome stays, and "
-            f"this one was not stored. See `coordq show {outcome.id}`.",
+            f"The claim of task {outcome.id} has already ended {difference}. That outcome stays, "
+            f"and this one was not stored. See `coordq show {outcome.id}`.",
             id=outcome.id,
         )
 
 
 def _same_json(first: bytes, second: bytes) -> bool:
-    """Ignores the order of keys. Unlike `==` on the values, it tells 1 from true."""
+    """Compares JSON texts, ignoring the order of keys. Unlike `==`, it tells 1 from true."""
     try:
-        return len({json.dumps(read_json(one), sort_keys=True) for one in (first, second)}) == 1
+        first_sorted = json.dumps(read_json(first), sort_keys=True)
+        second_sorted = json.dumps(read_json(second), sort_keys=True)
     except READ_ERRORS:
         return False
+    return first_sorted == second_sorted
 
 
 async def claim_task(
-    client: AsyncClient, me: str, wait: float | timedelta | None, **fit: Any
+    client: AsyncClient, me: str, wait: float | timedelta | None, **claimant_options: Any
 ) -> AsyncClaimedTask | None:
     """Claims the most urgent task that fits, for `client.tasks.claim`."""
-    claimant = make_claimant(me, **fit)
+    claimant = make_claimant(me, **claimant_options)
     if PLAN_ITEMS_QUEUE in claimant.queues:  # only the plan knows what an item needs and waits for
         raise InvalidOption(
             f"The queue {PLAN_ITEMS_QUEUE!r} holds items of plans: claim them through their plan.",

@@ -1,4 +1,8 @@
-"""Calls for agents that claim tasks without a worker."""
+"""Calls for claimants, which are agents that claim tasks without a worker.
+
+A route says who may run a task. It is the task's name, followed by `@<role>+<capability>+...` if
+the task has such a requirement.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class Claimant:
     role: str
     capabilities: tuple[str, ...]
     names: tuple[str, ...]
-    """Of tasks; none: any."""
+    """The names of the tasks that it takes. If there are none, see `serves`."""
     queues: tuple[str, ...]
     lease_ms: int
 
@@ -39,24 +43,32 @@ class Claimant:
         return not (self.names or self.role or self.capabilities)
 
     def takes(self, queue: str, route: str) -> bool:
-        """Whether it takes tasks of a queue and route."""
+        """Returns whether it takes tasks of a queue and route."""
         return queue in self.queues and self.serves(route)
 
     def serves(self, route: str) -> bool:
-        """Whether it takes tasks of a route."""
+        """Returns whether it takes tasks of a route."""
         name, _, requirement = route.partition("@")
-        names = FLOW_NODES if name.startswith(RESERVED) else self.names
-        if not names and (requirement or self.takes_any):
+        names = self.names
+        if name.startswith(RESERVED):
+            names = FLOW_NODES  # the only built-in tasks that a claimant can run
+        elif not names and (requirement or self.takes_any):
+            # Any name will do. But an agent with a role or capabilities, and without names, gets
+            # only tasks that require some.
             names = (name,)
         return can_serve(route, names, self.role, self.capabilities)
 
 
 def read_claimant(text: bytes) -> Claimant:
     """Reads a claimant as `list_ready_routes` has stored it. Raises one of READ_ERRORS."""
-    name, role, *lists, lease_ms = read_json(text)
-    capabilities, names, queues = (tuple(check_shape(one, [str])) for one in lists)
+    name, role, capabilities, names, queues, lease_ms = read_json(text)
     return Claimant(
-        check_shape(name, str), check_shape(role, str), capabilities, names, queues, int(lease_ms)
+        name=check_shape(name, str),
+        role=check_shape(role, str),
+        capabilities=tuple(check_shape(capabilities, [str])),
+        names=tuple(check_shape(names, [str])),
+        queues=tuple(check_shape(queues, [str])),
+        lease_ms=int(lease_ms),
     )
 
 
@@ -76,8 +88,9 @@ class ReadyRoutes:
 class ClaimStatus:
     """A claim whose fence is still that of its task."""
 
-    verdict: str
-    """held; cancelled, deadline or timeout: the run must stop; ended: it has stored an outcome."""
+    standing: str
+    """`held` if the run may go on, or `ended` if it has stored an outcome. Otherwise the reason
+    why it must stop: `cancelled`, `timeout`, or `deadline` for the total timeout."""
     claim: Claim
     state: TaskState
     claimant: str
@@ -88,27 +101,34 @@ class ClaimStatus:
 
 
 def routes_of(lists: Sequence[bytes]) -> list[str]:
-    """The route of each member of a ready index."""
-    return [one[1:].partition(b"~")[0].decode(errors="replace") for one in lists]
+    """Returns the route of each member of a ready index: `<priority digit><route>[~...]`."""
+    return [member[1:].partition(b"~")[0].decode(errors="replace") for member in lists]
 
 
 def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
-    """Read the first routes of the ready tasks of a claimant's queues, and note that it asked."""
+    """Reads the first routes of the ready tasks of a claimant's queues, and notes that it asked."""
     queues = claimant.queues
     text = json.dumps(astuple(claimant))
 
     def read(reply: Any) -> ReadyRoutes:
-        routes = dict(zip(queues, map(routes_of, reply[0]), strict=True))
-        return ReadyRoutes(routes, *map(bool, reply[1:]))
+        ready_lists, has_expired_leases, has_due, has_outbox, has_preference = reply
+        return ReadyRoutes(
+            routes=dict(zip(queues, map(routes_of, ready_lists), strict=True)),
+            has_expired_leases=bool(has_expired_leases),
+            has_due=bool(has_due),
+            has_outbox=bool(has_outbox),
+            has_preference=bool(has_preference),
+        )
 
     return Call("tasks/list_ready_routes", shard, (text, ROUTES_PAGE // len(queues), *queues), read)
 
 
 def list_external_claims(shard: int) -> Call[dict[bytes, str]]:
-    """Read which agents outside workers hold claims, by claim."""
+    """Reads which agents outside workers hold claims, by claim."""
 
     def read(reply: Any) -> dict[bytes, str]:
-        pairs = zip(reply[1][::2], reply[1][1::2], strict=True)
+        _cursor, keys_and_names = reply
+        pairs = zip(keys_and_names[::2], keys_and_names[1::2], strict=True)
         return {key: name.decode(errors="replace") for key, name in pairs}
 
     return paged("claims/list", shard, (), read)
@@ -117,7 +137,13 @@ def list_external_claims(shard: int) -> Call[dict[bytes, str]]:
 def renew_claim(
     key: str, lease_ms: int, *, with_args: bool = False, me: str = ""
 ) -> Call[ClaimStatus | None]:
-    """Renew a lease. The reply is None when the claim is lost; it raises UnrecognizedData."""
+    """Renews a lease. The result is None if the claim is lost.
+
+    Args:
+        key: The claim, as `<task id>|<fence>`.
+        with_args: Whether to read the arguments of the task too.
+        me: If given, the call raises Refused for the claim of another agent.
+    """
     task_id = key.partition("|")[0]
 
     def read(reply: Any) -> ClaimStatus | None:
@@ -128,12 +154,12 @@ def renew_claim(
                 f"Task {task_id} was claimed by another agent than {me!r}. Use your own token.",
                 code="permission-denied",
             )
-        verdict, record, worker, ran_ms, outcome = reply
+        standing, record, worker, ran_ms, outcome = reply
         claim = read_claim(task_id.encode(), record)
         if claim.unreadable:
             raise unrecognized_record(task_id)
         state = BY_LETTER[record[:1].decode()]
         holder = worker.decode(errors="replace")
-        return ClaimStatus(verdict.decode(), claim, state, holder, ran_ms, outcome)
+        return ClaimStatus(standing.decode(), claim, state, holder, ran_ms, outcome)
 
     return Call("claims/renew", shard_of(task_id), (key, lease_ms, int(with_args), me), read)

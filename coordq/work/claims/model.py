@@ -1,6 +1,6 @@
 """A claim of an agent outside workers as a value, and the checks of its arguments and results.
 
-All that a step needs is in the claim's token and in Redis, so each may run in another process.
+All that a call needs is in the claim's token and in Redis, so each may run in another process.
 """
 
 from __future__ import annotations
@@ -59,10 +59,13 @@ class HeldClaim:
 def dump_result(claim: Claim, result: Any) -> bytes:
     """Writes a result by the rules for arguments.
 
-    Raises InvalidInput (invalid-value), PayloadTooLarge.
+    Raises:
+        InvalidInput: If the result is not JSON (`invalid-value`).
+        PayloadTooLarge: If it is too large.
     """
     try:
-        return dump_args(claim.name, {"result": result}, VALUE_MAX).removeprefix(b'{"result":')[:-1]
+        wrapped = dump_args(claim.name, {"result": result}, VALUE_MAX)
+        return wrapped.removeprefix(b'{"result":').removesuffix(b"}")
     except PayloadTooLarge as error:
         raise too_large(f"The result of task {claim.id}", error.facts["size"], VALUE_MAX) from error
     except InvalidArguments as error:
@@ -73,7 +76,7 @@ def dump_result(claim: Claim, result: Any) -> bytes:
 
 
 def claim_lost(task_id: str) -> StaleClaim:
-    """The error for a claim that is no longer held."""
+    """Returns the error for a claim that is no longer held."""
     return StaleClaim(
         f"The claim of task {task_id} is no longer held, and the task may run elsewhere. Stop "
         "working on it. If its lease expired, beat more often or claim with a longer lease.",
@@ -85,7 +88,8 @@ def make_claimant(
     name: str, *, role: str, capabilities: object, names: object, queues: object, lease: object
 ) -> Claimant:
     """Checks the arguments of a claim. Raises InvalidInput (invalid-name), InvalidOption."""
-    if ":" in check_name("claimant", name):
+    check_name("claimant", name)
+    if ":" in name:  # a claim stores its holder as `<name>:<nonce>`
         raise invalid_name("claimant", name, "leave out ':'")
     return Claimant(
         name,
@@ -97,9 +101,9 @@ def make_claimant(
     )
 
 
-def _names(option: str, kind: str, given: object) -> tuple[str, ...]:
-    if isinstance(given, str) or not isinstance(given, Collection) or len(given) > NAMES_MAX:
+def _names(option: str, kind: str, names: object) -> tuple[str, ...]:
+    if isinstance(names, str) or not isinstance(names, Collection) or len(names) > NAMES_MAX:
         raise InvalidOption(
-            f"{option}={given!r:.60} is not a list of up to {NAMES_MAX} names.", option=option
+            f"{option}={names!r:.60} is not a list of up to {NAMES_MAX} names.", option=option
         )
-    return tuple(dict.fromkeys(check_name(kind, one) for one in given))
+    return tuple(dict.fromkeys(check_name(kind, name) for name in names))

@@ -1,4 +1,4 @@
-"""Explains why a task is not running."""
+"""Reads from Redis why a task is not running. `sentences.py` puts that into words."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -40,8 +40,8 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = await engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
-    if engine.shards > 1 and (wait := details.limit_wait):
-        wait = await _among_all_shards(engine, shard_of(task_id), wait)
+    if engine.shards > 1 and details.limit_wait:
+        wait = await _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
     workers = await read_workers(engine)
     shard = shard_of(task_id)
@@ -64,15 +64,17 @@ async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
             f"Flow {view.name!r} ended as {view.state}: {cause}. "
             f"Continue it with `coordq flow retry {view.id}`."
         )
-    active = [one for one in view.nodes if not one.ended and one.state not in ("waiting", "gone")]
+    active = [
+        node for node in view.nodes if not node.ended and node.state not in ("waiting", "gone")
+    ]
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
-    oldest = min(active, key=lambda one: one.since_ms)
+    oldest = min(active, key=lambda node: node.since_ms)
     reason = await explain_task(engine, oldest.id)
     return f"Flow {view.name!r} waits for its node {oldest.key}: {reason}"
 
 
-async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> LimitWait:
+async def _among_all_shards(engine: AsyncEngine, own_shard: int, wait: LimitWait) -> LimitWait:
     """Adds the state of the limit, and the tasks of other shards that are before this one."""
     slot = wait.view.slot
     position = wait.position
@@ -81,13 +83,16 @@ async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> L
         keys.limit_waiting(keys.root(engine.namespace, shard), slot)
         for shard in range(engine.shards)
     ]
-    entries = await engine.execute(own, "ZRANGE", lists[own], position, position)
-    rank = await engine.execute(own, "ZSCORE", lists[own], entries[0]) if entries else None
+    entries = await engine.execute(own_shard, "ZRANGE", lists[own_shard], position, position)
+    score = (
+        await engine.execute(own_shard, "ZSCORE", lists[own_shard], entries[0]) if entries else None
+    )
+    if score is None:  # the list has changed since the position was read
+        return LimitWait(position, view)
+    below_score = f"({float(score):.0f}"  # "(" excludes the bound
     for shard in range(engine.shards):
-        if shard != own and rank is not None:
-            position += await engine.execute(
-                shard, "ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}"
-            )
+        if shard != own_shard:
+            position += await engine.execute(shard, "ZCOUNT", lists[shard], "-inf", below_score)
     return LimitWait(position, view)
 
 
@@ -96,30 +101,30 @@ async def _explain_waiting(engine: AsyncEngine, task: Task) -> str:
     shard = shard_of(task.id)
     key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
     counts: list[bytes | None] = await engine.execute(shard, "HMGET", key, "left", "of")
-    left, of = (int(one or 1) for one in counts)
+    left, total = (int(count or 1) for count in counts)  # a single parent needs no counts
     if not task.spec.flow:
-        return explain_waiting(task, await _unfinished_parents(engine, task), left=left, of=of)
+        return explain_waiting(task, await _unfinished_parents(engine, task), left=left, of=total)
     try:
         view = await get_flow_view(engine, task.spec.flow, nodes=True)
     except FlowNotFound:
-        return explain_waiting(task, (), left=left, of=of)
+        return explain_waiting(task, (), left=left, of=total)
     if view.state == "building":
         return f"Its flow {view.id} has not been launched yet."
     if task.id in view.by_id and view.by_id[task.id].is_callback and not view.outcome:
         return f"It is a callback, and waits until all other tasks of flow {view.id} have ended."
     before = [(node.key, node.state) for node in view.parents_of(task.id) if not node.ended]
-    return explain_waiting(task, before, left=left, of=of)
+    return explain_waiting(task, before, left=left, of=total)
 
 
 async def _unfinished_parents(engine: AsyncEngine, task: Task) -> list[tuple[str, str]]:
-    """Returns the unfinished tasks that a task outside of flows waits for.
-
-    Each is name with id, and state.
-    """
+    """Returns ("<name> <id>", state) for each unfinished parent of a task outside of flows."""
     records = await read_records(engine, task.spec.depends_on)
-    found: list[tuple[str, str]] = []
+    unfinished: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
-        if (record := records[task_id]) is not None:
-            before = read_task(task_id, record)
-            found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]
-    return found
+        record = records[task_id]
+        if record is None:
+            continue
+        parent = read_task(task_id, record)
+        if not parent.state.ended:
+            unfinished.append((f"{parent.name} {task_id}", parent.state))
+    return unfinished

@@ -8,6 +8,7 @@ from typing import Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import closest, join_names
+from coordq.engine.codes import WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait
@@ -19,7 +20,7 @@ from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import WorkerView
 
-_SHOWN_MAX: Final = 8
+_NAMES_SHOWN_MAX: Final = 8
 _ADVICE: Final = {
     "draining": " (shutting down: start another worker)",
     "stalled": (
@@ -40,10 +41,12 @@ def explain_task(
     claimants: Iterable[Claimant] = (),
     stopped: ReadOnlyMode | None = None,
 ) -> str:
-    """Explain the state of a task.
+    """Explains the state of a task.
 
-    workers: all that are alive. claimants: the agents outside workers that are at work.
-    stopped: who made the fleet read-only, if it is.
+    Args:
+        workers: The live workers.
+        claimants: The agents outside workers that are at work.
+        stopped: Who made the fleet read-only, if it is.
     """
     return _explain_state(details, workers, claimants, stopped) + _explain_put_backs(details)
 
@@ -70,12 +73,15 @@ def _explain_state(
     if task.state is TaskState.READY and stopped is not None:
         return _explain_read_only(stopped)
     if task.state is TaskState.READY:
-        outside = sorted({one.name for one in claimants if one.takes(task.queue, task.spec.route)})
-        return _explain_ready_task(task, details, workers, outside)
+        claimant_names = sorted(
+            {claimant.name for claimant in claimants if claimant.takes(task.queue, task.spec.route)}
+        )
+        return _explain_ready_task(task, details, workers, claimant_names)
     sentence = _EXPLAIN[task.state](task)
     if task.state is TaskState.RUNNING:
-        stalled = {one.name for one in workers if one.info.get("state") == "stalled"}
-        if str(task.worker).rpartition("/")[0] in stalled:
+        stalled = {worker.name for worker in workers if worker.info.get("state") == "stalled"}
+        worker_name, _, _child = str(task.worker).rpartition("/")
+        if worker_name in stalled:
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
         if any(task.id in _stuck_tasks(worker) for worker in workers):
             sentence += (
@@ -84,7 +90,9 @@ def _explain_state(
             )
     if task.state is TaskState.FAILED and not details.retention.outcome_only:
         sentence += _how_to_retry(task)
-    return sentence + _explain_retention(task, details.retention) if task.state.ended else sentence
+    if task.state.ended:
+        sentence += _explain_retention(task, details.retention)
+    return sentence
 
 
 def _explain_retention(task: Task, status: RetentionStatus) -> str:
@@ -179,9 +187,10 @@ def _explain_running(task: Task) -> str:
 
 
 def _explain_ready_task(
-    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
-    cause = _explain_ready(task, details, workers, outside)
+    """Explains why a ready task has not started, and adds which limit slots it still keeps."""
+    cause = _explain_ready(task, details, workers, claimant_names)
     if details.slots_kept_ms is None:
         return cause
     duration = (
@@ -196,22 +205,22 @@ def _explain_ready_task(
 
 
 def _explain_ready(
-    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
+    """Names the first obstacle of a ready task: its queue, no worker, a limit or other tasks."""
     queue = details.queue
     if queue.paused:
         return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
     if task.queue == PLAN_ITEMS_QUEUE:
         return "It stands for an item of a plan, and waits for an agent to claim that item."
-    if not outside and (unserved := explain_unserved(task.queue, task.spec.route, workers)):
-        return unserved
-    serving = [worker for worker in workers if task.queue in _queues_of(worker)]
-    able = [worker for worker in serving if _serves_route(worker, task.spec.route)]
-    return (
-        _explain_limit(details.limit_wait)
-        if details.limit_wait
-        else _explain_position(task, details, able, outside)
-    )
+    if not claimant_names:
+        unserved = explain_unserved(task.queue, task.spec.route, workers)
+        if unserved:
+            return unserved
+    if details.limit_wait:
+        return _explain_limit(details.limit_wait)
+    able = [worker for worker in workers if can_claim(worker, task)]
+    return _explain_position(task, details, able, claimant_names)
 
 
 def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
@@ -245,31 +254,35 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
 
 
 def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
-    names: dict[str, list[str]] = {}
+    names_by_state: dict[str, list[str]] = {}
     for worker in able:
-        names.setdefault(str(worker.info.get("state")), []).append(worker.name)
-    causes = "; ".join(
-        f"{_list_some(found)} {'is' if len(found) == 1 else 'are'} {state}{_ADVICE.get(state, '')}"
-        for state, found in sorted(names.items())
-    )
-    return f"The workers that can do it are not taking new tasks: {causes}."
+        state = str(worker.info.get("state"))
+        names_by_state.setdefault(state, []).append(worker.name)
+    causes = []
+    for state, names in sorted(names_by_state.items()):
+        verb = "is" if len(names) == 1 else "are"
+        causes.append(f"{_list_some(names)} {verb} {state}{_ADVICE.get(state, '')}")
+    return f"The workers that can do it are not taking new tasks: {'; '.join(causes)}."
 
 
 def _explain_position(
-    task: Task, details: TaskDetails, able: Sequence[WorkerView], outside: list[str]
+    task: Task, details: TaskDetails, able: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
     accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
-    if not accepting and not outside:
+    if not accepting and not claimant_names:
         return _explain_not_accepting(able)
     slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
     busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
-    position = "it is the next"
-    if task.position != 0:
-        position = f"{task.position or 'many'} tasks are before it"
+    if task.position == 0:
+        position = "it is the next"
+    elif task.position is None:
+        position = "many tasks are before it"
+    else:
+        position = f"{task.position} tasks are before it"
     ready = f"{details.queue.ready} are ready in {task.queue!r}"
     load = f"{busy} of {slots} slots of the {len(accepting)} workers that can do it are busy"
-    if outside:
-        agents = f"agents outside workers claim such tasks ({_list_some(outside)})"
+    if claimant_names:
+        agents = f"agents outside workers claim such tasks ({_list_some(claimant_names)})"
         load = f"{load}; also {agents}" if accepting else agents
     tenant_share = _explain_share(task, details.tenant_position) if details.tenant_position else ""
     if task.spec.tenant and not details.queue.fair:
@@ -306,9 +319,11 @@ def _when_limit_allows(wait: LimitWait) -> str:
         return f"the limit is paused for another {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:
         return f"{view.running} running tasks hold all its slots, and one has to end first"
-    if limit is not None and limit.quota is not None and view.spent >= limit.quota[0]:
-        next_period = format_duration(view.next_start_ms)
-        return f"the quota is spent, and its next period begins in {next_period}"
+    if limit is not None and limit.quota is not None:
+        quota_units, _period = limit.quota
+        if view.spent >= quota_units:
+            next_period = format_duration(view.next_start_ms)
+            return f"the quota is spent, and its next period begins in {next_period}"
     wait_ms = wait.starts_in_ms
     return (
         f"it may start in about {format_duration(wait_ms)}"
@@ -331,6 +346,7 @@ def _explain_share(task: Task, tenant: TenantPosition) -> str:
 
 
 def _requirements(requirement: str) -> str:
+    """Puts `<role>+<capability>+...` into words. The role may be empty."""
     role, *capabilities = requirement.split("+")
     parts = []
     if role:
@@ -341,8 +357,7 @@ def _requirements(requirement: str) -> str:
 
 
 def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
-    agents = worker.info.get("agents", [])
-    return [one for one in agents if isinstance(one, dict)] if isinstance(agents, list) else []
+    return [agent for agent in _list_field(worker.info, "agents") if isinstance(agent, dict)]
 
 
 def _stuck_tasks(worker: WorkerView) -> list[object]:
@@ -364,24 +379,25 @@ def _list_field(facts: Mapping[str, object], key: str) -> list[object]:
 
 
 def can_claim(worker: WorkerView, task: Task) -> bool:
-    """Whether a worker serves the queue of a task, and has an agent for it."""
+    """Returns whether a worker serves the queue of a task, and has an agent for it."""
     return task.queue in _queues_of(worker) and _serves_route(worker, task.spec.route)
 
 
 def _serves_route(worker: WorkerView, route: str) -> bool:
-    return route.partition("@")[0] in BUILTIN or any(
-        can_serve(
-            route,
-            {str(name) for name in _list_field(agent, "tasks")},
-            str(agent.get("role", "")),
-            {str(item) for item in _list_field(agent, "capabilities")},
-        )
-        for agent in _agents_of(worker)
-    )
+    task_name, _, _ = route.partition("@")
+    if task_name in BUILTIN:
+        return True
+    for agent in _agents_of(worker):
+        task_names = {str(name) for name in _list_field(agent, "tasks")}
+        role = str(agent.get("role", ""))
+        capabilities = {str(name) for name in _list_field(agent, "capabilities")}
+        if can_serve(route, task_names, role, capabilities):
+            return True
+    return False
 
 
 def _list_some(names: list[str]) -> str:
-    return join_names(names, _SHOWN_MAX) or "none"
+    return join_names(names, _NAMES_SHOWN_MAX) or "none"
 
 
 _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
@@ -398,10 +414,12 @@ _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
 
 
 def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int, of: int) -> str:
-    """Explain why a waiting task waits.
+    """Explains which parents a waiting task waits for.
 
-    before: key and state of tasks before it that have not ended, as far as they are known.
-    left, of: it waits for `left` of `of` tasks.
+    Args:
+        before: The key and state of the parents that have not ended, as far as they are known.
+        left: How many parents it still waits for.
+        of: How many parents it has.
     """
     if task.spec.fallback_for:
         return (
@@ -412,33 +430,37 @@ def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int,
     of = max(of, left)
     tasks = "another task" if of <= 1 else f"{left} of {of} tasks"
     named = ", ".join(f"{key} ({state})" for key, state in before[:SHOWN_MAX])
-    more = f" and {left - SHOWN_MAX} more" if named and left > SHOWN_MAX else ""
-    return f"It waits for {tasks} to end{named and ': '}{named}{more}."
+    if not named:
+        return f"It waits for {tasks} to end."
+    more = f" and {left - SHOWN_MAX} more" if left > SHOWN_MAX else ""
+    return f"It waits for {tasks} to end: {named}{more}."
 
 
 def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -> str:
-    """Explain what a suspended task waits for, since when and until when.
+    """Explains what a suspended task waits for, since when and until when.
 
-    fields: those of HASH checkpoint:<id>.
+    Args:
+        fields: The fields of HASH checkpoint:<id>.
     """
     wait = read_wait(task, fields)
     duration = f"for {format_duration(max(0, now_ms - task.since_ms))}"
     until_ms = int(fields.get("until", b"0") or 0)
-    timeout = (
-        f", and waits for another {format_duration(max(0, until_ms - now_ms))} at most"
-        if until_ms
-        else ""
-    )
+    timeout = ""
+    if until_ms:
+        left_ms = max(0, until_ms - now_ms)
+        timeout = f", and waits for another {format_duration(left_ms)} at most"
     cause = _describe_wait(task, wait)
     return f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
 
 
 def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
-    """What a suspended task waits for: kind, and key, ids or name; {} when that cannot be read."""
-    if task.spec.waits_for == "a":
+    """Returns the `kind` of a task's wait, with its `key`, `ids` or `name`; {} if unreadable."""
+    waits_for = task.spec.waits_for
+    if waits_for == WAITS_FOR.APPROVAL:
         return {"kind": "approval", "key": ""}
-    if task.spec.waits_for.startswith("s:"):
-        return {"kind": "signal", "name": task.spec.waits_for[2:]}
+    signal_prefix = f"{WAITS_FOR.SIGNAL}:"
+    if waits_for.startswith(signal_prefix):
+        return {"kind": "signal", "name": waits_for.removeprefix(signal_prefix)}
     return parse_object(fields.get("wait", b"{}"))
 
 
@@ -451,7 +473,7 @@ def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
         case "signal":
             return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
         case "tasks":
-            ids = [str(one) for one in wait.get("ids", ())]
+            ids = [str(task_id) for task_id in wait.get("ids", ())]
             noun = "task" if len(ids) == 1 else "tasks"
             return f"for {noun} {join_names(ids, SHOWN_MAX)}"
         case "time":

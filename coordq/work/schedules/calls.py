@@ -76,7 +76,7 @@ class ScheduleView(JSONFields):
 
     @property
     def state(self) -> str:
-        """active, paused, over or unreadable."""
+        """One of `active`, `paused`, `over` and `unreadable`."""
         if self.problem:
             return "unreadable"
         if self.paused:
@@ -84,7 +84,7 @@ class ScheduleView(JSONFields):
         return "over" if self.next_ms is None else "active"
 
     def due_ms(self, now_ms: int) -> list[int]:
-        """The occurrences that are due and have not fired; if paused, those from before."""
+        """Returns the occurrences that are due and have not fired; if paused, those from before."""
         if self.paused:
             return list(self.kept.occurrences) if self.kept else []
         if self.next_ms is None or self.next_ms > now_ms:
@@ -98,7 +98,7 @@ class ScheduleView(JSONFields):
         )
 
     def to_json(self) -> dict[str, Any]:
-        """The fields of the schedule and of its history."""
+        """Returns the fields of the schedule and of its history."""
         return {**self.schedule.to_json(), **JSONFields.to_json(self)}
 
 
@@ -113,17 +113,17 @@ class SchedulePage(NamedTuple):
 
 
 def get_due_schedules(shard: int, *, offset: int = 0) -> Call[SchedulePage]:
-    """Read a page of the schedules that are due."""
+    """Reads a page of the schedules that are due."""
     return Call("schedules/get", shard, ("due", "", offset, PAGE), _read_page)
 
 
 def list_schedules(shard: int, *, offset: int = 0) -> Call[SchedulePage]:
-    """Read a page of all schedules, soonest first."""
+    """Reads a page of all schedules, soonest first."""
     return Call("schedules/get", shard, ("all", "", offset, PAGE), _read_page)
 
 
 def get_schedule(shard: int, name: str) -> Call[SchedulePage]:
-    """Read one schedule, with the current states of its runs; found is empty when there is none."""
+    """Reads a page with one schedule and the current states of its runs, or an empty page."""
     return Call("schedules/get", shard, ("one", name, 0, 1), _read_page)
 
 
@@ -138,10 +138,17 @@ def set_schedule(
     expected_next_ms: int | None = None,
     kept: KeptOccurrences | None = None,
 ) -> Call[int | None]:
-    """Set a schedule if its version (0: there is none) and next occurrence are as expected.
+    """Sets a schedule if its version (0: there is none) and next occurrence are as expected.
 
     The reply is its new version; None: another client was faster.
     """
+
+    def read(reply: Any) -> int | None:
+        if reply[0] != b"ok":
+            return None
+        _status, new_version = reply
+        return int(new_version)
+
     args: NamedArguments = {
         "name": schedule.name,
         "seen": expected_version,
@@ -152,13 +159,11 @@ def set_schedule(
         "seen_next": _ms_or_inf(expected_next_ms),
         "kept": " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
     }
-    return named_call(
-        "schedules/set", shard, args, lambda reply: reply[1] if reply[0] == b"ok" else None
-    )
+    return named_call("schedules/set", shard, args, read)
 
 
 def delete_schedule(shard: int, name: str) -> Call[bool]:
-    """Delete a schedule, but not its tasks. The reply is whether there was one."""
+    """Deletes a schedule, but not its tasks. The reply is whether there was one."""
     return Call("schedules/delete", shard, (name,), lambda reply: reply == 1)
 
 
@@ -181,16 +186,25 @@ def fire_schedule(
     next_ms: int | None,
     skipped: int,
 ) -> Call[FireResult]:
-    """Enqueue the task of an occurrence that is due; `occurrence_ms=None` skips all that are due.
+    """Enqueues the task of an occurrence that is due.
 
-    skipped: how many missed occurrences are skipped with it. next_ms: the one after it.
-    Raises StaleEpoch, ReadOnly.
+    Args:
+        epoch: The epoch of the leader that fires it, or None to leave that unchecked.
+        occurrence_ms: The occurrence, or None to skip all that are due.
+        next_ms: The occurrence after it, if there is one.
+        skipped: How many missed occurrences are skipped with it.
+
+    Raises:
+        StaleEpoch: If there is a newer leader.
+        ReadOnly: If the fleet is read-only.
     """
-    shown_ms = view.next_ms or 0 if occurrence_ms is None else occurrence_ms
+    if occurrence_ms is None:
+        shown_ms = view.next_ms or 0
+        request = None
+    else:
+        shown_ms = occurrence_ms
+        request = view.schedule.task_request(occurrence_ms, shard=shard)
     description = view.schedule.format_occurrence(shown_ms)
-    request = (
-        None if occurrence_ms is None else view.schedule.task_request(occurrence_ms, shard=shard)
-    )
     occurrence: NamedArguments = {
         "epoch": "" if epoch is None else epoch,
         "due_ms": view.next_ms or 0,
@@ -203,7 +217,7 @@ def fire_schedule(
 
 
 def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
-    """Enqueue the task of a schedule now. The reply raises QueueFull, ReadOnly."""
+    """Enqueues the task of a schedule now. The reply raises QueueFull, ReadOnly."""
     request = view.schedule.task_request(0, shard=shard)
     occurrence: NamedArguments = {
         "epoch": "",
@@ -224,9 +238,11 @@ def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
 
 
 def with_full_queue(call: Call[FireResult]) -> Call[FireResult]:
-    """A call of `fire_schedule` for a caller who knows that no shard has room."""
-    at = scripts.load(call.script).args.index("on_full")
-    return replace(call, args=(*call.args[:at], f"{call.args[at]!s}-now", *call.args[at + 1 :]))
+    """Returns a call of `fire_schedule` for a caller who knows that no shard has room."""
+    index = scripts.load(call.script).args.index("on_full")
+    args = list(call.args)
+    args[index] = f"{args[index]!s}-now"
+    return replace(call, args=tuple(args))
 
 
 def _fire_call(
@@ -234,7 +250,14 @@ def _fire_call(
 ) -> Call[FireResult]:
     group: tuple[Argument, ...] = ()
     if request is not None:
-        group = (*request.template.group_args, request.mailbox, 1, request.id, request.args)
+        task_count = 1
+        group = (
+            *request.template.group_args,
+            request.mailbox,
+            task_count,
+            request.id,
+            request.args,
+        )
     args = {
         **occurrence,
         "name": view.name,
@@ -276,17 +299,15 @@ def _read_view(
 ) -> ScheduleView:
     name = raw_name.decode(errors="replace")
     try:
-        fields = {
-            flat_fields[at].decode(): flat_fields[at + 1] for at in range(0, len(flat_fields), 2)
-        }
+        pairs = zip(flat_fields[::2], flat_fields[1::2], strict=True)
+        fields = {field.decode(): value for field, value in pairs}
         last = read_ms(fields.get("last", 0))
-        kept = [read_ms(word) for word in fields.get("kept", b"").split()]
         return ScheduleView(
             schedule=read_schedule(name, fields["what"]),
             version=int(fields["version"]),
             next_ms=_ms(score),
             anchor_ms=read_ms(fields["anchor"]),
-            kept=KeptOccurrences(kept[0], tuple(kept[1:])) if kept else None,
+            kept=_read_kept(fields.get("kept", b"")),
             paused=fields["paused"] == b"1",
             added_ms=read_ms(fields["added"]),
             fired=count_or_zero(fields.get("fired")),
@@ -300,11 +321,27 @@ def _read_view(
         return _unreadable(name, error)
 
 
-def _read_runs(text: str, states: str) -> Iterator[ScheduleRun]:
-    for at, line in enumerate(text.splitlines()):
-        occurrence, task_id, end_state, ms = line.split(" ")
-        letter = states[at] if states and states[at] != "-" else end_state
-        yield ScheduleRun(task_id, read_ms(occurrence), BY_LETTER.get(letter), read_ms(ms))
+def _read_kept(text: bytes) -> KeptOccurrences | None:
+    times = [read_ms(word) for word in text.split()]
+    if not times:
+        return None
+    changed_ms, *occurrences = times
+    return KeptOccurrences(changed_ms, tuple(occurrences))
+
+
+def _read_runs(text: str, current_states: str) -> Iterator[ScheduleRun]:
+    """Reads the runs of a schedule, one from each line.
+
+    Args:
+        current_states: A letter for each run, or "-" where the line's own state counts. It is
+            empty unless a single schedule was read.
+    """
+    for index, line in enumerate(text.splitlines()):
+        occurrence_ms, task_id, letter, enqueued_ms = line.split(" ")
+        if current_states and current_states[index] != "-":
+            letter = current_states[index]
+        state = BY_LETTER.get(letter)
+        yield ScheduleRun(task_id, read_ms(occurrence_ms), state, read_ms(enqueued_ms))
 
 
 def _unreadable(name: str, error: Exception) -> ScheduleView:

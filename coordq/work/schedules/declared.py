@@ -23,15 +23,17 @@ def build_schedule(
     name: str,
     task: str | TaskFunction[..., Any],
     args: Mapping[str, Any] | None,
-    given: Mapping[str, Any],
+    all_options: Mapping[str, Any],
 ) -> Schedule:
     """Builds a schedule from its own options and those of coordq.TaskOptions.
 
     A task function checks the arguments, and its options are the defaults.
-    Raises InvalidInput (invalid-schedule, invalid-name), InvalidOption, InvalidArguments,
-    PayloadTooLarge.
+
+    Raises:
+        InvalidInput: If the schedule, a name, an option or an argument is not valid.
+        PayloadTooLarge: If the arguments are too large.
     """
-    options = dict(given)
+    options = dict(all_options)
     timing = {key: options.pop(key) for key in _OWN_OPTIONS if key in options}
     task_name: Any = task
     if hasattr(task, "schedule_item"):
@@ -43,22 +45,24 @@ def build_schedule(
 class DeclaredSchedule:
     """One schedule in the decorator of a task. Raises InvalidInput for all but its arguments."""
 
-    def __init__(self, task: TaskFunction[..., Any], given: object) -> None:
-        if isinstance(given, Mapping):
-            self._options = dict(given)
-        elif isinstance(given, str) and parse_duration(given) is None:
-            self._options = {"cron": given}
+    def __init__(self, task: TaskFunction[..., Any], declaration: object) -> None:
+        if isinstance(declaration, Mapping):
+            self._options = dict(declaration)
+        elif isinstance(declaration, str) and parse_duration(declaration) is None:
+            self._options = {"cron": declaration}
         else:
-            self._options = {"every": given}
+            self._options = {"every": declaration}
         self._task = task
         self.name: str = self._options.pop("name", task.name)
         self._args = self._options.pop("args", None)
+        # Only to report mistakes early. The arguments have to wait for `build`.
         build_schedule(self.name, task.name, None, self._options)
 
     def build(self) -> Schedule:
         """Builds the schedule. This needs the task's type hints.
 
-        Raises InvalidInput (invalid-agent).
+        Raises:
+            InvalidInput: If the arguments do not fit the task (`invalid-agent`).
         """
         try:
             schedule = build_schedule(self.name, self._task, self._args, self._options)
@@ -70,26 +74,27 @@ class DeclaredSchedule:
         return replace(schedule, declared_by=self._task.handler.agent.name)
 
 
-def declare(task: TaskFunction[..., Any], given: object) -> dict[str, DeclaredSchedule]:
+def declare(task: TaskFunction[..., Any], declaration: object) -> dict[str, DeclaredSchedule]:
     """Reads the value of `schedule=` into schedules by name. Raises InvalidInput."""
-    found: dict[str, DeclaredSchedule] = {}
-    for one in given if isinstance(given, list | tuple) else [given]:
-        new = DeclaredSchedule(task, one)
-        if new.name in found or new.name in task.handler.agent.schedules:
+    schedules: dict[str, DeclaredSchedule] = {}
+    declarations = declaration if isinstance(declaration, list | tuple) else [declaration]
+    for entry in declarations:
+        new = DeclaredSchedule(task, entry)
+        if new.name in schedules or new.name in task.handler.agent.schedules:
             raise InvalidInput(_declared_twice(new.name), code="invalid-schedule", field="name")
-        found[new.name] = new
-    return found
+        schedules[new.name] = new
+    return schedules
 
 
 def declared_schedules(agents: Iterable[Agent]) -> dict[str, str]:
     """Returns the schedules of agents as text, by name. Raises InvalidInput (invalid-agent)."""
-    found: dict[str, str] = {}
+    texts: dict[str, str] = {}
     for agent in agents:
         for name, declared in agent.schedules.items():
-            if name in found:
+            if name in texts:
                 raise invalid_agent(f"agent {agent.name!r}: {_declared_twice(name)}")
-            found[name] = declared.build().to_text()
-    return found
+            texts[name] = declared.build().to_text()
+    return texts
 
 
 def _declared_twice(name: str) -> str:

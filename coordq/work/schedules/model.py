@@ -71,33 +71,35 @@ class Schedule(JSONFields):
     """The agent whose task declares it with `schedule=`; "": a client has added it."""
 
     def to_text(self) -> str:
-        """Its value in Redis: JSON with sorted keys, so that equal schedules have equal texts."""
+        """Returns the stored JSON. Its keys are sorted, so equal schedules have equal texts."""
         fields = {key: value for key, value in self.to_json().items() if key != "name"}
         if not self.declared_by:
             del fields["declared_by"]
         return json.dumps(fields, sort_keys=True, separators=(",", ":"))
 
     def describe(self) -> str:
-        """When it fires, such as "every 5m" or "At 09:00 on Monday, Europe/Berlin"."""
+        """Returns when it fires, such as "every 5m" or "At 09:00 on Monday, Europe/Berlin"."""
         if self.every_ms:
             return f"every {format_duration(self.every_ms)}"
         return f"{explain_cron(self.cron)}, {self.tz}" if self.cron else "?"
 
     def occurrence_time(self, occurrence_ms: int) -> datetime:
-        """An occurrence as a datetime in the schedule's time zone."""
+        """Returns an occurrence as a datetime in the schedule's time zone."""
         return datetime.fromtimestamp(occurrence_ms / 1000, time_zone(self.tz))
 
     def format_occurrence(self, occurrence_ms: int) -> str:
-        """An occurrence as text, such as 2026-03-29T09:00:00+02:00."""
+        """Returns an occurrence as text, such as 2026-03-29T09:00:00+02:00."""
         return self.occurrence_time(occurrence_ms).isoformat(timespec="seconds")
 
     def task_request(self, occurrence_ms: int, *, shard: int) -> TaskRequest:
-        """The task of one occurrence, ready to be enqueued; 0: it is started by hand."""
+        """Returns the task of one occurrence, ready to be enqueued; 0: it is started by hand."""
         task_template = make_template(self.task, DEFAULTS.merge(**_options_from_json(self.options)))
         spec = replace(task_template.spec, schedule=self.name, occurrence_ms=occurrence_ms)
         delay_ms = 0
         if self.jitter_ms and occurrence_ms:
-            delay_ms = crc32(f"{self.name}@{occurrence_ms}".encode()) * self.jitter_ms >> 32
+            # A hash instead of a random number, so that every leader computes the same delay.
+            checksum = crc32(f"{self.name}@{occurrence_ms}".encode())
+            delay_ms = self.jitter_ms * checksum // 2**32
         task_template = replace(
             task_template,
             spec=spec,
@@ -122,22 +124,24 @@ def make_schedule(
     jitter: float | str | timedelta = 0,
     options: Mapping[str, Any] | None = None,
 ) -> Schedule:
-    """Make a schedule. Times are seconds, timedeltas or text like "5m"; see also `Schedule`.
+    """Checks the arguments, and returns a `Schedule`, whose fields explain them.
 
-    start, end: datetimes, in `tz` if they have no time zone, or seconds since 1970.
-    Raises InvalidInput (invalid-schedule, invalid-name), InvalidOption, InvalidArguments,
-    PayloadTooLarge.
+    `every` and `jitter` are seconds, timedeltas or text such as "5m". `start` and `end` are seconds
+    since 1970, or datetimes, which are in `tz` if they have no time zone.
+
+    Raises:
+        InvalidInput: If the schedule, a name, an option or an argument is not valid.
+        PayloadTooLarge: If the arguments are too large.
     """
     check_name("schedule", name)
-    if (every is None) == (cron is None):
-        why = "Use either every= or cron= to say when."
-        raise _invalid(
-            "every", why if every is None else "every= and cron= exclude each other: use one."
-        )
+    if every is None and cron is None:
+        raise _invalid("every", "Use either every= or cron= to say when.")
+    if every is not None and cron is not None:
+        raise _invalid("every", "every= and cron= exclude each other: use one.")
     tz = tz.key if isinstance(tz, ZoneInfo) else tz
     if not isinstance(tz, str) or not tz:
         raise _invalid("tz", f"tz={tz!r}: use a name such as 'Europe/Berlin'.")
-    time_zone(tz)
+    time_zone(tz)  # raises if there is no such zone
     schedule = Schedule(
         name=name,
         task=check_name("task", task),
@@ -157,13 +161,16 @@ def make_schedule(
 
 
 def read_schedule(name: str, text: bytes) -> Schedule:
-    """Read what `to_text` wrote. Raises ValueError when coordq did not write it."""
-    unknown = read_json(text)
-    if not isinstance(unknown, dict):
+    """Reads what `to_text` wrote. Raises ValueError when coordq did not write it."""
+    stored = read_json(text)
+    if not isinstance(stored, dict):
         raise ValueError("it is not a JSON object")  # noqa: TRY004 - one kind of error is enough
-    fields = {key: unknown.pop(key, None) for key in Schedule.__slots__ if key != "name"}
-    if unknown or None in (fields["task"], fields["every_ms"], fields["jitter_ms"]):
-        raise ValueError(f"it says {', '.join(unknown) or 'too little'}")
+    fields: dict[str, Any] = {key: stored.get(key) for key in Schedule.__slots__ if key != "name"}
+    unknown = [key for key in stored if key not in fields]
+    if unknown:
+        raise ValueError(f"it says {', '.join(unknown)}")
+    if None in (fields["task"], fields["every_ms"], fields["jitter_ms"]):
+        raise ValueError("it says too little")
     schedule = make_schedule(
         name,
         fields["task"],
@@ -228,9 +235,10 @@ def _time_to_ms(field: str, value: object, tz: str) -> int | None:
         return None
     if isinstance(value, datetime):
         try:
-            value = (value if value.tzinfo else value.replace(tzinfo=time_zone(tz))).timestamp()
+            aware = value if value.tzinfo else value.replace(tzinfo=time_zone(tz))
+            value = aware.timestamp()
         except (OverflowError, ValueError):
-            value = -1
+            value = -1  # refused below
     if not is_number(value, 0, _LATEST_TIME_S):
         raise _invalid(field, f"{field}={value!r:.60}: use a datetime, or seconds since 1970.")
     return round(value * 1000)
@@ -248,7 +256,7 @@ def _check_schedule(schedule: Schedule) -> None:
 
 
 def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
-    """The options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
+    """Returns the options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
     for option, reason in _NOT_ALLOWED.items():
         if option in options:
             raise _invalid(
@@ -270,11 +278,12 @@ def _value_to_json(value: Any) -> Any:
         return sorted(value)
     if isinstance(value, Mapping):
         return dict(value)
-    return value.encode() if hasattr(value, "encode") and not isinstance(value, str) else value
+    is_backoff = hasattr(value, "encode") and not isinstance(value, str)
+    return value.encode() if is_backoff else value
 
 
 def _options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options as coordq.TaskOptions takes them."""
+    """Returns the options as coordq.TaskOptions takes them."""
     converted = dict(options)
     if isinstance(converted.get("backoff"), str):
         from coordq.work.tasks.backoff import Backoff

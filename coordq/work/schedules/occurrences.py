@@ -66,9 +66,10 @@ _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - what a clock shows, in an
 
 
 def check_cron(text: object) -> str:
-    """Check a cron expression of five fields, or expand an alias.
+    """Returns a cron expression as five checked fields. An alias such as @daily is expanded.
 
-    Raises InvalidInput (invalid-schedule).
+    Raises:
+        InvalidInput: If it is not valid, or never matches (`invalid-schedule`).
     """
     if not isinstance(text, str) or not text.strip() or len(text) > CRON_MAX:
         raise _bad_cron(
@@ -96,7 +97,7 @@ def check_cron(text: object) -> str:
 
 
 def explain_cron(expression: str) -> str:
-    """A valid cron expression in words: At 09:00 on Monday through Friday."""
+    """Returns a valid cron expression in words: At 09:00 on Monday through Friday."""
     return CronSim(expression, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
 
 
@@ -112,7 +113,7 @@ def _check_steps(text: str, expression: str) -> None:
 
 
 def _has_unusable_step(field: str, term: str) -> bool:
-    """Whether a valid term has a step that is never taken: `*/90` would mean minute 0."""
+    """Returns whether a valid term has a step that is never taken: `*/90` would mean minute 0."""
     step = int(term.partition("/")[2] or 1)
     parser, period = _STEP_RULES[field]
     return step not in {1, period} and len(parser.parse(term)) == 1
@@ -138,13 +139,17 @@ def _bad_cron(text: object, reason: str) -> InvalidInput:
 
 @lru_cache(maxsize=256)
 def time_zone(name: str) -> ZoneInfo:
-    """The time zone of that name. Raises InvalidInput (invalid-schedule), with a suggestion."""
+    """Returns the time zone of that name.
+
+    Raises:
+        InvalidInput: If there is none (`invalid-schedule`). The message suggests a similar name.
+    """
     try:
         return ZoneInfo(name)
     except Exception as error:
-        by_lower = {each.lower(): each for each in sorted(available_timezones())}
+        by_lower = {zone.lower(): zone for zone in sorted(available_timezones())}
         lower = name.lower().replace(" ", "_")
-        city = next((each for each in by_lower if each.endswith(f"/{lower}")), None)
+        city = next((zone for zone in by_lower if zone.endswith(f"/{lower}")), None)
         near = city or closest(lower, by_lower)
         hint = (
             f"did you mean {by_lower[near]!r}?" if near else "use a name such as 'Europe/Berlin'."
@@ -158,48 +163,57 @@ def time_zone(name: str) -> ZoneInfo:
 
 
 def next_cron(expression: str, tz: ZoneInfo, after_ms: int) -> int | None:
-    """The first occurrence of a cron expression after a time; None: no date matches any more."""
+    """Returns the first occurrence of a cron expression after a time, if there is one."""
     minute, hour, *_ = expression.split()
     fixed = not minute.startswith("*") and not hour.startswith("*")
     search = _next_fixed if fixed else _next_by_clock
-    found = search(expression, tz, after_ms // 1000)
-    return None if found is None else found * 1000
+    next_s = search(expression, tz, after_ms // 1000)
+    return None if next_s is None else next_s * 1000
 
 
 def _next_fixed(expression: str, tz: ZoneInfo, after_s: int) -> int | None:
+    """Returns the next occurrence in seconds, by the module's rule for fixed times."""
     start = _clock_time(after_s, _offset_s(after_s, tz))
     for minute in CronSim(expression, start):
-        found = _first_shown_s(minute, tz)
-        if found > after_s:  # the clock may show it for the second time
-            return found
+        next_s = _first_shown_s(minute, tz)
+        if next_s > after_s:  # the clock may show it for the second time
+            return next_s
     return None
 
 
 def _next_by_clock(expression: str, tz: ZoneInfo, after_s: int) -> int | None:
+    """Returns the next occurrence in seconds, by the module's rule for other expressions.
+
+    It assumes that the zone's offset stays the same, and starts again at a change before the match.
+    """
     since = after_s + 1
     while True:
         offset = _offset_s(since, tz)
         minute = next(CronSim(expression, _clock_time(since - 1, offset)), None)
         if minute is None:
             return None
-        found = _to_seconds(minute) - offset
-        change = _next_offset_change(since, found, tz)
+        next_s = _to_seconds(minute) - offset
+        change = _next_offset_change(since, next_s, tz)
         if change is None:
-            return found
+            return next_s
         since = change
 
 
 def _first_shown_s(minute: datetime, tz: ZoneInfo) -> int:
-    """When a clock in the zone first shows `minute`, or the end of the gap that contains it."""
+    """Returns when a clock in the zone first shows `minute`, or when it jumps over it."""
     before = round(minute.replace(tzinfo=tz, fold=0).timestamp())
     if _clock_time(before, _offset_s(before, tz)) == minute:
         return before
+    # The minute is in a gap. Its two folds then give times on either side of the change.
     after = round(minute.replace(tzinfo=tz, fold=1).timestamp())
     return _next_offset_change(min(before, after), max(before, after), tz) or before
 
 
 def _next_offset_change(since_s: int, until_s: int, tz: ZoneInfo) -> int | None:
-    """The first second until then at which the zone has another offset than at the beginning."""
+    """Returns the first second up to `until_s` with another UTC offset than `since_s`, or None.
+
+    It advances a day at a time, and bisects the day in which the offset changes.
+    """
     offset = _offset_s(since_s, tz)
     low = since_s
     while low < until_s:
@@ -222,7 +236,7 @@ def _offset_s(at_s: int, tz: ZoneInfo) -> int:
 
 
 def _clock_time(at_s: int, offset_s: int) -> datetime:
-    """What a clock with that offset shows."""
+    """Returns what a clock with that offset shows."""
     return _EPOCH + timedelta(seconds=at_s + offset_s)
 
 
@@ -234,27 +248,30 @@ def _to_seconds(shown: datetime) -> int:
 
 
 def next_occurrence(schedule: Schedule, *, anchor_ms: int, after_ms: int) -> int | None:
-    """The first occurrence after a time; None: there is none any more.
+    """Returns the first occurrence after a time, or None if there is none any more.
 
-    anchor_ms: what intervals are counted from: the schedule's start, or when it was added.
+    Args:
+        anchor_ms: What intervals are counted from: the schedule's start, or when it was added.
     """
     if schedule.start_ms is not None:
         after_ms = max(after_ms, schedule.start_ms - 1)
     if schedule.every_ms:
-        steps = max(0, (after_ms - anchor_ms) // schedule.every_ms + 1)
-        found: int | None = anchor_ms + steps * schedule.every_ms
+        intervals = max(0, (after_ms - anchor_ms) // schedule.every_ms + 1)
+        next_ms: int | None = anchor_ms + intervals * schedule.every_ms
     else:
-        found = next_cron(schedule.cron, time_zone(schedule.tz), after_ms)
-    over = found is None or (schedule.end_ms is not None and found >= schedule.end_ms)
-    return None if over else found
+        next_ms = next_cron(schedule.cron, time_zone(schedule.tz), after_ms)
+    if next_ms is None:
+        return None
+    has_ended = schedule.end_ms is not None and next_ms >= schedule.end_ms
+    return None if has_ended else next_ms
 
 
 def occurrences_after(schedule: Schedule, *, anchor_ms: int, after_ms: int) -> Iterator[int]:
-    """All occurrences after a time."""
-    found = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=after_ms)
-    while found is not None:
-        yield found
-        found = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=found)
+    """Yields all occurrences after a time."""
+    next_ms = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=after_ms)
+    while next_ms is not None:
+        yield next_ms
+        next_ms = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=next_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,13 +298,14 @@ class KeptOccurrences:
 def due_occurrences(
     schedule: Schedule, *, anchor_ms: int, due_ms: int, now_ms: int, kept: KeptOccurrences | None
 ) -> list[int]:
-    """The latest thousand occurrences from `due_ms` until now, oldest first."""
-    found = [due_ms]
+    """Returns the latest thousand occurrences from `due_ms` until now, oldest first."""
+    due = [due_ms]
     after_ms = due_ms
     if kept is not None:
-        found += [one for one in kept.occurrences if one > due_ms]
+        due += [kept_ms for kept_ms in kept.occurrences if kept_ms > due_ms]
         after_ms = max(due_ms, kept.changed_ms)
-    return [*found, *_latest_occurrences(schedule, anchor_ms, after_ms, now_ms)][-MISSED_MAX:]
+    due += _latest_occurrences(schedule, anchor_ms, after_ms, now_ms)
+    return due[-MISSED_MAX:]
 
 
 def choose_missed(
@@ -298,10 +316,13 @@ def choose_missed(
     now_ms: int,
     kept: KeptOccurrences | None = None,
 ) -> MissedOccurrences:
-    """Choose among the occurrences from `due_ms` until now.
+    """Chooses which of the occurrences from `due_ms` until now are enqueued.
 
-    skip: the latest, if it is at most a minute late. one: the latest, however late. all: each of
-        the latest thousand. An occurrence that is not late is enqueued under any policy.
+    That depends on `schedule.missed`:
+
+    - `skip` chooses the latest, if it is at most a minute late.
+    - `one` chooses the latest, however late it is.
+    - `all` chooses each of the latest thousand.
     """
     next_ms = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=now_ms)
     missed = due_occurrences(schedule, anchor_ms=anchor_ms, due_ms=due_ms, now_ms=now_ms, kept=kept)
@@ -314,15 +335,15 @@ def choose_missed(
 def _latest_occurrences(
     schedule: Schedule, anchor_ms: int, after_ms: int, until_ms: int
 ) -> list[int]:
-    """The latest thousand occurrences in between, searched in ever longer spans."""
+    """Returns the latest thousand occurrences in between, searched in ever longer spans."""
     span_ms = MISSED_MAX * (schedule.every_ms or 60_000)
     while True:
         since = max(after_ms, until_ms - span_ms)
-        found: deque[int] = deque(maxlen=MISSED_MAX)
+        latest: deque[int] = deque(maxlen=MISSED_MAX)
         for occurrence in occurrences_after(schedule, anchor_ms=anchor_ms, after_ms=since):
             if occurrence > until_ms:
                 break
-            found.append(occurrence)
-        if since == after_ms or len(found) == MISSED_MAX:
-            return list(found)
+            latest.append(occurrence)
+        if since == after_ms or len(latest) == MISSED_MAX:
+            return list(latest)
         span_ms *= 4

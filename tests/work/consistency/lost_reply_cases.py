@@ -445,6 +445,6 @@ def renew_claim(shard: ShardClient) -> tuple[Call[Any], Check]:
     (held,) = shard.claim(1).claims
 
     def check(status: Any) -> None:
-        assert (status.verdict, status.claim) == ("held", held)
+        assert (status.standing, status.claim) == ("held", held)
 
     return claim_calls.renew_claim(held.key, 60_000, with_args=True), check

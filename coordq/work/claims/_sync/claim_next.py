@@ -48,6 +48,7 @@ from coordq.work.claims.calls import (
     ROUTES_PAGE,
     Claimant,
     ClaimStatus,
+    ReadyRoutes,
     list_external_claims,
     list_ready_routes,
     read_claimant,
@@ -94,18 +95,19 @@ ROUNDS_MAX: Final = 4000
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
 _log = logging.getLogger("coordq.client")
+# `<task id>.<fence>[.<lease_ms>]`. The key of a claim, `<task id>|<fence>`, is accepted too.
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
 
 
 def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> HeldClaim | None:
-    """Claims a task, or returns None after `wait_s` seconds without one. None: without limit."""
+    """Claims a task, or returns None after `wait_s` seconds. `wait_s=None` waits for ever."""
     deadline = monotonic() + (math.inf if wait_s is None else wait_s)
     first = random.randrange(engine.shards)
     while True:
         for shard in (*range(first, engine.shards), *range(first)):
-            found = _claim_on_shard(engine, shard, claimant)
-            if found is not None:
-                return HeldClaim(found, claimant.name, claimant.lease_ms)
+            granted = _claim_on_shard(engine, shard, claimant)
+            if granted is not None:
+                return HeldClaim(granted, claimant.name, claimant.lease_ms)
         left_s = deadline - monotonic()
         if left_s <= 0:
             return None
@@ -114,6 +116,7 @@ def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> Held
 
 
 def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: float) -> None:
+    """Blocks for up to `block_s` on the markers by which Redis announces new ready tasks."""
     root = keys.root(engine.namespace, shard)
     known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
     routes = filter(claimant.serves, (*claimant.names, *FLOW_NODES, *map(read_route, known)))
@@ -124,15 +127,19 @@ def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: fl
 
 
 def _claim_on_shard(engine: Engine, shard: int, claimant: Claimant) -> Claim | None:
+    """Returns a claim with its inputs, or None if the shard has no task for the claimant."""
     in_vain: set[tuple[str, str]] = set()
     for _ in range(ROUNDS_MAX):
         ready = set(servable(engine, shard, claimant))
-        if ready <= in_vain:
+        if ready <= in_vain:  # nothing is ready, or only what the last round could not claim
             break
         result = _grant(engine, shard, claimant, {route for _, route in ready})
-        if result.claims and (found := _prepare(engine, result.claims[0])):
-            return found
-        in_vain = set() if result.claims or result.more else ready
+        if result.claims:
+            prepared = _prepare(engine, result.claims[0])
+            if prepared:
+                return prepared
+        made_progress = result.claims or result.more
+        in_vain = set() if made_progress else ready
     return None
 
 
@@ -142,28 +149,40 @@ def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, 
     if ready.has_preference:
         _report_idle(engine, shard, claimant)
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
-        if ready.has_expired_leases:
-            engine.run(reclaim_expired(shard))
-        pages_left = DUE_PAGES_MAX if ready.has_due else 0
-        while pages_left and (engine.run(promote_due(shard))).due_in_ms == 0:
-            pages_left -= 1
-        if engine.shards > 1:
-            with suppress(RedisUnreachable):
-                flush_outboxes(engine, shard)
+        _maintain_shard(engine, shard, ready)
         ready = engine.run(list_ready_routes(shard, claimant))
-    found: list[tuple[str, str]] = []
-    for queue, page in ready.routes.items():
+    queues_and_routes: list[tuple[str, str]] = []
+    for queue, first_page in ready.routes.items():
         index = keys.ready_index(keys.root(engine.namespace, shard), queue)
-        start = len(page)
-        has_more = len(page) == ROUTES_PAGE // len(ready.routes)
-        routes = list(islice(filter(claimant.serves, page), ROUTES_MAX))
+        start = len(first_page)
+        has_more = len(first_page) == ROUTES_PAGE // len(ready.routes)  # the queues share a page
+        routes = _first_served(claimant, first_page)
         while has_more and not routes:
             lists = engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
-            start = start + len(lists)
+            start += len(lists)
             has_more = len(lists) == ROUTES_PAGE
-            routes = list(islice(filter(claimant.serves, routes_of(lists)), ROUTES_MAX))
-        found += [(queue, route) for route in routes]
-    return found
+            routes = _first_served(claimant, routes_of(lists))
+        queues_and_routes += [(queue, route) for route in routes]
+    return queues_and_routes
+
+
+def _first_served(claimant: Claimant, routes: list[str]) -> list[str]:
+    served = filter(claimant.serves, routes)
+    return list(islice(served, ROUTES_MAX))
+
+
+def _maintain_shard(engine: Engine, shard: int, ready: ReadyRoutes) -> None:
+    """Does what makes more tasks ready, since the fleet may have no worker to do it."""
+    if ready.has_expired_leases:
+        engine.run(reclaim_expired(shard))
+    if ready.has_due:
+        for _ in range(DUE_PAGES_MAX):
+            promoted = engine.run(promote_due(shard))
+            if promoted.due_in_ms != 0:
+                break  # nothing more is due now
+    if engine.shards > 1:
+        with suppress(RedisUnreachable):
+            flush_outboxes(engine, shard)
 
 
 def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:
@@ -179,14 +198,15 @@ def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:
 
 
 def _grant(engine: Engine, shard: int, claimant: Claimant, routes: Collection[str]) -> ClaimResult:
+    """Asks Redis for one task of these routes, with a permit if a shared limit needs one."""
     nonce = uuid4().hex  # also in the name: threads and processes may claim as one agent
     queues = " ".join(claimant.queues)
     served = join_routes(routes)
     request = ClaimRequest(f"{claimant.name}:{nonce}", nonce, 1, queues, served, claimant.lease_ms)
     result = engine.run(claim(shard, request))
     if result.permit_requests:
-        verdicts = engine.run(grant_permits(result.permit_requests))
-        permitted = engine.run(claim_permitted(shard, request, verdicts))
+        decisions = engine.run(grant_permits(result.permit_requests))
+        permitted = engine.run(claim_permitted(shard, request, decisions))
         if permitted.claims:
             return permitted
     return result
@@ -221,28 +241,29 @@ def _run_flow_node(engine: Engine, node: Claim) -> Any:
 
     if node.name == SYNTHESIZE:
         return run_synthesis(read_json(node.args))
-    made = expand(node.id, read_json(node.args))
-    nodes = blobs.store_flow_args(engine, made.nodes)
-    for call in add_tasks(node.spec.flow, nodes, made.edges, added_by=node.key):
+    expansion = expand(node.id, read_json(node.args))
+    nodes = blobs.store_flow_args(engine, expansion.nodes)
+    for call in add_tasks(node.spec.flow, nodes, expansion.edges, added_by=node.key):
         engine.run(call)
-    return made.result
+    return expansion.result
 
 
 def from_token(engine: Engine, token: object, me: str) -> HeldClaim:
     """Reads and renews the claim of a token. Raises InvalidOption, Refused, StaleClaim."""
-    found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
-    if found is None:
+    match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+    if match is None:
         raise InvalidOption(
             f"{token!r:.80} is not the token of a claim: use the `token` that the claim returned.",
             option="token",
         )
-    lease_ms = min(int(found[3] or LEASE_MS), LEASE_MAX_MS)
+    task_id, fence, lease_text = match.groups()
+    lease_ms = min(int(lease_text or LEASE_MS), LEASE_MAX_MS)
     status: ClaimStatus | None = None
-    if shard_of(found[1]) < engine.shards:
-        key = f"{found[1]}|{found[2]}"
+    if shard_of(task_id) < engine.shards:
+        key = f"{task_id}|{fence}"
         status = engine.run(renew_claim(key, lease_ms, with_args=True, me=me))
     if status is None:
-        raise claim_lost(found[1])
+        raise claim_lost(task_id)
     claim = with_inputs(engine, status.claim)
     return HeldClaim(claim, status.claimant, lease_ms)
 
@@ -250,15 +271,21 @@ def from_token(engine: Engine, token: object, me: str) -> HeldClaim:
 def with_inputs(engine: Engine, claim: Claim) -> Claim:
     """Loads large arguments, and fills in the results of other tasks.
 
-    Raises InvalidArguments, UnrecognizedData, and the errors of `blobs.load`.
+    Raises:
+        InvalidArguments: If a result cannot be filled in.
+        UnrecognizedData: If the record cannot be read.
+        CoordqError: The errors of `blobs.load`.
     """
     if claim.unreadable or not claim.args.startswith(b"{"):
         raise unrecognized_record(claim.id)
     try:
-        plan = resolve(blobs.load(engine, claim.args, patient=False))
-        ids = next(plan)
+        args = blobs.load(engine, claim.args, patient=False)
+        # The generator yields the ids of the tasks that it needs, and returns the final arguments.
+        resolver = resolve(args)
+        ids = next(resolver)
         while True:
-            ids = plan.send(blobs.read_with_results(engine, ids, patient=False))
+            records = blobs.read_with_results(engine, ids, patient=False)
+            ids = resolver.send(records)
     except StopIteration as end:
         return replace(claim, args=end.value)
     except InvalidInput:
@@ -275,6 +302,10 @@ def external_holders(engine: Engine) -> list[str]:
     return list(holders.values())
 
 
+def _read_claimants(texts: list[bytes]) -> list[Claimant]:
+    return read_each("claimant", read_claimant, [(text,) for text in texts])
+
+
 def active_claimants(engine: Engine) -> set[Claimant]:
     """Returns the agents that have asked for a task in the last minute, or still hold one."""
     since_ms = clock.redis_now_ms() - ACTIVE_MS
@@ -282,8 +313,11 @@ def active_claimants(engine: Engine) -> set[Claimant]:
     earlier: set[Claimant] = set()
     for shard in range(engine.shards):
         key = agent_keys.external_claimants(keys.root(engine.namespace, shard))
-        for found, span in ((recent, (since_ms, "+inf")), (earlier, ("-inf", since_ms))):
-            texts = engine.execute(shard, "ZRANGEBYSCORE", key, *span)
-            found.update(read_each("claimant", read_claimant, zip(texts)))
-    holders = set(external_holders(engine)) if earlier - recent else set()
-    return recent | {one for one in earlier if one.name in holders}
+        recent_texts = engine.execute(shard, "ZRANGEBYSCORE", key, since_ms, "+inf")
+        recent.update(_read_claimants(recent_texts))
+        earlier_texts = engine.execute(shard, "ZRANGEBYSCORE", key, "-inf", since_ms)
+        earlier.update(_read_claimants(earlier_texts))
+    if earlier <= recent:
+        return recent  # which saves reading all claims
+    holders = set(external_holders(engine))
+    return recent | {claimant for claimant in earlier if claimant.name in holders}

@@ -1,5 +1,5 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""Explains why a task is not running."""
+"""Reads from Redis why a task is not running. `sentences.py` puts that into words."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def explain_task(engine: Engine, task_id: str) -> str:
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
-    if engine.shards > 1 and (wait := details.limit_wait):
-        wait = _among_all_shards(engine, shard_of(task_id), wait)
+    if engine.shards > 1 and details.limit_wait:
+        wait = _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
     workers = read_workers(engine)
     shard = shard_of(task_id)
@@ -63,15 +63,17 @@ def _explain_flow(engine: Engine, flow_id: str) -> str:
             f"Flow {view.name!r} ended as {view.state}: {cause}. "
             f"Continue it with `coordq flow retry {view.id}`."
         )
-    active = [one for one in view.nodes if not one.ended and one.state not in ("waiting", "gone")]
+    active = [
+        node for node in view.nodes if not node.ended and node.state not in ("waiting", "gone")
+    ]
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
-    oldest = min(active, key=lambda one: one.since_ms)
+    oldest = min(active, key=lambda node: node.since_ms)
     reason = explain_task(engine, oldest.id)
     return f"Flow {view.name!r} waits for its node {oldest.key}: {reason}"
 
 
-def _among_all_shards(engine: Engine, own: int, wait: LimitWait) -> LimitWait:
+def _among_all_shards(engine: Engine, own_shard: int, wait: LimitWait) -> LimitWait:
     """Adds the state of the limit, and the tasks of other shards that are before this one."""
     slot = wait.view.slot
     position = wait.position
@@ -80,11 +82,14 @@ def _among_all_shards(engine: Engine, own: int, wait: LimitWait) -> LimitWait:
         keys.limit_waiting(keys.root(engine.namespace, shard), slot)
         for shard in range(engine.shards)
     ]
-    entries = engine.execute(own, "ZRANGE", lists[own], position, position)
-    rank = engine.execute(own, "ZSCORE", lists[own], entries[0]) if entries else None
+    entries = engine.execute(own_shard, "ZRANGE", lists[own_shard], position, position)
+    score = engine.execute(own_shard, "ZSCORE", lists[own_shard], entries[0]) if entries else None
+    if score is None:  # the list has changed since the position was read
+        return LimitWait(position, view)
+    below_score = f"({float(score):.0f}"  # "(" excludes the bound
     for shard in range(engine.shards):
-        if shard != own and rank is not None:
-            position += engine.execute(shard, "ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}")
+        if shard != own_shard:
+            position += engine.execute(shard, "ZCOUNT", lists[shard], "-inf", below_score)
     return LimitWait(position, view)
 
 
@@ -93,30 +98,30 @@ def _explain_waiting(engine: Engine, task: Task) -> str:
     shard = shard_of(task.id)
     key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
     counts: list[bytes | None] = engine.execute(shard, "HMGET", key, "left", "of")
-    left, of = (int(one or 1) for one in counts)
+    left, total = (int(count or 1) for count in counts)  # a single parent needs no counts
     if not task.spec.flow:
-        return explain_waiting(task, _unfinished_parents(engine, task), left=left, of=of)
+        return explain_waiting(task, _unfinished_parents(engine, task), left=left, of=total)
     try:
         view = get_flow_view(engine, task.spec.flow, nodes=True)
     except FlowNotFound:
-        return explain_waiting(task, (), left=left, of=of)
+        return explain_waiting(task, (), left=left, of=total)
     if view.state == "building":
         return f"Its flow {view.id} has not been launched yet."
     if task.id in view.by_id and view.by_id[task.id].is_callback and not view.outcome:
         return f"It is a callback, and waits until all other tasks of flow {view.id} have ended."
     before = [(node.key, node.state) for node in view.parents_of(task.id) if not node.ended]
-    return explain_waiting(task, before, left=left, of=of)
+    return explain_waiting(task, before, left=left, of=total)
 
 
 def _unfinished_parents(engine: Engine, task: Task) -> list[tuple[str, str]]:
-    """Returns the unfinished tasks that a task outside of flows waits for.
-
-    Each is name with id, and state.
-    """
+    """Returns ("<name> <id>", state) for each unfinished parent of a task outside of flows."""
     records = read_records(engine, task.spec.depends_on)
-    found: list[tuple[str, str]] = []
+    unfinished: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
-        if (record := records[task_id]) is not None:
-            before = read_task(task_id, record)
-            found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]
-    return found
+        record = records[task_id]
+        if record is None:
+            continue
+        parent = read_task(task_id, record)
+        if not parent.state.ended:
+            unfinished.append((f"{parent.name} {task_id}", parent.state))
+    return unfinished

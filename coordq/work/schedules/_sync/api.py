@@ -113,17 +113,18 @@ class SchedulesAPI(APIBase):
     def _pause(self, name: str, *, paused: bool) -> ScheduleView:
         """Pauses or resumes a schedule. Runs during a pause do not count as missed.
 
-        Raises NotFound (schedule-not-found).
+        Raises:
+            NotFound: If there is no such schedule (`schedule-not-found`).
         """
         shard = shard_of_schedule(check_name("schedule", name), self._shards)
         while True:
-            seen, view = read_existing(self._engine, name)
+            page, view = read_existing(self._engine, name)
             if view.paused == paused:
-                return (with_warnings(self._engine, seen))[0]
-            done = self._engine.run(
-                change_call(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
-            )
-            if done is not None:
+                (unchanged,) = with_warnings(self._engine, page)
+                return unchanged
+            call = change_call(shard, view.schedule, view, now_ms=page.now_ms, paused=paused)
+            new_version = self._engine.run(call)
+            if new_version is not None:  # else the schedule has changed since it was read
                 return operations.get(self._engine, name)
 
     def resume(self, name: str) -> ScheduleView:
@@ -146,6 +147,7 @@ class SchedulesAPI(APIBase):
             except QueueFull as error:
                 if self._shards == 1:
                     raise
+                # Only this shard's share of the queue may be full.
                 request = view.schedule.task_request(0, shard=shard)
                 if full := find_room(self._engine, [request]):
                     raise full_error(full, request.template.spec.queue) from error
@@ -164,8 +166,8 @@ class SchedulesAPI(APIBase):
     def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:
         """Returns the next runs in the schedule's time zone; for a paused one, as if resumed."""
         whole("limit", limit)
-        seen, view = read_existing(self._engine, name)
-        return _upcoming(view, now_ms=seen.now_ms, amount=limit)
+        page, view = read_existing(self._engine, name)
+        return _upcoming(view, now_ms=page.now_ms, amount=limit)
 
 
 def _upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]:
@@ -173,5 +175,5 @@ def _upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]
     due = view.due_ms(now_ms)[:1]
     rest = occurrences.occurrences_after(view.schedule, anchor_ms=view.anchor_ms, after_ms=now_ms)
     wanted = min(amount, SHOWN_MAX)
-    found = [*due, *islice(rest, wanted)][:wanted]
-    return [view.schedule.occurrence_time(slot) for slot in found]
+    upcoming = [*due, *islice(rest, wanted)][:wanted]
+    return [view.schedule.occurrence_time(occurrence_ms) for occurrence_ms in upcoming]

@@ -24,14 +24,16 @@ NO_SUPERVISOR: Final = (
 
 def _read_schedule(engine: Engine, name: str) -> tuple[SchedulePage, ScheduleView | None]:
     shard = shard_of_schedule(check_name("schedule", name), engine.shards)
-    seen = engine.run(calls.get_schedule(shard, name))
-    return seen, seen.schedules[0] if seen.schedules else None
+    page = engine.run(calls.get_schedule(shard, name))
+    view = page.schedules[0] if page.schedules else None
+    return page, view
 
 
 def get(engine: Engine, name: str) -> ScheduleView:
     """Reads one schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
-    seen, _ = read_existing(engine, name)
-    return (with_warnings(engine, seen))[0]
+    page, _ = read_existing(engine, name)
+    (view,) = with_warnings(engine, page)
+    return view
 
 
 def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
@@ -41,12 +43,14 @@ def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
     with features.loading:
         from coordq.fleet.supervisor._sync.api import has_scheduler
     is_served = has_scheduler(engine)
-    return [
-        replace(view, warning=_why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR)
-        if view.state == "active"
-        else view
-        for view in page.schedules
-    ]
+
+    def with_warning(view: ScheduleView) -> ScheduleView:
+        if view.state != "active":
+            return view
+        warning = _why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR
+        return replace(view, warning=warning)
+
+    return [with_warning(view) for view in page.schedules]
 
 
 def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
@@ -76,10 +80,10 @@ def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
 
 def read_existing(engine: Engine, name: str) -> tuple[SchedulePage, ScheduleView]:
     """Reads a schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
-    seen, view = _read_schedule(engine, name)
+    page, view = _read_schedule(engine, name)
     if view is None:
         listed = list_schedules(engine)
-        names = ", ".join(one.name for one in listed[:20]) or "none yet"
+        names = ", ".join(other.name for other in listed[:20]) or "none yet"
         raise NotFound(
             f"There is no schedule {name!r}; there are: {names}.",
             code="schedule-not-found",
@@ -91,64 +95,74 @@ def read_existing(engine: Engine, name: str) -> tuple[SchedulePage, ScheduleView
             f"Remove it with `coordq schedule delete {name}`.",
             name=name,
         )
-    return seen, view
+    return page, view
 
 
 def list_schedules(engine: Engine) -> list[ScheduleView]:
     """Reads all schedules, by name."""
-    found: list[ScheduleView] = []
+    views: list[ScheduleView] = []
     for shard in range(engine.shards):
         offset = 0
         while True:
             page = engine.run(calls.list_schedules(shard, offset=offset))
-            found += with_warnings(engine, page)
+            views += with_warnings(engine, page)
             offset += len(page.schedules)
             if len(page.schedules) < calls.PAGE:
                 break
-    return sorted(found, key=lambda view: view.name)
+    return sorted(views, key=lambda view: view.name)
 
 
-def add(engine: Engine, made: Schedule, *, paused: bool, may_replace: bool | None) -> ScheduleView:
+def add(
+    engine: Engine, schedule: Schedule, *, paused: bool, may_replace: bool | None
+) -> ScheduleView:
     """Adds a schedule. The same one again changes nothing; another one needs `may_replace`.
 
-    may_replace: None allows it if both are schedules of the same task.
-    Raises Conflict, InvalidInput (invalid-schedule).
+    Args:
+        may_replace: None allows it if both are schedules of the same task.
+
+    Raises:
+        Conflict: If another schedule has the name, and may not be replaced.
+        InvalidInput: If it would never run (`invalid-schedule`).
     """
-    shard = shard_of_schedule(made.name, engine.shards)
+    shard = shard_of_schedule(schedule.name, engine.shards)
     while True:
-        seen, old = _read_schedule(engine, made.name)
+        page, old = _read_schedule(engine, schedule.name)
         readable = None if old is None or old.problem else old
-        if readable is not None and readable.schedule.to_text() == made.to_text():
-            return replace((with_warnings(engine, seen))[0], change="unchanged")
-        same_task = readable is not None and readable.schedule.task == made.task
-        if old is not None and not (same_task if may_replace is None else may_replace):
-            raise _taken(made, old)
+        if readable is not None and readable.schedule.to_text() == schedule.to_text():
+            (view,) = with_warnings(engine, page)
+            return replace(view, change="unchanged")
+        same_task = readable is not None and readable.schedule.task == schedule.task
+        is_replaceable = same_task if may_replace is None else may_replace
+        if old is not None and not is_replaceable:
+            raise _name_conflict(schedule, old)
         if old is not None and readable is None:
-            engine.run(calls.delete_schedule(shard, made.name))
-        anchor = anchor_of(made, readable, seen.now_ms)
-        next_ms = occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=seen.now_ms)
-        if next_ms is None and not still_due(made, readable, seen.now_ms):
+            engine.run(calls.delete_schedule(shard, schedule.name))
+        anchor = anchor_of(schedule, readable, page.now_ms)
+        next_ms = occurrences.next_occurrence(schedule, anchor_ms=anchor, after_ms=page.now_ms)
+        if next_ms is None and not still_due(schedule, readable, page.now_ms):
             raise InvalidInput(
-                f"Schedule {made.name!r} would never run: no run falls between now and its end.",
+                f"Schedule {schedule.name!r} would never run: "
+                "no run falls between now and its end.",
                 code="invalid-schedule",
                 field="end",
             )
         is_paused = paused or (readable is not None and readable.paused)
-        done = engine.run(change_call(shard, made, readable, now_ms=seen.now_ms, paused=is_paused))
-        if done is not None:
-            view = get(engine, made.name)
+        call = change_call(shard, schedule, readable, now_ms=page.now_ms, paused=is_paused)
+        new_version = engine.run(call)
+        if new_version is not None:  # else the schedule has changed since it was read
+            view = get(engine, schedule.name)
             return replace(view, change="added" if old is None else "replaced")
 
 
-def _taken(made: Schedule, old: ScheduleView) -> Conflict:
-    new = made.to_json()
+def _name_conflict(schedule: Schedule, old: ScheduleView) -> Conflict:
+    new = schedule.to_json()
     before = old.schedule.to_json()
     changed = ", ".join(key.removesuffix("_ms") for key in new if new[key] != before[key])
     differs = f"it cannot be read ({old.problem})" if old.problem else f"it differs in {changed}"
     return Conflict(
-        f"There is a schedule {made.name!r} already, and {differs}. Replace it (replace=True, "
+        f"There is a schedule {schedule.name!r} already, and {differs}. Replace it (replace=True, "
         "--replace), or choose another name. Nothing was changed.",
-        name=made.name,
+        name=schedule.name,
         state=old.state,
         version=old.version,
     )
@@ -158,5 +172,5 @@ def delete_schedule(engine: Engine, name: str) -> None:
     """Deletes a schedule, also one that cannot be read. Raises NotFound (schedule-not-found)."""
     _, view = _read_schedule(engine, name)
     if view is None:
-        read_existing(engine, name)
+        read_existing(engine, name)  # raises NotFound, with the names that exist
     engine.run(calls.delete_schedule(shard_of_schedule(name, engine.shards), name))
