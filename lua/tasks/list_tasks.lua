@@ -20,12 +20,22 @@ Returns  {scanned, position, last_ms, row, ...}
          row       "<id> <since_ms> <name>\n<position after it>\n<error: JSON, mostly without its
                    traceback>"
 
-The indexes are nested: a queue has ready lists, which have tenants, which have entries. A position
-has two words for each of these levels: a cursor, offset or score, and the member that was read
-last. Only the beginning of a record is read; tasks/get_records returns all of it.
+It walks the indexes that hold the tasks of the state. These are nested: a queue has ready lists,
+which have tenants, which have entries. A position has two words for each level: a cursor, offset or
+score, and the member that was read last. For example, "1 - 0 mail 0 2send 7 <entry>" means:
+
+  1 -        in the ready lists, not among the tasks that wait for a limit
+  0 mail     in the queue mail, on the page of SET queues with the cursor 0
+  0 2send    in its ready list 2send, on the page of its index with the cursor 0
+  7 <entry>  after seven entries, of which this one was the last
+
+Each walk_ function handles one level. Its `path` is the position of the outer levels. It returns
+the position at which the call has to stop, or no position when it has walked its whole level.
+
+Only the beginning of a record is read; tasks/get_records returns all of it.
 ]]
 --- @include tasks/lib/record
-local ENTRIES_MAX = 40
+local WORK_MAX = 40
 local BYTES_MAX = 128 * 1024
 local states = ARG.states
 local want = tonumber(ARG.want)
@@ -37,18 +47,18 @@ local until_ms = tonumber(ARG.until_ms)
 local with_errors = ARG.errors == '1'
 local rows = {}
 local scanned = 0
-local entries_read = 0
-local bytes = 0
+local work_done = 0 -- in entries; reading the outer levels counts too
+local bytes_read = 0
 local last_ms = 2 ^ 53
-local resume = {}
+local resume_words = {} -- those of the position that no level has taken yet
 for word in string.gmatch(ARG.position, '[^ ]+') do
-  resume[#resume + 1] = word
+  resume_words[#resume_words + 1] = word
 end
 
 -- Returns the two words of the position for the next level, or nothing once the walk is past that
 -- position.
 local function resume_level()
-  return table.remove(resume, 1), table.remove(resume, 1)
+  return table.remove(resume_words, 1), table.remove(resume_words, 1)
 end
 
 -- Returns the error of a record that may be cut off, or nil if more of the record is needed.
@@ -62,18 +72,20 @@ local function error_of(task, is_whole)
   return is_whole and string.sub(task.text, start) or nil
 end
 
--- Returns the beginning of a record, parsed, and its error if that is wanted.
+-- Returns the parsed beginning of a record, and its error if that is wanted. It reads a longer
+-- beginning until it has both.
 local function read_head(id)
   local size = 512
   while true do
-    local text =
-      redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', size == 512 and '511' or size - 1)
+    local last_byte = size == 512 and '511' or size - 1 -- text saves Redis a conversion
+    local text = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', last_byte)
     if type(text) ~= 'string' then return nil end
-    bytes = bytes + #text
+    bytes_read = bytes_read + #text
     local task = parse_record(text)
     local is_whole = #text < size
-    local error = task and (not with_errors and '' or error_of(task, is_whole))
-    if error or is_whole then return task, error end
+    if task and not with_errors then return task, '' end
+    local last_error = task and error_of(task, is_whole)
+    if last_error or is_whole then return task, last_error end
     size = size * 8
   end
 end
@@ -98,24 +110,23 @@ local function examine(id, task, failed_ms)
   return tonumber(failed_ms), not has_filter and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1
 end
 
--- Looks at one entry. The position after it is the path of the outer levels and the two words of
--- its own. Like all functions that walk, it returns a position if the call has to stop there.
--- `failed_ms` is the score of a dead letter.
-local function visit(id, path, first, second, failed_ms)
+-- Adds a row if the task of an entry matches. Returns the position after the entry, which ends with
+-- `cursor` and `member`, if the call has to stop there. `failed_ms` is the score of a dead letter.
+local function visit(id, path, cursor, member, failed_ms)
   scanned = scanned + 1
-  entries_read = entries_read + 1
+  work_done = work_done + 1
   local task, last_error
   if #id == LENGTH.ID then
     task, last_error = read_head(id)
   end
   local at_ms, matches = examine(id, task, failed_ms)
   last_ms = failed_ms or at_ms or last_ms
-  local position = path .. first .. ' ' .. second
+  local position = path .. cursor .. ' ' .. member
   if matches and at_ms >= since_ms and at_ms < until_ms then
     local summary = string.format('%s %d %s', id, last_ms, task and task.name or '?')
     rows[#rows + 1] = summary .. '\n' .. position .. '\n' .. (last_error or '')
   end
-  if #rows >= want or entries_read >= ENTRIES_MAX or bytes >= BYTES_MAX then return position end
+  if #rows >= want or work_done >= WORK_MAX or bytes_read >= BYTES_MAX then return position end
 end
 
 -- Walks a LIST from its newest entry. New entries move the last one that was read, so that is
@@ -140,7 +151,7 @@ local function walk_list(key, path, newest_at_head)
       end
     end
   end
-  for i, entry in ipairs(read(offset, math.max(1, ENTRIES_MAX - entries_read))) do
+  for i, entry in ipairs(read(offset, math.max(1, WORK_MAX - work_done))) do
     local stop =
       visit(string.sub(entry, 1, LENGTH.ID), path, string.format('%d', offset + i), entry)
     if stop then return stop end
@@ -151,17 +162,19 @@ end
 -- one included.
 local function rank_after(key, score, member, command)
   local reverse = command == 'ZREVRANGE'
-  local low = redis.call(
-    'ZCOUNT',
-    key,
-    reverse and '(' .. score or '-inf',
-    reverse and '+inf' or '(' .. score
-  )
+  local low
+  if reverse then
+    low = redis.call('ZCOUNT', key, '(' .. score, '+inf')
+  else
+    low = redis.call('ZCOUNT', key, '-inf', '(' .. score)
+  end
+  -- The member may be gone, so its place among those of the same score is found by bisection.
   local high = low + redis.call('ZCOUNT', key, score, score)
   while low < high do
     local middle = math.floor((low + high) / 2)
     local other = redis.call(command, key, middle, middle)[1]
-    if other == member or (other > member) == reverse then
+    local was_visited = other == member or (other > member) == reverse
+    if was_visited then
       low = middle + 1
     else
       high = middle
@@ -172,15 +185,17 @@ end
 
 -- Walks a ZSET whose scores do not change. Members that come and go do not move the position.
 local function walk_sorted(key, path, command)
-  local score, member = resume_level()
-  local from = member and rank_after(key, score, member, command) or 0
-  local page =
-    redis.call(command, key, from, from + math.max(0, ENTRIES_MAX - entries_read - 1), 'WITHSCORES')
+  local last_score, last_member = resume_level()
+  local from = last_member and rank_after(key, last_score, last_member, command) or 0
+  local amount = math.max(1, WORK_MAX - work_done)
+  local page = redis.call(command, key, from, from + amount - 1, 'WITHSCORES')
   for i = 1, #page, 2 do
-    -- longer members of `due` are timeouts
-    local id = states == STATE.SCHEDULED and page[i] or string.sub(page[i], 1, LENGTH.ID)
-    local stop =
-      visit(id, path, page[i + 1], page[i], states == STATE.FAILED and page[i + 1] or nil)
+    local member = page[i]
+    local score = page[i + 1]
+    -- Longer members of `due` are timeouts. They stay whole, so that `visit` skips them.
+    local id = states == STATE.SCHEDULED and member or string.sub(member, 1, LENGTH.ID)
+    local failed_ms = states == STATE.FAILED and score or nil
+    local stop = visit(id, path, score, member, failed_ms)
     if stop then return stop end
   end
 end
@@ -199,7 +214,7 @@ local function read_sorted_page(command, key, cursor, descending)
   else
     table.sort(members)
   end
-  entries_read = entries_read + 1 + math.floor(#members / 4)
+  work_done = work_done + 1 + math.floor(#members / 4)
   return next_cursor, members
 end
 
@@ -209,85 +224,91 @@ local function comes_after(member, last, descending)
   return member > last
 end
 
--- Walks a SET, or a ZSET whose scores change, in sorted batches. each(member, path) walks what a
--- member stands for; without it the members are entries. With `of_ids`, the newest come first.
-local function walk_members(command, key, path, each, of_ids)
+-- Walks a SET, or a ZSET whose scores change, and sorts each page of the scan. walk_inner(member,
+-- path) walks the next level; without it, the members are entries. `descending` puts the newest ids
+-- first.
+local function walk_members(command, key, path, walk_inner, descending)
   local cursor, last = resume_level()
   cursor = cursor or '0'
   repeat
-    local next_cursor, members = read_sorted_page(command, key, cursor, of_ids)
+    local next_cursor, members = read_sorted_page(command, key, cursor, descending)
     for _, member in ipairs(members) do
-      local is_new = comes_after(member, last, of_ids)
+      local is_new = comes_after(member, last, descending)
       local stop
-      if not each then
+      if not walk_inner then
         stop = is_new and visit(string.sub(member, 1, LENGTH.ID), path, cursor, member)
       elseif is_new or member == last then -- the last call may have stopped inside `last`
         local inner_path = path .. cursor .. ' ' .. member .. ' '
-        entries_read = entries_read + 1
+        work_done = work_done + 1
         if is_new then
-          resume = {}
-          if entries_read >= ENTRIES_MAX then return inner_path end
+          resume_words = {}
+          if work_done >= WORK_MAX then return inner_path end
         end
-        stop = each(member, inner_path)
+        stop = walk_inner(member, inner_path)
       end
       if stop then return stop end
     end
     cursor = next_cursor
     last = nil
-    resume = {}
-    if cursor ~= '0' and entries_read >= ENTRIES_MAX then return path .. cursor end
+    resume_words = {}
+    if cursor ~= '0' and work_done >= WORK_MAX then return path .. cursor end
   until cursor == '0'
 end
 
 -- The name of a ready list tells the name and the tenant of its tasks, so most lists need not be
 -- read for those filters.
 local function walk_queue(queue_name, queue_path)
-  local lists = KEYS[1] .. 'ready:' .. queue_name .. ':'
-  return walk_members(
-    'ZSCAN',
-    KEYS[1] .. 'ready-index:' .. queue_name,
-    queue_path,
-    function(list, path)
-      if name ~= '' and string.match(list, '^.([^@~]*)') ~= name then return nil end
-      if string.sub(list, -1) ~= '~' then return tenant == '' and walk_list(lists .. list, path) end
-      if tenant ~= '' then return walk_list(lists .. list .. tenant, path) end
-      return walk_members(
-        'ZSCAN',
-        KEYS[1] .. 'fair:' .. queue_name .. ':' .. list,
-        path,
-        function(owner, inner)
-          return walk_list(lists .. list .. owner, inner)
-        end
-      )
-    end
-  )
+  local key_prefix = KEYS[1] .. 'ready:' .. queue_name .. ':'
+  local function walk_ready_list(list, path)
+    local task_name = string.match(list, '^.([^@~]*)') -- <priority><name>[@<requirement>][~]
+    if name ~= '' and task_name ~= name then return nil end
+    local has_tenants = string.sub(list, -1) == '~'
+    if tenant ~= '' and not has_tenants then return nil end
+    if not has_tenants then return walk_list(key_prefix .. list, path) end
+    if tenant ~= '' then return walk_list(key_prefix .. list .. tenant, path) end
+    local tenants_key = KEYS[1] .. 'fair:' .. queue_name .. ':' .. list
+    return walk_members('ZSCAN', tenants_key, path, function(list_tenant, tenant_path)
+      return walk_list(key_prefix .. list .. list_tenant, tenant_path)
+    end)
+  end
+  return walk_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue_name, queue_path, walk_ready_list)
+end
+
+local function walk_queues(path)
+  if queue ~= '' then return walk_queue(queue, path) end
+  return walk_members('SSCAN', KEYS[1] .. 'queues', path, walk_queue)
+end
+
+local function walk_limit_waiters(path)
+  return walk_members('SSCAN', KEYS[1] .. 'limits-with-waiting', path, function(slot, slot_path)
+    return walk_sorted(KEYS[1] .. 'limit-waiting:' .. slot, slot_path, 'ZREVRANGE')
+  end)
+end
+
+local function walk_waiting_index(path)
+  return walk_sorted(KEYS[1] .. 'waiting', path, 'ZREVRANGE')
+end
+
+local function walk_open_flows(path)
+  local function walk_flow(flow, flow_path)
+    return walk_list(KEYS[1] .. 'flow:' .. flow .. ':ids', flow_path)
+  end
+  return walk_members('ZSCAN', KEYS[1] .. 'flows:open', path, walk_flow, true)
 end
 
 -- Walks the two places in which the tasks of a state can be. Their level in a position is "1 -" or
 -- "2 -".
-local function walk_both(first, second)
-  local stop = resume_level() ~= '2' and first('1 - ')
-  return stop or second('2 - ')
+local function walk_both(walk_first, walk_second)
+  local place = resume_level()
+  if place == '2' then return walk_second('2 - ') end
+  return walk_first('1 - ') or walk_second('2 - ')
 end
 
 local stop
 if states == STATE.READY then
-  stop = walk_both(function(path)
-    if queue ~= '' then return walk_queue(queue, path) end
-    return walk_members('SSCAN', KEYS[1] .. 'queues', path, walk_queue)
-  end, function(path)
-    return walk_members('SSCAN', KEYS[1] .. 'limits-with-waiting', path, function(slot, inner)
-      return walk_sorted(KEYS[1] .. 'limit-waiting:' .. slot, inner, 'ZREVRANGE')
-    end)
-  end)
+  stop = walk_both(walk_queues, walk_limit_waiters)
 elseif states == STATE.WAITING or states == STATE.SUSPENDED then
-  stop = walk_both(function(path)
-    return walk_sorted(KEYS[1] .. 'waiting', path, 'ZREVRANGE')
-  end, function(path)
-    return walk_members('ZSCAN', KEYS[1] .. 'flows:open', path, function(flow, inner)
-      return walk_list(KEYS[1] .. 'flow:' .. flow .. ':ids', inner)
-    end, true)
-  end)
+  stop = walk_both(walk_waiting_index, walk_open_flows)
 elseif states == STATE.RUNNING then
   stop = walk_members('ZSCAN', KEYS[1] .. 'lease', '', nil, true)
 elseif states == STATE.SCHEDULED then

@@ -1,10 +1,17 @@
 --[[
 limits/lib/shared_limits: lets all shards count against the same limits, whose state is on shard 0.
 
-On another shard a claim does not start a limited task, but returns a request: "<id> <ticket> <rank>
-<flags> <queue> <name>[ <option>]...". The ticket is the time in microseconds. The worker passes it
-to shards/grant_permits, and the decision to shards/claim_permitted. So limits are charged when a
-worker is about to start the task. Everything else goes through shards/lib/outbox; see `handlers`.
+limits/lib/limit_state explains slots. A limited task on another shard needs a permit to start:
+
+  1. The claim does not start the task, but returns a request (shared.add_request):
+     "<id> <ticket> <rank> <flags> <queue> <name>[ <option>]...". The ticket is the time in
+     microseconds, and tells the requests of one task apart. A lower rank goes first.
+  2. The worker passes the request to shards/grant_permits on shard 0, which charges the limits.
+  3. The worker passes the decision to shards/claim_permitted on the task's shard, where the task
+     starts (shared.start) or waits (shared.wait).
+
+Everything else goes through shards/lib/outbox: send_to_shard(to, name, ...) has handlers[name](...)
+called later on the shard `to`, which is given by its number or by the id of one of its tasks.
 
 A refused task waits on its own shard, and those behind it wait without asking. Shard 0 so knows the
 first tasks of each shard. When there is room it invites the first by rank: it reserves their places
@@ -41,11 +48,11 @@ local function make_shared_limits(limits, internals)
   local WAKE_MAX = internals.WAKE_MAX
   local LATE_MS = internals.LATE_MS
 
-  local INVITED_MS = 1000
-  local ASK_AGAIN_MS = 5000
-  local CHECK_MS = 10000
-  local KEPT_MS = 60000
-  local ASKING = '~asking'
+  local INVITED_MS = 1000 -- how long a place is reserved for an invited task
+  local ASK_AGAIN_MS = 5000 -- after this, an unanswered or refused request is repeated
+  local CHECK_MS = 10000 -- between two checks whether a permit is still in use
+  local KEPT_MS = 60000 -- how long limit-remote:<slot> outlives the last refusal
+  local ASKING = '~asking' -- in place of a slot, for tasks that wait for a decision
   local handlers = {}
   local shared = { handlers = handlers, requests = {} }
 
@@ -55,6 +62,7 @@ local function make_shared_limits(limits, internals)
 
   -- Invitations
 
+  -- Reserves a place of a slot for a task, for INVITED_MS.
   function shared.invite(slot, id)
     redis.call('ZADD', key('limit-invited:', slot), integer_text(now + INVITED_MS), id)
     redis.call('PEXPIRE', key('limit-invited:', slot), ASK_AGAIN_MS)
@@ -67,36 +75,38 @@ local function make_shared_limits(limits, internals)
   -- Returns how many places are kept for others than the task `id`; none if it is invited itself.
   function shared.places_kept(slot, id)
     redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now)
-    return id and is_invited(slot, id) and 0 or redis.call('ZCARD', key('limit-invited:', slot))
+    if id and is_invited(slot, id) then return 0 end
+    return redis.call('ZCARD', key('limit-invited:', slot))
   end
 
-  -- Returns a slot that had invited the task, or nil.
+  -- Removes all invitations of a task. Returns one of the slots that had invited it, or nil.
   function shared.end_invitations(task)
-    local chosen_slot = nil
+    local inviting_slot = nil
     for _, slot in ipairs(limits.slots_of(task)) do
-      if read_or_nil('ZREM', key('limit-invited:', slot), task.id) == 1 then chosen_slot = slot end
+      if read_or_nil('ZREM', key('limit-invited:', slot), task.id) == 1 then
+        inviting_slot = slot
+      end
     end
-    return chosen_slot
+    return inviting_slot
   end
 
   -- Shard 0
 
-  -- Returns a request as a task, with all that limits read of one.
+  -- Parses a request into a table with the fields of a task that limits read; nil if it is damaged.
   function shared.parse_request(text)
     local id, ticket, rank, flags, queue, name, options =
       string.match(text, '^(%w+) (%d+) (%S+) (%S+) (%S+) (%S+)(.*)$')
-    return id
-      and #id == LENGTH.ID
-      and {
-        id = id,
-        ticket = ticket,
-        rank = rank,
-        flags = flags,
-        queue = queue,
-        name = name,
-        options = options,
-        is_remote = true,
-      }
+    if not id or #id ~= LENGTH.ID then return nil end
+    return {
+      id = id,
+      ticket = ticket,
+      rank = rank,
+      flags = flags,
+      queue = queue,
+      name = name,
+      options = options,
+      is_remote = true,
+    }
   end
 
   local function format_request(task, options)
@@ -124,7 +134,7 @@ local function make_shared_limits(limits, internals)
     limits.release(permit)
   end
 
-  -- DUE.PERMIT_CHECK was reached.
+  -- Asks the task's shard whether its permit is still in use; called at DUE.PERMIT_CHECK.
   function shared.check_permit(id)
     local permit = shared.load_permit(id)
     if not permit then return end
@@ -132,6 +142,7 @@ local function make_shared_limits(limits, internals)
     check_later(id)
   end
 
+  -- Remembers a refused task of another shard, so that invite_best can invite it.
   function shared.add_remote(slot, task, wake_ms)
     redis.call('ZADD', key('limit-remote:', slot), task.rank, task.id)
     redis.call('PEXPIRE', key('limit-remote:', slot), KEPT_MS)
@@ -143,25 +154,33 @@ local function make_shared_limits(limits, internals)
     if limits.next_wake_ms then add_markers(task.queue, '*', 1) end
   end
 
+  -- Returns the first member of a ZSET of waiting tasks and its rank, or nil if there is none.
+  local function first_with_rank(zset_key)
+    local member, rank = unpack(read_or_nil('ZRANGE', zset_key, 0, 0, 'WITHSCORES') or {})
+    return member, rank and tonumber(rank)
+  end
+
+  -- Gives the free places of a slot to the waiting tasks with the lowest ranks. Tasks of other
+  -- shards are invited, and those of shard 0 move back to their ready lists.
   local function invite_best(slot)
-    local best = (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0) or {})[1]
-    local first = best and load_record(string.sub(best, 1, LENGTH.ID))
-    local room, later = limits.free_places(slot, first)
-    limits.first_waiting = limits.first_waiting or first
+    local first_entry = first_with_rank(key('limit-waiting:', slot))
+    local first_task = first_entry and load_record(string.sub(first_entry, 1, LENGTH.ID))
+    local room, wake_ms = limits.free_places(slot, first_task)
+    limits.first_waiting = limits.first_waiting or first_task
     for _ = 1, room - shared.places_kept(slot) do
-      local own = read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {}
-      local remote = read_or_nil('ZRANGE', key('limit-remote:', slot), 0, 0, 'WITHSCORES') or {}
-      if remote[1] and (not own[1] or tonumber(remote[2]) < tonumber(own[2])) then
-        redis.call('ZREM', key('limit-remote:', slot), remote[1])
-        shared.invite(slot, remote[1])
-        send_to_shard(remote[1], 'invite', remote[1], slot)
+      local local_entry, local_rank = first_with_rank(key('limit-waiting:', slot))
+      local remote_id, remote_rank = first_with_rank(key('limit-remote:', slot))
+      if remote_id and (not local_entry or remote_rank < local_rank) then
+        redis.call('ZREM', key('limit-remote:', slot), remote_id)
+        shared.invite(slot, remote_id)
+        send_to_shard(remote_id, 'invite', remote_id, slot)
       elseif move_back(slot, 1) == 0 then
         break
       end
     end
     local is_empty = clean_up_if_empty(slot)
       and redis.call('EXISTS', key('limit-remote:', slot)) == 0
-    if not is_empty then limits.wake_at(slot, math.max(later, now + 1)) end
+    if not is_empty then limits.wake_at(slot, math.max(wake_ms, now + 1)) end
   end
 
   -- A policy must not cancel a task for a holder that has ended, but whose release is still in an
@@ -169,25 +188,29 @@ local function make_shared_limits(limits, internals)
   -- such releases. Returns whether it has to wait.
   function shared.checks_holders(task, slot)
     local HOLDERS_MAX = 100
-    local seen = {}
-    local holders = {}
+    local seen_shards = {}
+    local holders = {} -- the newest of each other shard
     local checked = read_or_nil('GET', key('holders-checked:', task.id))
     if checked and redis.call('ZSCORE', key('slots:', slot), checked) then return false end
     for _, id in ipairs(redis.call('ZREVRANGE', key('slots:', slot), 0, HOLDERS_MAX - 1)) do
-      local shard = string.sub(id, 10, 11)
-      if not seen[shard] and shared.load_permit(id) then
-        seen[shard] = true
+      local shard = string.sub(id, 10, 11) -- two digits after the time
+      if not seen_shards[shard] and shared.load_permit(id) then
+        seen_shards[shard] = true
         holders[#holders + 1] = id
       end
     end
-    if holders[1] then handlers['holder-checked'](task.id, slot, holders[1], unpack(holders)) end
-    return holders[1] ~= nil
+    if #holders == 0 then return false end
+    handlers['holder-checked'](task.id, slot, holders[1], unpack(holders))
+    return true
   end
 
+  -- Runs on a holder's shard and only answers. The answer follows all releases in its outbox.
   handlers['check-holder'] = function(...)
     send_to_shard(0, 'holder-checked', ...)
   end
 
+  -- Asks the shard of the next holder. After the last answer, it invites the task `id` to try
+  -- again.
   handlers['holder-checked'] = function(id, slot, newest, next_holder, ...)
     if next_holder then return send_to_shard(next_holder, 'check-holder', id, slot, newest, ...) end
     redis.call('SET', key('holders-checked:', id), newest, 'PX', ASK_AGAIN_MS)
@@ -203,6 +226,7 @@ local function make_shared_limits(limits, internals)
     shared.announce_wake_time(permit)
   end
 
+  -- Frees the place of an invited task that is no longer ready.
   function handlers.withdraw(id, slot)
     redis.call('ZREM', key('limit-remote:', slot), id)
     if redis.call('ZREM', key('limit-invited:', slot), id) == 1 then limits.wake(slot) end
@@ -212,10 +236,11 @@ local function make_shared_limits(limits, internals)
     limits.correct_spent(slot, tonumber(extra), tonumber(started_ms))
   end
 
-  -- Each shard has all pauses; shard 0 passes one on, as it knows the others.
+  -- Sends a pause to all other shards, by way of shard 0, which knows how many there are.
   function shared.spread_pause(slot, until_ms)
     if not limits.is_shard_0 then return send_to_shard(0, 'pause', slot, integer_text(until_ms)) end
-    for shard = 1, (tonumber(read_or_nil('HGET', KEYS[1] .. 'meta', 'shards') or 1) or 1) - 1 do
+    local shards = tonumber(read_or_nil('HGET', KEYS[1] .. 'meta', 'shards') or 1) or 1
+    for shard = 1, shards - 1 do
       send_to_shard(shard, 'pause', slot, integer_text(until_ms))
     end
   end
@@ -230,13 +255,12 @@ local function make_shared_limits(limits, internals)
   -- Returns the slots for which a task needs a permit.
   function shared.permit_slots(task)
     local slots = {}
-    for _, slot in ipairs(has_flag(task, FLAG.HOLDS_SLOTS) and {} or limits.slots_of(task)) do
+    if has_flag(task, FLAG.HOLDS_SLOTS) then return slots end
+    for _, slot in ipairs(limits.slots_of(task)) do
       local limit = limits.get(slot)
-      if
-        limit
-        and limit.is_remote
-        and (limit.concurrency > 0 or not has_flag(task, FLAG.PAID_LIMITS))
-      then
+      local is_remote = limit and limit.is_remote
+      -- a task that has paid its rates and quotas only needs the slots of concurrency limits
+      if is_remote and (limit.concurrency > 0 or not has_flag(task, FLAG.PAID_LIMITS)) then
         slots[#slots + 1] = slot
       end
     end
@@ -246,17 +270,20 @@ local function make_shared_limits(limits, internals)
   -- Returns one of the slots that has just refused a better task, and when to ask again; nil when
   -- the task should ask.
   function shared.known_refusal(task, entry, slots)
-    local chosen_slot = nil
+    local refusing_slot = nil
     for _, slot in ipairs(slots) do
       if is_invited(slot, task.id) then return nil end
-      local best = not chosen_slot
-        and redis.call('EXISTS', key('limit-refused:', slot)) == 1
-        and (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0, 'WITHSCORES') or {})[2]
-      if best and tonumber(best) <= tonumber(waiting_rank(task, entry)) then chosen_slot = slot end
+      if not refusing_slot and redis.call('EXISTS', key('limit-refused:', slot)) == 1 then
+        local _, first_rank = first_with_rank(key('limit-waiting:', slot))
+        local is_behind = first_rank and first_rank <= tonumber(waiting_rank(task, entry))
+        if is_behind then refusing_slot = slot end
+      end
     end
-    return chosen_slot, now + ASK_AGAIN_MS
+    return refusing_slot, now + ASK_AGAIN_MS
   end
 
+  -- Adds a task's request to `shared.requests`, and lets its ready list entry wait for the
+  -- decision.
   function shared.add_request(task, entry)
     local options = ''
     for _, letter in ipairs({ OPTION.TENANT, OPTION.LIMITS, OPTION.COST }) do
@@ -283,9 +310,9 @@ local function make_shared_limits(limits, internals)
   -- Returns the task, its entry and the slot that it waited for; nil when this request is not open
   -- any more.
   function shared.end_request(id, ticket)
-    local open, entry, waited_for =
+    local open_ticket, entry, waited_for =
       string.match(read_or_nil('GET', key('permit-request:', id)) or '', '^(%d+) (%S+) (.+)')
-    if open ~= ticket then return nil end
+    if open_ticket ~= ticket then return nil end
     redis.call('DEL', key('permit-request:', id))
     if redis.call('ZREM', key('limit-waiting:', ASKING), entry) == 0 then return nil end
     clean_up_if_empty(ASKING)
@@ -294,6 +321,8 @@ local function make_shared_limits(limits, internals)
     return nil
   end
 
+  -- Moves up to `amount` waiting tasks back to their ready lists, where a claim makes their
+  -- requests.
   local function let_next_ask(slot, amount)
     redis.call('ZREMRANGEBYSCORE', key('limit-invited:', slot), '-inf', now - ASK_AGAIN_MS)
     redis.call('DEL', key('limit-refused:', slot))
@@ -302,7 +331,8 @@ local function make_shared_limits(limits, internals)
     end
   end
 
-  -- Two more ask for each task that starts, so a shard soon uses all the room that there is.
+  -- Gives a task the flags of its permit. Two more tasks ask for each that starts, so a shard soon
+  -- uses all the room that there is.
   function shared.start(task, flags)
     for _, slot in ipairs(shared.permit_slots(task)) do
       let_next_ask(slot, 2)
@@ -312,6 +342,8 @@ local function make_shared_limits(limits, internals)
     end
   end
 
+  -- Lets a refused task wait. `slot` has refused it, and is "-" if shard 0 did not answer.
+  -- `waited_for` is the slot that had invited the task, or "-".
   function shared.wait(task, entry, slot, waited_for)
     if slot == '-' then slot = shared.permit_slots(task)[1] end
     -- an invitation may be faster than the decision
@@ -326,6 +358,7 @@ local function make_shared_limits(limits, internals)
     end
   end
 
+  -- Moves tasks back to their ready lists if their decision has not come within ASK_AGAIN_MS.
   local function retry_lost_requests()
     local lost = redis.call('ZCOUNT', key('limit-waiting:', ASKING), '-inf', now)
     if lost > 0 then move_back(ASKING, math.min(lost, WAKE_MAX)) end
@@ -334,6 +367,7 @@ local function make_shared_limits(limits, internals)
     end
   end
 
+  -- Moves an invited task back to its ready list, or declines for one that is no longer ready.
   function handlers.invite(id, slot)
     local task = load_record(id)
     if not task or task.state ~= STATE.READY then
@@ -351,14 +385,11 @@ local function make_shared_limits(limits, internals)
     if not clean_up_if_empty(slot) then limits.wake_at(slot, now + LATE_MS) end
   end
 
+  -- Has shard 0 release a permit, unless the task holds its slots or still waits for a decision.
   handlers['check-permit'] = function(id, ticket)
     local task = load_record(id)
-    if
-      task and has_flag(task, FLAG.HOLDS_SLOTS)
-      or redis.call('EXISTS', key('permit-request:', id)) == 1
-    then
-      return
-    end
+    if task and has_flag(task, FLAG.HOLDS_SLOTS) then return end
+    if redis.call('EXISTS', key('permit-request:', id)) == 1 then return end
     send_to_shard(0, 'release', id, integer_text(ticket + 1))
   end
 

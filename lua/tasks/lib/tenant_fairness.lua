@@ -1,20 +1,36 @@
 --[[
 tasks/lib/tenant_fairness: lets tenants take turns at a ready list, by stride scheduling.
 
-ZSET fair:<queue>:<priority><route>~ holds the tenants that have tasks there, scored by their pass.
-The lowest is next, and each turn adds the tenant's stride, 1 / weight. A tenant that comes (back)
-starts one stride behind the first, so it gains nothing by its absence and nothing has to be stored
-for it meanwhile. HASH tenants holds the weight of every known tenant, HASH weights:<queue> those
-for one queue only. The index ranks the shared list like the list of the tenant that is next.
+Each tenant has a ready list of its own, named <fair list><tenant>. The fair list,
+<priority><route>~, stands for all of them in the queue's index, where it is ranked by the first
+task of the tenant that is next.
+
+  ZSET fair:<queue>:<fair list>  the tenants that have tasks there, scored by their pass
+  HASH tenants                   the weight of every known tenant
+  HASH weights:<queue>           weights that apply to one queue only
+
+The tenant with the lowest pass is next. Each turn takes one entry, and adds the tenant's stride,
+1 / weight, to its pass. So a tenant of weight 2 gets twice as many turns as one of weight 1. A
+tenant that arrives or returns starts one stride behind the first. It gains nothing by its absence,
+and nothing has to be stored for it meanwhile.
 
 A call that takes n tasks reads the first n tenants once, and takes all tasks of one tenant in one
 command: the order is the same as by n calls for one task each. A turn that brings no task, because
 the entry was stale or a limit holds the task back, counts during the call, so that others get
-theirs. Then it is given back, up to OWED_MAX turns behind the others.
+theirs. Then it is given back, up to a lead of OWED_MAX turns over the others.
 
 In a queue with the setting unfair nobody takes turns: the pass of a tenant is the moment of its
 first task, so the oldest task is next. tasks/set_queue_options writes all passes anew when that
 changes.
+
+An "owner" is the table that describes a tenant while take_turns hands out its entries:
+
+  queue, fair_list, tenant  which ready list it is about
+  pass, stride              as above; the pass includes the turns so far
+  length                    of the ready list before these turns
+  turns                     how many turns it got
+  popped, handed_out        the entries for these turns, and how many of them are in the result
+  unused_turns              how many of the turns brought no task
 
 Nearly every script includes this and few calls have a tenant, so it is made on first use.
 ]]
@@ -24,7 +40,10 @@ local function make_fairness()
   local WEIGHT_MIN = 0.001
   local WEIGHT_MAX = 1000
   local OWED_MAX = 16
-  local fairness, strides, has_weights, unused = {}, {}, {}, {}
+  local fairness = {}
+  local strides = {} -- by queue, then by tenant
+  local has_weights = {} -- by queue
+  local owed_owners = {} -- those with unused turns
 
   -- Returns what a turn costs. A stored weight that is missing or invalid counts as 1.
   function fairness.stride_for(weight)
@@ -44,30 +63,34 @@ local function make_fairness()
   function fairness.weights_at(queue, tenants)
     local weights = redis.call('HMGET', KEYS[1] .. 'tenants', unpack(tenants))
     local queue_key = queue_weights_key(queue)
-    for i, weight in ipairs(queue_key and redis.call('HMGET', queue_key, unpack(tenants)) or {}) do
+    if not queue_key then return weights end
+    for i, weight in ipairs(redis.call('HMGET', queue_key, unpack(tenants))) do
       weights[i] = weight or weights[i]
     end
     return weights
   end
 
+  -- Returns the stride of a tenant at a queue. It registers an unknown tenant with weight 1.
   local function stride_of(queue, tenant)
-    local known = strides[queue] or {}
-    strides[queue] = known
-    if not known[tenant] then
+    local queue_strides = strides[queue] or {}
+    strides[queue] = queue_strides
+    if not queue_strides[tenant] then
       local weight = redis.call('HGET', KEYS[1] .. 'tenants', tenant)
       local queue_key = queue_weights_key(queue)
       if not weight then redis.call('HSET', KEYS[1] .. 'tenants', tenant, '1') end
-      known[tenant] =
-        fairness.stride_for(queue_key and redis.call('HGET', queue_key, tenant) or weight)
+      local queue_weight = queue_key and redis.call('HGET', queue_key, tenant)
+      queue_strides[tenant] = fairness.stride_for(queue_weight or weight)
     end
-    return known[tenant]
+    return queue_strides[tenant]
   end
 
+  -- Returns a pass as text, with all the digits of a double.
   function fairness.format_pass(pass)
     return string.format('%.17g', pass)
   end
 
-  -- Ranks the shared list by the first task of the tenant that is next.
+  -- Ranks the fair list by the first task of the tenant that is next. Tenants whose ready list
+  -- turns out to be empty are removed on the way.
   function fairness.update_index(queue, fair_list)
     local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
     while true do
@@ -79,7 +102,7 @@ local function make_fairness()
     end
   end
 
-  -- For queues without turns.
+  -- Sets a tenant's pass in an unfair queue to the time when its first task became ready.
   local function set_pass_by_age(queue, fair_list, tenant)
     local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
     local first_task =
@@ -88,13 +111,14 @@ local function make_fairness()
     return redis.call('ZADD', key, fairness.format_pass(ready_ms_of(first_task)), tenant)
   end
 
-  -- A tenant's list may have another first task.
+  -- Updates the order after the first task of a tenant's ready list may have changed.
   function fairness.update_tenant(queue, fair_list, tenant)
     if get_queue_settings(queue).unfair then set_pass_by_age(queue, fair_list, tenant) end
     return fairness.update_index(queue, fair_list)
   end
 
-  -- Tenants of a queue begin to take turns, all from the same pass, or no longer take turns.
+  -- Rewrites a tenant's pass after the setting `unfair` has changed. In a fair queue all start at
+  -- 0.
   function fairness.reset_pass(queue, fair_list, tenant)
     if get_queue_settings(queue).unfair then return set_pass_by_age(queue, fair_list, tenant) end
     return redis.call('ZADD', KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, 'XX', 0, tenant)
@@ -107,40 +131,44 @@ local function make_fairness()
     end
     local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
     local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')
-    local pass = (tonumber(first[2]) or 0) + (turn_back and 0 or stride_of(queue, tenant))
+    local first_tenant = first[1]
+    local pass = tonumber(first[2]) or 0
+    if not turn_back then pass = pass + stride_of(queue, tenant) end
     redis.call('ZADD', key, fairness.format_pass(pass), tenant)
-    if turn_back or not first[1] or first[1] == tenant then
+    if turn_back or not first_tenant or first_tenant == tenant then
       fairness.update_index(queue, fair_list)
     end
   end
 
-  -- A claimed task is ready again: its tenant gets its turn back.
+  -- Gives a tenant its turn back, because a claimed task is in the ready list `list` again.
   function fairness.return_turn(queue, list)
-    local cut = string.find(list, '~', 1, true)
-    if cut then
-      fairness.add_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1), true)
-    end
+    local tilde = string.find(list, '~', 1, true)
+    if not tilde then return end -- the task has no tenant
+    local fair_list = string.sub(list, 1, tilde)
+    local tenant = string.sub(list, tilde + 1)
+    fairness.add_tenant(queue, fair_list, tenant, true)
   end
 
-  local function comes_before(entry, other)
-    return entry.pass < other.pass or entry.pass == other.pass and entry.tenant < other.tenant
+  -- Orders owners by pass and then by name, like the members of a ZSET.
+  local function comes_before(owner, other)
+    return owner.pass < other.pass or owner.pass == other.pass and owner.tenant < other.tenant
   end
 
-  -- Restores the order of a heap whose first entry was changed or replaced.
+  -- Restores the order of a heap whose first owner was changed or replaced.
   local function sift_down(heap)
     local moved = heap[1]
-    local at = 1
+    local index = 1
     while true do
-      local child = 2 * at
+      local child = 2 * index
       if child < #heap and comes_before(heap[child + 1], heap[child]) then child = child + 1 end
       if child > #heap or comes_before(moved, heap[child]) then break end
-      heap[at] = heap[child]
-      at = child
+      heap[index] = heap[child]
+      index = child
     end
-    heap[at] = moved
+    heap[index] = moved
   end
 
-  -- Returns the tenants that are next, as a heap; a sorted list already is one.
+  -- Returns the owners of the next `amount` tenants as a heap. A sorted list already is one.
   local function next_tenants(queue, fair_list, amount)
     local ranked = redis.call(
       'ZRANGE',
@@ -162,50 +190,51 @@ local function make_fairness()
     return heap
   end
 
-  local function ready_list_key(entry)
-    return KEYS[1] .. 'ready:' .. entry.queue .. ':' .. entry.fair_list .. entry.tenant
+  local function ready_list_key(owner)
+    return KEYS[1] .. 'ready:' .. owner.queue .. ':' .. owner.fair_list .. owner.tenant
   end
 
-  -- Gives `amount` turns to tenants. Returns the tenant of each turn, in order, and all that were
-  -- looked at.
+  -- Gives out up to `amount` turns. Returns the owner of each turn in order, and a list that has
+  -- each visited owner once. An owner leaves the heap when it has a turn for each of its entries.
   local function assign_turns(heap, amount)
-    local turns, seen = {}, {}
+    local turns = {}
+    local visited = {}
     while #turns < amount and heap[1] do
-      local first = heap[1]
-      if not first.length then
-        first.length = redis.call('LLEN', ready_list_key(first))
-        first.stride = stride_of(first.queue, first.tenant)
-        seen[#seen + 1] = first
+      local owner = heap[1]
+      if not owner.length then
+        owner.length = redis.call('LLEN', ready_list_key(owner))
+        owner.stride = stride_of(owner.queue, owner.tenant)
+        visited[#visited + 1] = owner
       end
-      if first.turns < first.length then
-        turns[#turns + 1] = first
-        first.turns = first.turns + 1
-        first.pass = first.pass + first.stride
+      if owner.turns < owner.length then
+        turns[#turns + 1] = owner
+        owner.turns = owner.turns + 1
+        owner.pass = owner.pass + owner.stride
       end
-      if first.turns == first.length then
+      if owner.turns == owner.length then
         heap[1] = heap[#heap]
         heap[#heap] = nil
       end
       if heap[1] then sift_down(heap) end
     end
-    return turns, seen
+    return turns, visited
   end
 
   -- Takes the tasks of all turns, and writes the new passes.
-  local function pop_assigned(queue, fair_list, seen)
+  local function pop_assigned(queue, fair_list, visited)
     local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
     local updates = {}
     local emptied = {}
-    for _, entry in ipairs(seen) do
-      if entry.turns > 0 then
-        entry.taken = redis.call('LPOP', ready_list_key(entry), entry.turns)
-        entry.next = 0
+    for _, owner in ipairs(visited) do
+      if owner.turns > 0 then
+        owner.popped = redis.call('LPOP', ready_list_key(owner), owner.turns)
+        owner.handed_out = 0
       end
-      if entry.turns == entry.length then
-        emptied[#emptied + 1] = entry.tenant
+      if owner.turns == owner.length then
+        emptied[#emptied + 1] = owner.tenant
       else
-        updates[#updates + 1] = fairness.format_pass(entry.pass)
-        updates[#updates + 1] = entry.tenant
+        updates[#updates + 1] = fairness.format_pass(owner.pass)
+        updates[#updates + 1] = owner.tenant
       end
     end
     if #emptied > 0 then redis.call('ZREM', key, unpack(emptied)) end
@@ -219,30 +248,29 @@ local function make_fairness()
     while #entries < amount do
       local tenant = redis.call('ZRANGE', key, 0, 0)[1]
       if not tenant then break end
-      entries[#entries + 1] = redis.call(
-        'LPOP',
-        KEYS[1] .. 'ready:' .. queue .. ':' .. fair_list .. tenant
-      ) or nil
+      local entry = redis.call('LPOP', KEYS[1] .. 'ready:' .. queue .. ':' .. fair_list .. tenant)
+      if entry then entries[#entries + 1] = entry end
       set_pass_by_age(queue, fair_list, tenant)
     end
     fairness.update_index(queue, fair_list)
     return entries
   end
 
-  -- Returns up to `amount` entries of a shared list, and the tenant of each; without tenants where
-  -- nobody takes turns.
+  -- Pops up to `amount` entries of a fair list. Returns them and, unless the queue is unfair, the
+  -- owner of each.
   function fairness.take_turns(queue, fair_list, amount)
     if get_queue_settings(queue).unfair then return take_oldest(queue, fair_list, amount) end
-    local entries, owners = {}, {}
+    local entries = {}
+    local owners = {}
     while #entries < amount do
       local heap = next_tenants(queue, fair_list, amount - #entries)
       if #heap == 0 then break end
-      local turns, seen = assign_turns(heap, amount - #entries)
-      pop_assigned(queue, fair_list, seen)
-      for _, entry in ipairs(turns) do
-        entry.next = entry.next + 1
-        entries[#entries + 1] = entry.taken[entry.next]
-        owners[#owners + 1] = entry
+      local turns, visited = assign_turns(heap, amount - #entries)
+      pop_assigned(queue, fair_list, visited)
+      for _, owner in ipairs(turns) do
+        owner.handed_out = owner.handed_out + 1
+        entries[#entries + 1] = owner.popped[owner.handed_out]
+        owners[#owners + 1] = owner
       end
     end
     fairness.update_index(queue, fair_list)
@@ -261,29 +289,30 @@ local function make_fairness()
     )
   end
 
+  -- Records that a turn brought no task, for return_unused_turns.
   function fairness.note_unused_turn(owner)
-    owner.unused = (owner.unused or 0) + 1
-    if owner.unused == 1 then unused[#unused + 1] = owner end
+    owner.unused_turns = (owner.unused_turns or 0) + 1
+    if owner.unused_turns == 1 then owed_owners[#owed_owners + 1] = owner end
   end
 
-  -- To be called at the end: turns without a task cost nothing, but nobody saves up more than
-  -- OWED_MAX.
+  -- Gives back the turns that brought no task; to be called at the end of a claim. This puts no
+  -- tenant more than OWED_MAX turns ahead of the best other one.
   function fairness.return_unused_turns()
-    for _, entry in ipairs(unused) do
-      local key = KEYS[1] .. 'fair:' .. entry.queue .. ':' .. entry.fair_list
-      local pass = tonumber(redis.call('ZSCORE', key, entry.tenant) or nil)
+    for _, owner in ipairs(owed_owners) do
+      local key = KEYS[1] .. 'fair:' .. owner.queue .. ':' .. owner.fair_list
+      local pass = tonumber(redis.call('ZSCORE', key, owner.tenant) or nil)
       if pass then
-        local first = redis.call('ZRANGE', key, 0, 1, 'WITHSCORES')
-        local others = tonumber(first[1] ~= entry.tenant and first[2] or first[4] or first[2])
-        local lowered = math.max(
-          pass - entry.unused * entry.stride,
-          math.min(pass, others - OWED_MAX * entry.stride)
-        )
-        redis.call('ZADD', key, fairness.format_pass(lowered), entry.tenant)
-        fairness.update_index(entry.queue, entry.fair_list)
+        local first_tenant, first_pass, _, second_pass =
+          unpack(redis.call('ZRANGE', key, 0, 1, 'WITHSCORES'))
+        local rival_pass = first_pass
+        if first_tenant == owner.tenant and second_pass then rival_pass = second_pass end
+        local lowest_allowed = math.min(pass, tonumber(rival_pass) - OWED_MAX * owner.stride)
+        local lowered = math.max(pass - owner.unused_turns * owner.stride, lowest_allowed)
+        redis.call('ZADD', key, fairness.format_pass(lowered), owner.tenant)
+        fairness.update_index(owner.queue, owner.fair_list)
       end
     end
-    unused = {}
+    owed_owners = {}
   end
 
   return fairness
