@@ -176,7 +176,8 @@ class ReadOnly(Refused):
 class QueueFull(Refused):
     """The queue is full. Try again after `retry_after` seconds, or raise its limit.
 
-    `retry_after` is None if waiting cannot help, because the task is too large for the empty queue.
+    `retry_after` is None if waiting cannot help, because what you enqueue is too large for the
+    empty queue.
     """
 
 
@@ -505,7 +506,7 @@ def from_code(code: str, message: str, **facts: Any) -> CoordqError:
         **facts: Its facts.
 
     """
-    classes = (one for one in globals().values() if isinstance(one, type))
+    classes = (value for value in globals().values() if isinstance(value, type))
     for kind in classes:
         if issubclass(kind, CoordqError) and (code == kind.code or code in CODES.get(kind, ())):
             return kind(message, code=code, **facts)
@@ -528,7 +529,11 @@ def invalid_time(option: str, message: str) -> InvalidOption:
 
 
 def missing_extra(need: str, extra: str) -> MissingExtra:
-    """The error for a package of an extra that is not installed. need: who needs which package."""
+    """Returns the error for an extra that is not installed.
+
+    Args:
+        need: A sentence without a full stop that says which feature needs which package.
+    """
     return MissingExtra(f"{need}: pip install 'coordq[{extra}]'.")
 
 
@@ -544,11 +549,11 @@ def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str =
     return TaskFailed(text, id=task_id, reason=reason, error=error)
 
 
-def too_large(what: str, size: int, most: int) -> PayloadTooLarge:
-    """The error for a value of `size` bytes where `most` are allowed. what: names the value."""
+def too_large(subject: str, size: int, size_max: int) -> PayloadTooLarge:
+    """Returns the error for a value with too many bytes. `subject` names it in the message."""
     return PayloadTooLarge(
-        f"{what}: {size:,} bytes as JSON, but {most:,} are allowed. Store the data elsewhere and "
-        "pass where it is.",
+        f"{subject}: {size:,} bytes as JSON, but {size_max:,} are allowed. Store the data "
+        "elsewhere and pass where it is.",
         size=size,
     )
 

@@ -30,7 +30,7 @@ def coordq_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def coordq_client(coordq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[coordq.Client]:
     """A client for an empty namespace, which `coordq.connect()` and Django's clients use too."""
     address, _, query = coordq_url.partition("?")
-    query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
+    query = "&".join(part for part in query.split("&") if not part.startswith("ns="))
     monkeypatch.setenv("COORDQ_URL", f"{address}?{query}" if query else address)
     monkeypatch.setenv("COORDQ_NAMESPACE", f"test-{secrets.token_hex(6)}")
     for name in _OTHER_SERVERS:

@@ -32,16 +32,16 @@ class ChildThread(ChildProcess):
         """Starts a thread for agents that are loaded already; otherwise like `spawn`."""
         child = cls(**identity)
         child._exit_code = Future()
-        ours, theirs = socket.socketpair()
-        child._ipc = await IPCConnection.open(ours)
+        parent_socket, child_socket = socket.socketpair()
+        child._ipc = await IPCConnection.open(parent_socket)
         table = SharedClaimTable(os.dup(child.claim_table.fd))
 
         def run() -> None:
             code = 1
             try:
-                with closing(table), theirs, asyncio.Runner() as runner:
+                with closing(table), child_socket, asyncio.Runner() as runner:
                     main = _ThreadMain(settings, name=child.name, claim_table=table, agents=agents)
-                    code = run_until_done(runner.get_loop(), main.run(theirs))
+                    code = run_until_done(runner.get_loop(), main.run(child_socket))
             finally:
                 child._exited(code)
 
@@ -58,7 +58,7 @@ class ChildThread(ChildProcess):
         return os.getpid()
 
     def signal(self, number: int) -> None:
-        """On KILL give the thread up: it ends when it notices that its socket is closed."""
+        """Gives the thread up on KILL. It ends when it notices that its socket is closed."""
         if number == signal.SIGKILL:
             self._exited(-number)
 
@@ -82,11 +82,11 @@ class _ThreadMain(ChildMain):
         pass
 
     def _check_stuck_runs(self) -> None:
-        """Only report them. They keep their slots, since this process cannot be replaced."""
+        """Reports stuck runs. They keep their slots, as this process cannot be replaced."""
         self._report_slots(self._executor.threads.stuck_keys())
 
     async def _end_threads(self) -> None:
-        """Leaves them running: an exception could leave locks of the application held."""
+        """Leaves handlers running, since interrupting them could leave the test's locks held."""
         self._executor.threads.stop_waiting()
 
     def _exit_process(self) -> None:

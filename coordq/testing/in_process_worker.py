@@ -61,14 +61,13 @@ class InProcessWorker:
     ) -> None:
         _check_arguments(client, agents)
         self._agents = list(dict.fromkeys(agents))
+        queue_names = [queues] if isinstance(queues, str) else queues
         self._settings = WorkerSettings(
             targets=(),
             url=client.engine.address.url,
             namespace=client.namespace,
             consensus=client.consensus_url,
-            queues=tuple(
-                (name, None) for name in ([queues] if isinstance(queues, str) else queues)
-            ),
+            queues=tuple((name, None) for name in queue_names),  # None: without a weight
             concurrency=concurrency,
             drain_timeout_s=drain_timeout,
             lease_s=LEASE_S,
@@ -113,8 +112,8 @@ def run_burst(
         CoordqError: Any error of `InProcessWorker`.
     """
     limit = arguments.timeout("timeout", timeout)
-    like = InProcessWorker(client, *agents, queues=queues, concurrency=concurrency)
-    thread = _WorkerThread(replace(like._settings, burst=True), like._agents)  # noqa: SLF001 - ours
+    worker = InProcessWorker(client, *agents, queues=queues, concurrency=concurrency)
+    thread = _WorkerThread(replace(worker._settings, burst=True), worker._agents)  # noqa: SLF001 - ours
     thread.start()
     try:
         if wait([thread.ended], limit).not_done:
@@ -144,16 +143,16 @@ class _WorkerThread(Worker):
         self.ended: Future[int] = Future()
 
     def start(self) -> None:
-        """Starts the thread, and wait until the child serves."""
+        """Starts the thread, and waits until the child serves."""
         self._thread = BackgroundTasks.start_thread(self._main, name=f"coordq:{self._name}")
         either: list[Future[Any]] = [self._serving, self.ended]
         wait(either, return_when=FIRST_COMPLETED)
         if not self._serving.done():
-            self.ended.result()
+            self.ended.result()  # raises the error of the thread, if it had one
             raise invalid_agent(f"The worker did not start: {self._child_pool.failure}")
 
     def stop(self, stage: ShutdownStage) -> None:
-        """Shuts down from this stage on, and wait until the thread has ended."""
+        """Shuts down from this stage on, and waits until the thread has ended."""
         with suppress(RuntimeError):  # the loop is closed: it has ended by itself
             self._serving.result().call_soon_threadsafe(
                 self._shutdown.advance, stage, "the test is over"

@@ -228,7 +228,7 @@ def as_table(facts: dict[str, Any], runs: Mapping[str, Sequence[float]]) -> str:
     for name, values in runs.items():
         middle = median(values)
         goal = "{} {:g}".format(*GOALS[name]) if name in GOALS else ""
-        verdict = {True: "ok", False: "MISSED", None: ""}[meets_goal(name, middle)]
+        status = {True: "ok", False: "MISSED", None: ""}[meets_goal(name, middle)]
         rows.append(
             (
                 name,
@@ -236,7 +236,7 @@ def as_table(facts: dict[str, Any], runs: Mapping[str, Sequence[float]]) -> str:
                 format_value(min(values)),
                 format_value(max(values)),
                 goal,
-                verdict,
+                status,
             )
         )
     return "\n".join(
@@ -248,9 +248,9 @@ def as_goal_table(facts: dict[str, Any], figures: Sequence[Figure]) -> str:
     """The table of figures that were measured once, with their goals, as Markdown."""
     rows = [("figure", "value", "goal", "")]
     for figure in figures:
-        verdict = {True: "ok", False: "MISSED", None: ""}[figure.meets_goal]
+        status = {True: "ok", False: "MISSED", None: ""}[figure.meets_goal]
         goal = f"<= {figure.goal:g}" if figure.goal is not None else ""
-        rows.append((figure.name, format_value(figure.value), goal, verdict))
+        rows.append((figure.name, format_value(figure.value), goal, status))
     return "\n".join(
         [*(f"{key}: {value}" for key, value in facts.items()), "", *markdown_table(rows)]
     )

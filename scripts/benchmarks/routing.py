@@ -86,16 +86,16 @@ def remembering(embedder: Embedder) -> Embedder:
 
 
 def _accuracy(embedder: Embedder, held: LabelledSet) -> Figures:
-    verdict = evaluate_router(SemanticRouter(held.file.routes, embedder=embedder), held.texts)
-    kinds = verdict.by_kind
+    evaluation = evaluate_router(SemanticRouter(held.file.routes, embedder=embedder), held.texts)
+    kinds = evaluation.by_kind
     return {
-        "held out: right of all, %": verdict.accuracy * 100,
+        "held out: right of all, %": evaluation.accuracy * 100,
         "held out: right of plain requests, %": kinds[REQUESTS] * 100,
         "held out: right of hard ones, %": kinds[HARD] * 100,
         "held out: left alone of those that belong nowhere, %": kinds[UNMATCHED] * 100,
         "held out: left alone of negated ones, %": kinds[NEGATED] * 100,
-        "held out: right among the nearest three, %": verdict.among_three * 100,
-        "held out: wrong of those taken, %": verdict.false_rate * 100,
+        "held out: right among the nearest three, %": evaluation.among_three * 100,
+        "held out: wrong of those taken, %": evaluation.false_rate * 100,
     }
 
 

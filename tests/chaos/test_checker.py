@@ -341,10 +341,10 @@ def test_a_task_lost_by_a_failover_is_excused_and_counted() -> None:
     )
     history.rollbacks[0] = [(START_MS - 5, START_MS + 5)]
 
-    verdict = check(history)
+    checked = check(history)
 
-    assert verdict.violations == ()
-    assert [one.subject for one in verdict.excused] == [A]
+    assert checked.violations == ()
+    assert [one.subject for one in checked.excused] == [A]
 
 
 def test_a_task_that_was_on_a_replica_may_not_be_lost() -> None:

@@ -46,7 +46,7 @@ STORED = began(2), returned("2.1.0")
 WORD, DROP = chunk("2.1.0"), ("drop", A, "ask#1", 0, None)
 
 
-def verdict(
+def violated_rules(
     lines: Sequence[Line],
     *,
     cap: int = 100,
@@ -115,39 +115,42 @@ def test_a_history_breaks_exactly_its_rule(case: str) -> None:
     """What faults may cause is no alarm, and the rest is reported under the right rule."""
     lines, rule = CASES[case]
 
-    assert verdict(lines) == rule
+    assert violated_rules(lines) == rule
 
 
 def test_no_step_begins_that_was_called_at_the_cap() -> None:
     """The first step is stored at 30 ms. One that was called before may exceed the cap."""
     early, late = (began(2, 2, "ask#2", called_ms) for called_ms in (25, 35))
 
-    assert verdict([*STORED, early], cap=10) == ""
-    assert verdict([*STORED, late], cap=11) == ""
-    assert verdict([*STORED, late], cap=10) == "budget"
-    assert verdict([*STORED, ("budget-set", 20), late], cap=10) == ""
-    assert verdict([*STORED, late, ("budget-set", 20)], cap=10) == "budget"
+    assert violated_rules([*STORED, early], cap=10) == ""
+    assert violated_rules([*STORED, late], cap=11) == ""
+    assert violated_rules([*STORED, late], cap=10) == "budget"
+    assert violated_rules([*STORED, ("budget-set", 20), late], cap=10) == ""
+    assert violated_rules([*STORED, late, ("budget-set", 20)], cap=10) == "budget"
 
 
 def test_only_crashes_and_a_budget_that_is_used_up_stop_a_run() -> None:
     """A run that is refused below its cap has no other symptom."""
-    assert verdict(STORED, cap=10, timelines={A: failed("budget-exceeded")}) == ""
-    assert verdict(STORED, cap=11, timelines={A: failed("budget-exceeded")}) == "failed"
-    assert verdict(STORED, cap=10, timelines={A: failed("ambiguous-key")}) == "failed"
-    assert verdict(STORED, timelines={A: failed("poison")}) == ""
+    assert violated_rules(STORED, cap=10, timelines={A: failed("budget-exceeded")}) == ""
+    assert violated_rules(STORED, cap=11, timelines={A: failed("budget-exceeded")}) == "failed"
+    assert violated_rules(STORED, cap=10, timelines={A: failed("ambiguous-key")}) == "failed"
+    assert violated_rules(STORED, timelines={A: failed("poison")}) == ""
     parent = {A: failed("task-failed")}
-    assert verdict(STORED, timelines=parent) == "failed"
-    assert verdict(STORED, timelines=parent | {B: failed("poison", "assistant")}) == ""
+    assert violated_rules(STORED, timelines=parent) == "failed"
+    assert violated_rules(STORED, timelines=parent | {B: failed("poison", "assistant")}) == ""
 
 
 def test_the_output_of_a_dead_letter_may_be_purged() -> None:
     """The fault `purge-dead-letters` does that while readers read."""
-    assert verdict([("output-refused", "task-not-found")], timelines={A: failed("poison")}) == ""
+    assert (
+        violated_rules([("output-refused", "task-not-found")], timelines={A: failed("poison")})
+        == ""
+    )
 
 
 def test_a_failover_excuses_only_the_runs_that_it_may_have_hit() -> None:
     """Otherwise one failover would hide the faults of all runs."""
     lines = [*STORED, began(3)]
 
-    assert verdict(lines, replicated={0: 25, 35: 100}) == "(step)"
-    assert verdict(lines, replicated={0: 50, 60: 100}) == "step"
+    assert violated_rules(lines, replicated={0: 25, 35: 100}) == "(step)"
+    assert violated_rules(lines, replicated={0: 50, 60: 100}) == "step"

@@ -149,10 +149,10 @@ def check_after_failover(
 
 def test_a_start_lost_by_a_failover_is_excused_and_counted() -> None:
     """The flow was acknowledged and waits for ever: exactly that was lost."""
-    verdict = check_after_failover(submitted_only, window=(START_MS - 5, START_MS + 5))
+    checked = check_after_failover(submitted_only, window=(START_MS - 5, START_MS + 5))
 
-    assert verdict.violations == ()
-    assert {one.subject for one in verdict.excused} == {FLOW, *IDS.values()}
+    assert checked.violations == ()
+    assert {one.subject for one in checked.excused} == {FLOW, *IDS.values()}
 
 
 @pytest.mark.parametrize(
@@ -165,10 +165,10 @@ def test_a_flow_that_waits_for_ever_is_found(
     replicated: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
     """A failover excuses only what was acknowledged then, and nothing that a replica had."""
-    verdict = check_after_failover(submitted_only, window=window, replicated=replicated)
+    checked = check_after_failover(submitted_only, window=window, replicated=replicated)
 
-    assert {"stuck", "flow"} <= {one.rule for one in verdict.violations}
-    assert verdict.excused == ()
+    assert {"stuck", "flow"} <= {one.rule for one in checked.violations}
+    assert checked.excused == ()
 
 
 def test_a_flow_hit_by_a_failover_may_end_in_another_way() -> None:

@@ -398,10 +398,10 @@ def test_losses_by_a_failover_are_excused_and_counted(build: BuildHistory) -> No
     assert check(builder.history).violations
 
     builder.history.rollbacks = {0: [(builder.ms - 10, builder.ms)], 1: [(builder.ms, builder.ms)]}
-    verdict = check(builder.history)
+    checked = check(builder.history)
 
-    assert verdict.violations == ()
-    assert verdict.excused
+    assert checked.violations == ()
+    assert checked.excused
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ FAILOVER = {0: 20, 50: 100}
 """Writes between 20 and 50 ms may be lost."""
 
 
-def verdict(**state: Any) -> str:
+def violated_rules(**state: Any) -> str:
     """The broken rules; those that a failover excuses in brackets."""
     result = check(History(state=StateHistory(**state)))
     rules = [one.rule for one in result.violations] + [f"({one.rule})" for one in result.excused]
@@ -64,16 +64,16 @@ def test_a_plan_has_each_acknowledged_edit_once(changes: dict[str, Any], expecte
     """Ada was killed in her second round: any first part of that may have arrived."""
     final = replace(GOOD, **changes)
 
-    assert verdict(syncs=[PlanSync("ada", 1, 1, 2)], replicas=[final, final]) == expected
+    assert violated_rules(syncs=[PlanSync("ada", 1, 1, 2)], replicas=[final, final]) == expected
 
 
 def test_replicas_must_converge() -> None:
     """Only a failover while they are compared excuses a difference."""
     diverged = Event("1-0", 0, "release", "plan-diverged", 0, 0, "", "", "")
 
-    assert verdict(replicas=[GOOD, EMPTY], replicated=FAILOVER) == "converged"
-    assert verdict(replicas=[GOOD, EMPTY], replicated={0: 90}) == "(converged)"
-    assert verdict(unfinished={"0"}) == "converged"
+    assert violated_rules(replicas=[GOOD, EMPTY], replicated=FAILOVER) == "converged"
+    assert violated_rules(replicas=[GOOD, EMPTY], replicated={0: 90}) == "(converged)"
+    assert violated_rules(unfinished={"0"}) == "converged"
     assert [one.rule for one in check(History(events={0: [diverged]})).violations] == ["converged"]
 
 
@@ -93,7 +93,7 @@ def test_a_failover_excuses_only_the_last_edits_of_a_killed_replica(
     syncs = [PlanSync("ada", 1, ms, ms + 1) for ms in synced_ms]
     final = replace(EMPTY, name=survivor)
 
-    assert verdict(syncs=syncs, replicas=[final], replicated=FAILOVER) == expected
+    assert violated_rules(syncs=syncs, replicas=[final], replicated=FAILOVER) == expected
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_a_failover_excuses_only_the_last_edits_of_a_killed_replica(
 )
 def test_calls_about_a_fact_agree_with_earlier_writes(text: str, expected: str) -> None:
     """Concurrent calls and unknown outcomes raise no alarm; a failover excuses only its period."""
-    assert verdict(calls=calls(text), replicated=FAILOVER, full=[(25, 35)]) == expected
+    assert violated_rules(calls=calls(text), replicated=FAILOVER, full=[(25, 35)]) == expected
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_the_final_memory_has_each_fact_once(counts: list[int], expected: str) -
     """An add with an unknown outcome counts once or not at all."""
     final = FinalMemory([("fact", count, "cold") for count in counts], 90, 91)
 
-    assert verdict(calls=calls("add 1 2 0, add 3"), memories=[final]) == expected
+    assert violated_rules(calls=calls("add 1 2 0, add 3"), memories=[final]) == expected
 
 
 def test_the_last_call_of_a_killed_producer_stays_unknown(tmp_path: Path) -> None:

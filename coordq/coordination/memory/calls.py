@@ -30,7 +30,7 @@ _BODY: Final = {"content": str, "data": dict, "author": (str, None)}
 
 
 def encode_body(entry: MemoryEntry) -> str:
-    """The fields of an entry that never change, as JSON."""
+    """Returns the fields of an entry that never change, as JSON."""
     body = {name: getattr(entry, name) for name in _BODY}
     return json.dumps(body, ensure_ascii=False, separators=(",", ":"))
 
@@ -72,11 +72,12 @@ def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
         entry = MemoryEntry(entry_id.decode(), **_read_body(body), **read_state(state))
         return StoredEntry(entry, vector, name.decode(errors="replace"))
 
-    return read_each("memory entry", read_row, (row for row in rows if row[2]))
+    body_column = 2
+    return read_each("memory entry", read_row, (row for row in rows if row[body_column]))
 
 
 def not_found(entry_id: str) -> NotFound:
-    """The error for an id that no tier has."""
+    """Returns the error for an id that no tier has."""
     return NotFound(
         f"The memory has no entry {entry_id}. Check the id; or it was forgotten, or has expired.",
         code="memory-entry-not-found",
@@ -93,17 +94,29 @@ def add(
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores a `new_entry`. kept: which of "importance", "tags" and "ttl" `supersede` keeps.
+    """Stores an entry, or counts it again if the memory knows it.
 
-    Raises Refused (memory-full), InvalidOption, NotFound (memory-entry-not-found), Conflict.
+    Args:
+        ttl: Seconds or a timedelta. None takes the default of the entry's type.
+        supersedes: The id of the entry that this one replaces.
+        kept: Which of "importance", "tags" and "ttl" stay as they are in the replaced entry.
+
+    Raises:
+        Refused: The memory is full (`memory-full`).
+        InvalidOption: A known entry would get too many tags.
+        NotFound: The entry to supersede does not exist (`memory-entry-not-found`).
+        Conflict: That entry was superseded already.
     """
 
     def read_reply(reply: list[Any]) -> AddedEntry:
         if reply[0] != b"ok":
             raise _refusal(reply, supersedes or entry.id)
-        _, new, state, body, warm, size, *share = reply
-        fields = (read_state(state) if state else {}) | (_read_body(body) if body else {})
-        return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
+        _, is_new, state, body, warm_entries, size, used_bytes, limit_bytes = reply
+        fields = read_state(state) if state else {}
+        if body:  # a known entry keeps its text
+            fields |= _read_body(body)
+        near_limit = is_near_limit(used_bytes, limit_bytes)
+        return AddedEntry(replace(entry, **fields), bool(is_new), warm_entries, size, near_limit)
 
     args: NamedArguments = {
         "nonce": new_id(),
@@ -112,6 +125,7 @@ def add(
         "namespace": entry.namespace,
         "scope": entry.scope,
         "type": entry.type,
+        # -1 and "," tell the script to keep the stored value.
         "importance": -1 if "importance" in kept else entry.importance,
         "tags": "," if "tags" in kept else ",".join(entry.tags),
         "ttl_ms": -1 if "ttl" in kept else validation.ttl_ms(ttl, entry.type),
@@ -141,9 +155,15 @@ def supersede(
 
 
 def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | str]:
-    """Stores an entry with its state. Else it returns "expired", or the tier of the known entry.
+    """Stores an exported entry with its times and counters.
 
-    known: "keep", "supersede" or "replace"; see the script. Raises Refused (memory-full).
+    If nothing is stored, the reply is "expired", or the tier that has the entry already.
+
+    Args:
+        known: What to do with a known entry: "keep", "supersede" or "replace"; see the script.
+
+    Raises:
+        Refused: The memory is full (`memory-full`).
     """
     added = add(entry)
 
@@ -207,7 +227,12 @@ def forget(entry_id: str) -> Call[tuple[int, int]]:
     Returns 1 if Redis knew it, else 0, or -1 if the same call has to be run again; and a version
     below which none of its tombstones is.
     """
-    return Call("memory/forget", SHARD, (new_id(), entry_id), lambda it: (it[0], int(it[1])))
+
+    def read_reply(reply: list[Any]) -> tuple[int, int]:
+        status, since_us = reply
+        return status, int(since_us)
+
+    return Call("memory/forget", SHARD, (new_id(), entry_id), read_reply)
 
 
 def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
@@ -219,7 +244,9 @@ def read_changes(cursor: bytes) -> Call[tuple[str, bytes, list[str]]]:
     """Returns `done`, `more` or `lost`, the next cursor, and the ids of changed entries."""
 
     def read_reply(reply: list[Any]) -> tuple[str, bytes, list[str]]:
-        return reply[0].decode(), reply[1], [one.decode(errors="replace") for one in reply[2]]
+        status, next_cursor, raw_ids = reply
+        ids = [entry_id.decode(errors="replace") for entry_id in raw_ids]
+        return status.decode(), next_cursor, ids
 
     return Call("memory/read_changes", SHARD, (cursor,), read_reply)
 
@@ -237,13 +264,22 @@ def use(
     superseded: bool = False,
     tiers: Sequence[str] = validation.TIERS,
 ) -> Call[list[MemoryEntry]]:
-    """Returns the first `limit` of up to PAGE entries that are still valid, as they are now."""
+    """Confirms the results of a search, since an index or a cold store may be behind.
+
+    The reply has the first `limit` entries that are still valid, as they are now.
+
+    Args:
+        entries: Up to PAGE results, the best first.
+        count: Whether to count this as a use of the returned entries.
+        superseded: Whether superseded entries are valid too.
+        tiers: The tiers in which a valid entry may be.
+    """
     by_id = {entry.id.encode(): entry for entry in entries}
 
     def read_row(entry_id: bytes, state: bytes) -> MemoryEntry:
         return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
 
-    listed = [value for one in entries for value in (one.id, str(one.version), one.tier)]
+    listed = [value for entry in entries for value in (entry.id, str(entry.version), entry.tier)]
     args: NamedArguments = {
         "nonce": new_id() if count else "",
         "limit": limit,

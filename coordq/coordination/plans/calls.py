@@ -1,4 +1,8 @@
-"""Calls of the scripts in lua/plans, and their replies."""
+"""Calls of the scripts in lua/plans, and their replies.
+
+Redis stores a plan as a snapshot and a stream of deltas, which are the edits since that snapshot. A
+trim seals the stream, stores a new snapshot in chunks, and so starts the next generation.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,9 @@ class PlanCursor:
     snapshot_bytes: int = 0
     is_sealed: bool = False
     last: str = START
+    """The id of the newest entry of the stream that the replica has heard of."""
     position: str = START
+    """The id of the last entry that it has read."""
 
     @property
     def is_at_end(self) -> bool:
@@ -65,7 +71,8 @@ class PlanCursor:
 class DeltaPage:
     """A reply of plans/exchange."""
 
-    verdict: str
+    status: str
+    """One of "stored", "read", "trimmed", "lost", "deleted" and "missing"; see the script."""
     cursor: PlanCursor
     deltas: Sequence[bytes] = ()
 
@@ -75,89 +82,98 @@ def shard_of_plan(name: str, shards: int) -> int:
     return crc32(name.encode()) % shards
 
 
-def _call(script: str, at: PlanCursor, read: Callable[[Any], T], *args: Argument) -> Call[T]:
-    return Call(script, at.shard, (at.name, *args), read)
+def _call(script: str, cursor: PlanCursor, read: Callable[[Any], T], *args: Argument) -> Call[T]:
+    return Call(script, cursor.shard, (cursor.name, *args), read)
 
 
 def _ignore(_reply: object) -> None:
     return None
 
 
-def create(at: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanOptions]:
+def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanOptions]:
     """Creates the plan unless it exists, or the id is "". The result is the options that it has."""
     args = (plan_id, options.trim_after, options.window_ms)
-    return _call("plans/create", at, lambda reply: PlanOptions(*reply), *args)
+    return _call("plans/create", cursor, lambda reply: PlanOptions(*reply), *args)
 
 
-def exchange(at: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPage]:
+def exchange(cursor: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPage]:
     """Appends a delta, if one is given, and reads on from the cursor."""
 
     def read(reply: list[Any]) -> DeltaPage:
         if len(reply) == 1:
-            return DeltaPage(reply[0].decode(), at)
-        verdict, plan_id, generation, snapshot_id, size, sealed, last, position, deltas = reply
-        stored = (plan_id.decode(), generation, snapshot_id.decode(), size, bool(sealed))
-        cursor = PlanCursor(at.name, at.shard, *stored, last.decode(), position.decode())
-        return DeltaPage(verdict.decode(), cursor, deltas)
+            return DeltaPage(reply[0].decode(), cursor)
+        status, plan_id, generation, snapshot_id, size, sealed, last, position, deltas = reply
+        next_cursor = PlanCursor(
+            name=cursor.name,
+            shard=cursor.shard,
+            id=plan_id.decode(),
+            generation=generation,
+            snapshot_id=snapshot_id.decode(),
+            snapshot_bytes=size,
+            is_sealed=bool(sealed),
+            last=last.decode(),
+            position=position.decode(),
+        )
+        return DeltaPage(status.decode(), next_cursor, deltas)
 
     args: NamedArguments = {
-        "name": at.name,
-        "id": at.id,
-        "base": at.snapshot_id,
-        "after": at.position,
-        "known": at.last,
+        "name": cursor.name,
+        "id": cursor.id,
+        "base": cursor.snapshot_id,
+        "after": cursor.position,
+        "known": cursor.last,
         "delta": delta,
         "edits": edits,
     }
-    return named_call("plans/exchange", at.shard, args, read)
+    return named_call("plans/exchange", cursor.shard, args, read)
 
 
-def begin_trim(at: PlanCursor, snapshot_id: str) -> Call[bool]:
+def begin_trim(cursor: PlanCursor, snapshot_id: str) -> Call[bool]:
     """Seals the stream; the result is whether the caller makes the snapshot."""
-    return _call("plans/begin_trim", at, bool, at.id, at.snapshot_id, snapshot_id)
+    return _call("plans/begin_trim", cursor, bool, cursor.id, cursor.snapshot_id, snapshot_id)
 
 
-def stage_chunk(at: PlanCursor, snapshot_id: str, number: int, chunk: bytes) -> Call[bool]:
+def stage_chunk(cursor: PlanCursor, snapshot_id: str, number: int, chunk: bytes) -> Call[bool]:
     """Stores a part of a snapshot; the result is whether that is still needed."""
     args: NamedArguments = {
-        "name": at.name,
-        "id": at.id,
-        "base": at.snapshot_id,
+        "name": cursor.name,
+        "id": cursor.id,
+        "base": cursor.snapshot_id,
         "snapshot": snapshot_id,
         "number": number,
         "chunk": chunk,
     }
-    return named_call("plans/stage_chunk", at.shard, args, bool)
+    return named_call("plans/stage_chunk", cursor.shard, args, bool)
 
 
-def finish_trim(at: PlanCursor, snapshot_id: str, chunks: int, size: int) -> Call[bool]:
+def finish_trim(cursor: PlanCursor, snapshot_id: str, chunks: int, size: int) -> Call[bool]:
     """Starts the next generation; the result is whether it has this snapshot."""
     args: NamedArguments = {
-        "name": at.name,
-        "id": at.id,
-        "base": at.snapshot_id,
+        "name": cursor.name,
+        "id": cursor.id,
+        "base": cursor.snapshot_id,
         "snapshot": snapshot_id,
-        "position": at.position,
+        "position": cursor.position,
         "chunks": chunks,
         "size": size,
     }
-    return named_call("plans/finish_trim", at.shard, args, bool)
+    return named_call("plans/finish_trim", cursor.shard, args, bool)
 
 
-def add_conflicts(at: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> Call[None]:
+def add_conflicts(cursor: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> Call[None]:
     """Stores conflicts, each given as a hash of its id and its JSON."""
     words = (word for conflict in conflicts for word in conflict)
-    return _call("plans/add_conflicts", at, _ignore, at.id, at.snapshot_id, *words)
+    return _call("plans/add_conflicts", cursor, _ignore, cursor.id, cursor.snapshot_id, *words)
 
 
-def compare_digest(at: PlanCursor, digest: str, by: str) -> Call[bool]:
+def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
     """The result is whether another replica that has read as far has another digest."""
-    return _call("plans/compare_digest", at, bool, at.position, digest, by)
+    return _call("plans/compare_digest", cursor, bool, cursor.position, digest, by)
 
 
-def delete(at: PlanCursor) -> Call[None]:
+def delete(cursor: PlanCursor) -> Call[None]:
     """Deletes the plan if it has the cursor's id."""
-    return _call("plans/delete", at, _ignore, at.id)
+    return _call("plans/delete", cursor, _ignore, cursor.id)
 
 
 def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:
@@ -166,6 +182,14 @@ def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:
 
 
 def _info(name: bytes, deltas: int, fields: list[bytes | None]) -> PlanInfo:
-    created, updated, generation, size, stream, conflicts = map(count_or_zero, fields or [None] * 6)
-    shown = name.decode(errors="replace")
-    return PlanInfo(shown, created, updated, generation, deltas, size + stream, conflicts)
+    numbers = map(count_or_zero, fields or [None] * 6)
+    created_ms, updated_ms, generation, snapshot_bytes, stream_bytes, conflicts = numbers
+    return PlanInfo(
+        name=name.decode(errors="replace"),
+        created_ms=created_ms,
+        updated_ms=updated_ms,
+        generation=generation,
+        deltas=deltas,
+        stored_bytes=snapshot_bytes + stream_bytes,
+        conflicts=conflicts,
+    )

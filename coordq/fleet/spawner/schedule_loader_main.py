@@ -32,7 +32,9 @@ async def _store(
 
 def _main(parent_pid: str, *targets: str) -> int:
     exit_deadline.set_on_parent_exit(int(parent_pid), 1.0)
-    url, namespace = get_setting("URL"), get_setting("NAMESPACE")  # before imports can change them
+    # Read these before imports can change them.
+    url = get_setting("URL")
+    namespace = get_setting("NAMESPACE")
     try:
         agents = load(targets)
         tasks: list[dict[str, object]] = [

@@ -110,7 +110,7 @@ def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     if "backoff" in options:
         from coordq.work.tasks.backoff import Backoff
 
-        options["backoff"] = Backoff.steps(options["backoff"], jitter="none")
+        options["backoff"] = Backoff.sequence(options["backoff"], jitter="none")
     return options
 
 

@@ -36,7 +36,9 @@ def shorten(text: str, limit: int = TEXT_MAX) -> Markup:
 
 
 def _finalize(value: object) -> Markup:
-    return value if isinstance(value, Markup) else shorten("" if value is None else str(value))
+    if isinstance(value, Markup):
+        return value
+    return shorten("" if value is None else str(value))
 
 
 def _block(value: Any, limit: int = BLOCK_MAX) -> Markup:

@@ -293,14 +293,13 @@ class AsyncFlowsAPI(AsyncAPIBase):
         """
         view = await get_flow_view(self._engine, flow_id, nodes=True)
         compiled = flow.compile(shard_of(flow_id))
-        roots = tuple(
-            Edge(_member(view, parent))
-            for parent in ((after,) if isinstance(after, str) else after)
-        )
+        parents = (after,) if isinstance(after, str) else after
+        roots = tuple(Edge(_member(view, parent)) for parent in parents)
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
-        added = sum(bool(node.callback_on) for node in compiled.nodes)
-        if added and added + sum(node.is_callback for node in view.nodes) > CALLBACKS_MAX:
+        new_callbacks = [node for node in compiled.nodes if node.callback_on]
+        old_callbacks = [node for node in view.nodes if node.is_callback]
+        if new_callbacks and len(new_callbacks) + len(old_callbacks) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
         taken = {node.key for node in view.nodes}
         for node in compiled.nodes:

@@ -21,9 +21,12 @@ SHOWN_MAX: Final = 12
 
 
 def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[None]]:
-    """The calls that store a flow, in this task. `start` starts it afterwards.
+    """Yields the calls that store a flow, to be run in order. `start` starts it afterwards.
 
-    Each call may be repeated. The replies raise FlowNotFound, DuplicateTask.
+    Each call may be repeated. The replies raise FlowNotFound and DuplicateTask.
+
+    Args:
+        force: Whether to store it even while the fleet is read-only.
     """
     for number, (graph, *lists) in enumerate(FlowEncoder(flow)):
         args: NamedArguments = {
@@ -40,9 +43,11 @@ def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[Non
 
 
 def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call[None]:
-    """Start a flow after all its pages were stored. Raises FlowNotFound.
+    """Starts a flow after all its pages were stored. The reply raises FlowNotFound.
 
-    mailbox: where to announce the end of the flow.
+    Args:
+        mailbox: Where to announce the end of the flow.
+        force: Whether to start it even while the fleet is read-only.
     """
     about = json.dumps(flow.about, separators=(",", ":"), ensure_ascii=False)
     args: NamedArguments = {
@@ -80,16 +85,22 @@ def add_tasks(
     added_by: str = "",
     force: bool = False,
 ) -> Iterator[Call[None]]:
-    """The calls that add tasks and edges to a running flow: all of them, or none.
+    """Yields the calls that add tasks and edges to a running flow: all of them, or none.
 
-    A few small tasks take one call. More tasks are staged by pages, and the last call adds
-    them. Tasks and edges that exist already are ignored.
+    A few small tasks take one call. More tasks are staged by pages, and the last call adds them.
+    Tasks and edges that exist already are ignored.
 
-    edges: edges into tasks that still wait, each with its child. added_by: `id|fence` of the task
-    that adds them.
+    Args:
+        edges: Edges into tasks that still wait, as pairs of the child's id and the edge.
+        added_by: The claim of the task that adds them, as `id|fence`.
+        force: Whether to add them even while the fleet is read-only.
 
-    The replies raise FlowNotFound, Refused (flow-ended), StaleClaim, TaskNotFound (for a parent),
-    Conflict (for a child that has started) and Refused (dependency-cycle).
+    Raises:
+        FlowNotFound: There is no such flow. Like the others, this is raised by a reply.
+        Refused: The flow has ended (`flow-ended`), or would get a cycle (`dependency-cycle`).
+        StaleClaim: The claim `added_by` was lost.
+        TaskNotFound: A parent does not exist.
+        Conflict: A child has started.
     """
     staging_id = ""
     parts = len(nodes) + sum(len(node.parents) for node in nodes[1:])
@@ -150,10 +161,12 @@ def _staging_expired(flow_id: str) -> Conflict:
 def add_dependent_task(
     task: TaskRequest, parents: Sequence[Edge], *, delay_ms: int = 0, force: bool = False
 ) -> Call[None]:
-    """Enqueue a task that waits for other tasks, without a flow.
+    """Enqueues a task that waits for other tasks, without a flow.
 
-    delay_ms: time between the end of the last parent and the start. The reply raises TaskNotFound
-    for a parent that does not exist. The call may be repeated.
+    The call may be repeated. The reply raises TaskNotFound for a parent that does not exist.
+
+    Args:
+        delay_ms: The time between the end of the last parent and the start.
     """
     node = CompiledNode(
         id=task.id,
@@ -212,6 +225,7 @@ def _check_addition(reply: Any, flow_id: str) -> None:
                 id=facts[0],
                 state=state,
             )
+    # The outcome is "cycle", and the facts are the ids on it.
     shown = facts if len(facts) <= SHOWN_MAX else [*facts[: SHOWN_MAX - 1], "...", facts[-1]]
     raise Refused(
         f"Tasks would wait for each other: {' for '.join(shown)}. Leave out one of these edges.",
@@ -239,7 +253,7 @@ def cancel(
     limit: int = SMALL_PAGE // 2,
     reason: str = "its flow was cancelled",
 ) -> Call[PageResult]:
-    """Cancel a page of the tasks of a flow; repeat it until there are no more.
+    """Cancels a page of the tasks of a flow; repeat it until there are no more.
 
     The reply raises FlowNotFound, Refused (flow-ended).
     """
@@ -265,10 +279,12 @@ def cancel(
 
 
 def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2) -> Call[PageResult]:
-    """Retry a page of the tasks that did not succeed; repeat it until there are no more.
+    """Retries a page of the tasks that did not succeed. Repeat it until there are no more.
 
-    retry_id: a new id, the same for all calls of one retry. The reply raises
-    FlowNotFound, and Conflict if the flow neither failed nor was cancelled.
+    The reply raises FlowNotFound, and Conflict if the flow neither failed nor was cancelled.
+
+    Args:
+        retry_id: A new id, which is the same for all calls of one retry.
     """
 
     def read(reply: Any) -> PageResult:
@@ -290,7 +306,7 @@ def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2) -> Call[
 
 
 def delete(flow_id: str, *, limit: int = SMALL_PAGE) -> Call[PageResult]:
-    """Delete a page of an ended flow; repeat it until there is no more.
+    """Deletes a page of an ended flow; repeat it until there is no more.
 
     The reply raises Conflict if the flow has not ended.
     """

@@ -150,9 +150,10 @@ class FlowCompiler:
             return
         seen: dict[Node, Counter[str]] = {}
         for node in order:
-            seen[node], signal = Counter(), self.specs[node].signal
+            signal = self.specs[node].signal
+            seen[node] = Counter()
             for parent in parents[node]:
-                seen[node] |= seen[parent]
+                seen[node] |= seen[parent]  # keeps the higher count of each signal
             if uses[signal] > 1:
                 seen[node][signal] += 1
                 self.occurrences[node] = seen[node][signal]

@@ -1,6 +1,10 @@
 """Encodes compiled flows as pages of arguments for the scripts of lua/flows.
 
-lua/flows/lib/add_flow_tasks.lua and lua/flows/lib/edge_rules.lua describe the format.
+lua/flows/lib/add_flow_tasks.lua and lua/flows/lib/edge_rules.lua describe the format. In short:
+
+- An edge is stored with its parent: in the parent's spec line, or in a list if there are many.
+- A child with several edges or a condition also has a "need", in which Redis counts its edges.
+- The graph repeats the nodes and edges as JSON, for showing the flow.
 """
 
 from __future__ import annotations
@@ -61,9 +65,13 @@ class _EdgeInto(NamedTuple):
     """Its encoded form; "" for an edge into a callback, which is only drawn."""
 
 
-def edge_text(child: str, edge: Edge, counted: str = "") -> str:
-    """An edge in the record of the parent. counted: "" for the only edge of a child."""
-    return f"{child}{_ON[edge.on]}{_POLICY[edge.policy]}{counted}"
+def edge_text(child: str, edge: Edge, suffix: str = "") -> str:
+    """Returns an edge as it is stored with its parent.
+
+    Args:
+        suffix: For an edge that is counted, the number of its condition or 0, and any EDGE_MARK.
+    """
+    return f"{child}{_ON[edge.on]}{_POLICY[edge.policy]}{suffix}"
 
 
 def has_single_edge(node: CompiledNode) -> bool:
@@ -72,7 +80,11 @@ def has_single_edge(node: CompiledNode) -> bool:
 
 
 def edges_into(node: CompiledNode, *, counted: bool = False) -> Iterator[tuple[str, str]]:
-    """Pairs of parent and encoded edge. counted: number the edge even if there is only one."""
+    """Yields the parent's id and the encoded edge, for each edge into a node.
+
+    Args:
+        counted: Whether Redis counts the edge even if it is the only one.
+    """
     if node.callback_on:
         return
     if has_single_edge(node) and not counted:
@@ -80,15 +92,15 @@ def edges_into(node: CompiledNode, *, counted: bool = False) -> Iterator[tuple[s
         return
     numbers: dict[str, int] = {}  # equal conditions are stored once
     for edge in node.parents:
-        condition_number = (
-            numbers.setdefault(edge.condition.text, len(numbers) + 1) if edge.condition else 0
-        )
-        number = f"{condition_number}{EDGE_MARK.EARLY if node.early else ''}"
-        yield edge.parent, edge_text(node.id, edge, number)
+        condition_number = 0
+        if edge.condition:
+            condition_number = numbers.setdefault(edge.condition.text, len(numbers) + 1)
+        mark = EDGE_MARK.EARLY if node.early else ""
+        yield edge.parent, edge_text(node.id, edge, f"{condition_number}{mark}")
 
 
 def encode_need(node: CompiledNode) -> list[Argument]:
-    """The conditions under which a node with several parents starts."""
+    """Returns the conditions under which a node with several parents starts."""
     losers = "".join(edge.parent for edge in node.parents) if node.cancel_losers else ""
     conditions = {edge.condition.text: edge.condition for edge in node.parents if edge.condition}
     return [
@@ -102,7 +114,7 @@ def encode_need(node: CompiledNode) -> list[Argument]:
 
 
 def encode_graph(nodes: Sequence[CompiledNode], edges: Sequence[tuple[str, Edge]]) -> str:
-    """The graph as people see it. edges: each with its child."""
+    """Returns the JSON from which a flow is shown. Each edge is paired with its child's id."""
     return json.dumps(
         {
             "nodes": [
@@ -127,6 +139,7 @@ def options_from_others(nodes: Sequence[CompiledNode]) -> dict[str, dict[str, st
         if edge.condition:
             conditions[edge.parent].add(quote(edge.condition.encode(), safe='[]",'))
     for parent, trees in conditions.items():
+        # "%0A" is a quoted newline. Only conditions that fit completely are kept.
         lines = "".join(f"{tree}%0A" for tree in sorted(trees))
         options[parent][OPTION.CONDITIONS] = lines[:SPEC_CONDITIONS_MAX].rpartition("%0A")[0]
     for node in nodes:
@@ -139,7 +152,13 @@ def options_from_others(nodes: Sequence[CompiledNode]) -> dict[str, dict[str, st
 
 
 def encode_spec(flow: str, node: CompiledNode, edges: Sequence[str] = (), **others: str) -> str:
-    """The spec line of a node. flow: "" for a task without a flow. others: more options."""
+    """Returns the spec line of a node.
+
+    Args:
+        flow: The id of its flow, or "" for a task without one.
+        edges: The encoded edges to its children, unless they are in a list.
+        **others: Its options from `options_from_others`.
+    """
     if node.kind == "signal":
         waits_for = f"{WAITS_FOR.SIGNAL}:{quote(node.signal, safe='')}"
     else:
@@ -153,11 +172,9 @@ def encode_spec(flow: str, node: CompiledNode, edges: Sequence[str] = (), **othe
         OPTION.WAITS_FOR: waits_for,
         OPTION.CALLBACK: _CALLBACKS[node.callback_on],
         OPTION.SIGNAL_OCCURRENCE: node.occurrence if node.occurrence > 1 else "",
-        # in a flow, the graph has the parents
-        OPTION.DEPENDS_ON: ""
-        if flow
-        else ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX]),
     }
+    if not flow:  # in a flow, the graph has the parents
+        options[OPTION.DEPENDS_ON] = ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX])
     option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return node.template.line_with_trace() + option_words
 
@@ -169,22 +186,24 @@ def _size_of(part: CompiledNode | _EdgeInto) -> int:
 
 
 def _counts_parents(node: CompiledNode) -> bool:
-    """Whether Redis has to count the edges into a node to know when it starts."""
+    """Returns whether Redis has to count the edges into a node to know when it starts."""
     return bool(node.parents) and not node.callback_on and not has_single_edge(node)
 
 
 def _encode_needs(nodes: Sequence[CompiledNode]) -> list[Argument]:
-    """The number of nodes that count their parents, and the needs of each."""
+    """Returns the number of nodes that count their parents, and the needs of each."""
     return [len(nodes), *chain.from_iterable(map(encode_need, nodes))]
 
 
 class FlowEncoder:
     """Iterates over the pages of a compiled flow.
 
-    into: the id of an existing flow that the nodes are added to, or "".
-    joins: edges without conditions from these nodes to tasks of that flow, each with its child.
-
     The edges into a node come before it, so that they can fill several pages.
+
+    Args:
+        into: The id of an existing flow that the nodes are added to, or "".
+        joins: Edges without conditions from these nodes to tasks of that flow, each paired with the
+            id of its child.
     """
 
     def __init__(
@@ -203,18 +222,18 @@ class FlowEncoder:
             self._joins.setdefault(edge.parent, []).append((child, edge))
 
     def __iter__(self) -> Iterator[tuple[Argument, ...]]:
-        """The arguments of each call of flows/stage_page, without the first four."""
+        """Yields the arguments `graph` and `lists` for each call of flows/stage_page."""
         return map(self._page, chunks(self._parts(), size_of=_size_of, bytes_max=PAGE_BYTES_MAX))
 
     def _parts(self) -> Iterator[CompiledNode | _EdgeInto]:
-        """The edges and nodes of the compiled flow, in the order in which they are sent."""
+        """Yields the edges and nodes of the flow, in the order in which they are sent."""
         for node in self.compiled.nodes:
             texts = (text for _, text in edges_into(node))
             yield from (_EdgeInto(node.id, edge, next(texts, "")) for edge in node.parents)
             yield node
 
     def _page(self, parts: Sequence[CompiledNode | _EdgeInto]) -> tuple[Argument, ...]:
-        """One page: its graph, its nodes, their needs, and the lists of edges."""
+        """Encodes one page: its graph, its nodes, their needs, and the lists of edges."""
         nodes = [part for part in parts if isinstance(part, CompiledNode)]
         into = [part for part in parts if isinstance(part, _EdgeInto)]
         drawn = [(incoming.child, incoming.edge) for incoming in into]
@@ -228,7 +247,7 @@ class FlowEncoder:
         )
 
     def _node(self, node: CompiledNode) -> tuple[Argument, ...]:
-        """Id, flags, spec and arguments."""
+        """Returns the id, flags, spec and arguments of a node."""
         listed = self._has_edge_list(node.id)
         flags = FLAG.HAS_PENDING_PARENTS if _counts_parents(node) else ""
         if listed:
@@ -240,7 +259,7 @@ class FlowEncoder:
     def _lists(
         self, nodes: list[CompiledNode], into: list[_EdgeInto]
     ) -> Mapping[str, Sequence[str]]:
-        """The edges of a page that are not in the spec of a parent."""
+        """Returns the edges of a page that are not in the spec of a parent."""
         lists: dict[str, list[str]] = {}
         for _, edge, text in into:
             if text and edge.parent not in self._children:
@@ -257,12 +276,12 @@ class FlowEncoder:
         return lists
 
     def _has_edge_list(self, parent: str) -> bool:
-        """Whether the edges of a task are in a list, not in its spec."""
+        """Returns whether the edges of a task are in a list, not in its spec."""
         return parent in self._joins or len(self._children.get(parent, ())) > SPEC_EDGES_MAX
 
 
 def encode_lists(lists: Mapping[str, Sequence[str]]) -> Iterator[Any]:
-    """Lists of edges by parent."""
+    """Yields the number of lists, and for each its parent, its length and its edges."""
     yield len(lists)
     for parent, edges in lists.items():
         yield parent
@@ -273,28 +292,34 @@ def encode_lists(lists: Mapping[str, Sequence[str]]) -> Iterator[Any]:
 def encode_addition(
     flow: str, nodes: Sequence[CompiledNode], edges: Sequence[tuple[str, Edge]]
 ) -> tuple[Argument, ...]:
-    """The arguments of flows/add_tasks, without the first five. edges: each with its child."""
+    """Returns the arguments `graph` and `lists` of flows/add_tasks.
+
+    Args:
+        edges: Edges into tasks that exist already, each paired with the id of its child.
+    """
     into = [(node.id, edge) for node in nodes for edge in node.parents]
     args: list[Argument] = [encode_graph(nodes, [*into, *edges]), len(nodes)]
     options = options_from_others(nodes)
     counted: list[CompiledNode] = []
-    new: list[Argument] = []
+    edge_args: list[Argument] = []
     for node in nodes:
         # without a flow, even a single parent is counted
-        counts = _counts_parents(node) or bool(node.parents and not flow)
-        counted += [node] if counts else []
+        is_counted = _counts_parents(node) or bool(node.parents and not flow)
+        if is_counted:
+            counted.append(node)
         spec = encode_spec(flow, node, (), **options[node.id])
-        args += (node.id, FLAG.HAS_PENDING_PARENTS if counts else FLAG.NONE, spec, node.args)
-        for parent, text in edges_into(node, counted=counts):
+        args += (node.id, FLAG.HAS_PENDING_PARENTS if is_counted else FLAG.NONE, spec, node.args)
+        for parent, text in edges_into(node, counted=is_counted):
             on_and_policy = text[LENGTH.ID : LENGTH.ID + 2]
             number = text[LENGTH.ID + 2 :]
-            new += (parent, node.id, on_and_policy, number, "")
-    new += _links(edges)
-    return (*args, *_encode_needs(counted), len(new) // 5, *new)
+            edge_args += (parent, node.id, on_and_policy, number, "")
+    edge_args += _links(edges)
+    edge_count = len(edge_args) // 5  # each edge has five arguments
+    return (*args, *_encode_needs(counted), edge_count, *edge_args)
 
 
 def _links(edges: Sequence[tuple[str, Edge]]) -> Iterator[Argument]:
-    """Edges into tasks that exist already."""
+    """Yields five arguments for each edge into a task that exists already."""
     for child, edge in edges:
         condition = "" if edge.condition is None else edge.condition.encode()
         yield from (edge.parent, child, edge_text("", edge), EDGE_MARK.EXISTING, condition)
@@ -311,14 +336,21 @@ class StagedAddition:
         """Derived from the first node, so that a repeated attempt continues the first one."""
         self.nodes = tuple(nodes)
         self._ids = ids
-        self._joins = [(child, e) for child, e in edges if e.parent in ids and not e.condition]
-        self._links = [(child, e) for child, e in edges if e.parent not in ids or e.condition]
+        self._joins: list[tuple[str, Edge]] = []
+        """The edges into existing tasks that are staged with their new parents."""
+        self._links: list[tuple[str, Edge]] = []
+        """The other edges into existing tasks, which the final call adds."""
+        for child, edge in edges:
+            if edge.parent in ids and not edge.condition:
+                self._joins.append((child, edge))
+            else:
+                self._links.append((child, edge))
         self.pages = FlowEncoder(
             CompiledFlow(self.id, "", self.nodes), into=flow, joins=self._joins
         )
 
     def arguments(self) -> tuple[Argument, ...]:
-        """The arguments of the final flows/add_tasks, without the first five."""
+        """Returns the arguments `graph` and `lists` of the final flows/add_tasks."""
         graph = encode_graph((), self._links) if self._links else ""
         children = Counter(child for child, _ in self._joins)
         parents = (parent for node in self.nodes for parent, _ in edges_into(node))
@@ -326,4 +358,5 @@ class StagedAddition:
         counts: list[Any] = []
         for counter in (children, existing):
             counts += (len(counter), *chain(*counter.items()))
+        # The lists of nodes and needs are empty, since those were staged.
         return (graph, 0, 0, len(self._links), *_links(self._links), *counts)

@@ -70,25 +70,25 @@ def _milestone(
 ) -> Milestone:
     needs = tuple(facts["needs"])
     by_ms = int(facts.get("by") or 0)
-    open_ = [key for key in needs if states.get(key) not in _REACHED]
-    lost = tuple(key for key in open_ if states.get(key) in _LOST)
-    known = all(key in expected for key in open_)
-    when_ms = max((expected[key] for key in open_), default=0) if known else 0
+    unreached = [key for key in needs if states.get(key) not in _REACHED]
+    lost = tuple(key for key in unreached if states.get(key) in _LOST)
+    known = all(key in expected for key in unreached)
+    when_ms = max((expected[key] for key in unreached), default=0) if known else 0
     return Milestone(
         name=str(facts["name"]),
         needs=needs,
-        done=len(needs) - len(open_),
-        status=_status(open_, lost, by_ms=by_ms, when_ms=when_ms, now_ms=now_ms),
+        done=len(needs) - len(unreached),
+        status=_status(unreached, lost, by_ms=by_ms, when_ms=when_ms, now_ms=now_ms),
         by_ms=by_ms,
         expected_ms=0 if lost else when_ms,
-        blockers=lost or tuple(open_),
+        blockers=lost or tuple(unreached),
     )
 
 
 def _status(
-    open_: list[str], lost: tuple[str, ...], *, by_ms: int, when_ms: int, now_ms: int
+    unreached: list[str], lost: tuple[str, ...], *, by_ms: int, when_ms: int, now_ms: int
 ) -> MilestoneStatus:
-    if not open_:
+    if not unreached:
         return "reached"
     if lost or (by_ms and now_ms > by_ms):
         return "missed"

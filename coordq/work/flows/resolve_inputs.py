@@ -20,20 +20,21 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.json_fields import read_json
+from coordq.engine.codes import OPTION
 from coordq.errors import InvalidArguments, TaskNotFound
 from coordq.work.tasks.model import BY_LETTER, TaskState
 from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, listed_ids, split_inputs
 
 FALLBACKS_MAX: Final = 100
 """Fallbacks that are followed from one task."""
-_FALLBACK: Final = re.compile(rb" k=([0-9a-v]{22})(?: |\Z)")
+_FALLBACK: Final = re.compile(rf" {OPTION.FALLBACK}=([0-9a-v]{{22}})(?: |\Z)".encode())
 
 Records = Mapping[str, bytes | None]
 InputResolver = Generator[Collection[str], Records, bytes]
 
 
 def resolve(args: bytes) -> InputResolver:
-    """Arguments with the values of all inputs.
+    """Returns the arguments with the values of all inputs.
 
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
     InvalidArguments: with the code input-not-found, or as `result_refs.fill` does.
@@ -95,8 +96,8 @@ def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
     Raises InvalidArguments for a record that coordq did not write.
     """
     try:
-        life, spec, _, *rest = record.split(b"\n", 3)
-        state = BY_LETTER[life[:1].decode()]
+        status, spec, _, *rest = record.split(b"\n", 3)
+        state = BY_LETTER[status[:1].decode()]
         body: Any = read_json(rest[0]) if rest and state.ended else None
     except (ValueError, KeyError, IndexError) as error:
         raise InvalidArguments(f"The record {record[:60]!r} was not written by coordq.") from error

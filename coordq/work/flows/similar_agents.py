@@ -10,8 +10,10 @@ TRAITS: Final = ("role", "owner", "model")
 
 def diversity_warnings(agents: Sequence[object]) -> tuple[str, ...]:
     """Returns a sentence for each of the attributes TRAITS that is known and the same for all."""
+    if len(agents) <= 1:
+        return ()
     warnings = []
-    for trait in TRAITS if len(agents) > 1 else ():
+    for trait in TRAITS:
         values = [str(getattr(agent, trait) or "") for agent in agents]
         if values[0] and len({value.casefold() for value in values}) == 1:
             warnings.append(

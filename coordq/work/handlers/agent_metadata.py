@@ -135,10 +135,10 @@ def read_persona(definition: str | Mapping[str, Any] | None) -> Persona | None:
     if isinstance(definition, str):
         return Persona(text=definition)
     limits = definition.get("limits", ())
+    if isinstance(limits, str):
+        limits = (limits,)
     return Persona(
         **{name: str(definition.get(name, "")) for name in ("role", "domain", "voice", "text")},
-        limits=(limits,)
-        if isinstance(limits, str)
-        else tuple(str(limit) for limit in limits or ()),
+        limits=tuple(str(limit) for limit in limits or ()),
         more={name: value for name, value in definition.items() if name not in _FIELDS},
     )

@@ -43,9 +43,8 @@ class Batch:
     """Most bytes of arguments, as JSON, in one call; a single task may have more."""
 
     def __post_init__(self) -> None:
-        delay = self.delay.total_seconds() if isinstance(self.delay, timedelta) else self.delay
         _check("size", self.size, 1, SIZE_MAX)
-        _check("delay", delay, 0, DELAY_MAX_S)
+        _check("delay", self.delay_s, 0, DELAY_MAX_S)
         _check("bytes", self.bytes, 1, BYTES_MAX)
 
     @property
@@ -54,13 +53,12 @@ class Batch:
         return self.delay.total_seconds() if isinstance(self.delay, timedelta) else self.delay
 
 
-def _check(option: str, value: object, least: int, most: float) -> None:
-    whole = option != "delay"
-    if not (is_whole if whole else is_number)(value, least, most):
+def _check(option: str, value: object, minimum: int, maximum: float) -> None:
+    is_valid = is_number if option == "delay" else is_whole
+    if not is_valid(value, minimum, maximum):
+        kind = "number" if option == "delay" else "whole number"
         raise InvalidOption(
-            f"Batch({option}={value!r}): use a {'whole number' if whole else 'number'} from {least}"
-            f" to {most:,}.",
-            option=option,
+            f"Batch({option}={value!r}): use a {kind} from {minimum} to {maximum:,}.", option=option
         )
 
 

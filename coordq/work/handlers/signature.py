@@ -111,6 +111,11 @@ class Signature:
     Hints are resolved at definition, and compiled on first use; hints that name something defined
     further down are resolved on first use, too. Raises InvalidInput (invalid-agent) at definition
     for parameters that cannot be sent, and for dependencies that cannot be provided.
+
+    Args:
+        task: The name of the task, for error messages.
+        always: Dependencies that are provided even though no parameter asks for them.
+        names: Further names that hints may use, beside the globals of the function.
     """
 
     def __init__(
@@ -180,7 +185,7 @@ class Signature:
         fn = self.shape.fn
         shape = self.shape
         hints: dict[str, Any] = {}
-        wanted: dict[str, Dependency] = {}
+        dependencies: dict[str, Dependency] = {}
         for parameter in shape.parameters:
             untyped = parameter.annotation is _EMPTY
             hint = Any if untyped else resolve_hint(parameter.annotation, fn, names)
@@ -188,10 +193,10 @@ class Signature:
             if dependency is None:
                 hints[parameter.name] = hint
             else:
-                wanted[parameter.name] = dependency
+                dependencies[parameter.name] = dependency
         self.returns = resolve_hint(shape.returns, fn, names)
         self.extra = _EMPTY if shape.extra is _EMPTY else resolve_hint(shape.extra, fn, names)
-        self.dependency_graph = build_graph(wanted, always=self._always, names=names)
+        self.dependency_graph = build_graph(dependencies, always=self._always, names=names)
         self.parameters = hints
         if self.extra is not _EMPTY:
             self._taken_names = tuple(
@@ -262,25 +267,25 @@ class Signature:
         assert self._arguments is not None
         return self._arguments
 
-    def _codec_without(self, later: frozenset[str]) -> ArgumentCodec:
+    def _codec_without(self, deferred: frozenset[str]) -> ArgumentCodec:
         """Returns the codec for the parameters that are not deferred.
 
         Raises InvalidArguments for an unknown parameter.
         """
-        known = self._codec()
-        for name in later:
-            if name not in self.parameters and self._is_internal(name):
+        full_codec = self._codec()
+        for name in deferred:
+            if name not in self.parameters and self._is_declared(name):
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
             if name not in self.parameters and self.extra is _EMPTY:
                 raise self._invalid(name, self._no_such_parameter())
-        if not later & self.required:
-            return known
-        if later not in self._partial:
-            hints = {name: hint for name, hint in self.parameters.items() if name not in later}
-            self._partial[later] = compile_arguments(
-                self.task, hints, self.required - later, self.extra
+        if not deferred & self.required:
+            return full_codec
+        if deferred not in self._partial:
+            hints = {name: hint for name, hint in self.parameters.items() if name not in deferred}
+            self._partial[deferred] = compile_arguments(
+                self.task, hints, self.required - deferred, self.extra
             )
-        return self._partial[later]
+        return self._partial[deferred]
 
     def _by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         if len(args) > len(self._positional):
@@ -293,14 +298,15 @@ class Signature:
                 raise self._invalid(name, "it is given twice, by position and by name")
             named[name] = value
         for name, value in named.items():
-            if name not in self.parameters and self._is_internal(name):
+            if name not in self.parameters and self._is_declared(name):
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
             getlist = getattr(value, "getlist", None)  # a form, such as request.POST
             if getlist and isinstance(value, Mapping) and any(getlist(key)[1:] for key in value):
                 raise self._invalid(name, "a key has several values: convert it to a dict of lists")
         return named
 
-    def _is_internal(self, name: str) -> bool:
+    def _is_declared(self, name: str) -> bool:
+        """Returns whether the function has this parameter, as an argument or as a dependency."""
         return any(parameter.name == name for parameter in self.shape.parameters)
 
     def _check(self, name: str, value: object, *, exact: bool) -> None:

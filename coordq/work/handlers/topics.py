@@ -71,7 +71,7 @@ def matches(pattern: str, topic: str) -> bool:
     words = topic.split(".")
     if expected[-1] == "**":
         expected.pop()
-        words = words[: len(expected)] if len(words) >= len(expected) else words
+        words = words[: len(expected)]  # "**" matches all further words, or none
     return len(expected) == len(words) and all(
         expected_word in {"*", word} for expected_word, word in zip(expected, words, strict=True)
     )

@@ -116,6 +116,7 @@ def _locate(value: Any, location: Iterable[str | int]) -> tuple[Any, list[str | 
     for part in location:
         keys = range(len(value)) if isinstance(value, list) else value
         if isinstance(keys, dict | range) and part in keys:
-            parent, value = value, value[part]
+            parent = value
+            value = parent[part]
             path.append(part)
     return parent, path

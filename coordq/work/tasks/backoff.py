@@ -4,7 +4,7 @@ Each policy has a longest delay for the attempt that just failed (1, 2, 3, ...):
 
     exponential   base * factor ** (attempt - 1), at most max
     fixed         base
-    steps         the listed delays; the last one repeats
+    sequence      the listed delays; the last one repeats
 
 Jitter chooses a delay up to that, so that a thousand tasks that failed together do not run again
 together: "full" between 0 and the longest, "equal" in the upper half, "none" the longest itself.
@@ -27,17 +27,17 @@ from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
 Jitter = Literal["full", "equal", "none"]
-Kind = Literal["exponential", "fixed", "steps"]
+Kind = Literal["exponential", "fixed", "sequence"]
 Seconds = float | timedelta
 
 DELAY_MAX_S: Final = 366 * 86_400.0
 FACTOR_MAX: Final = 1_000.0
-STEPS_MAX: Final = 50
+DELAYS_MAX: Final = 50
 
 _USES: Final[dict[Kind, tuple[str, ...]]] = {
     "exponential": ("base", "factor", "max"),
     "fixed": ("base",),
-    "steps": (),
+    "sequence": (),
 }
 _JITTERS: Final[dict[str, str]] = {"full": "f", "equal": "e", "none": "n"}
 _JITTER_OF: Final[dict[str, Jitter]] = {"f": "full", "e": "equal", "n": "none"}
@@ -61,7 +61,7 @@ def _write_ms(seconds: float) -> str:
 class Backoff:
     """A retry policy. `Backoff()` is exponential: about 1, 2, 4, ... up to 600 s, equal jitter.
 
-    Use `exponential`, `fixed` or `steps` to make another one. Times are seconds or timedeltas.
+    Use `exponential`, `fixed` or `sequence` to make another one. Times are seconds or timedeltas.
     With `jitter="none"` a task waits the whole delay. With "equal" it waits a random time between
     half of the delay and all of it, and with "full" between zero and all of it.
 
@@ -103,10 +103,12 @@ class Backoff:
         object.__setattr__(self, "factor", float(self.factor))
 
     def _check_delays(self) -> None:
-        if self.kind == "steps" and not 1 <= len(self.delays) <= STEPS_MAX:
-            raise InvalidOption(f"backoff steps need 1 to {STEPS_MAX} delays.", option="delays")
-        if self.kind != "steps" and self.delays:
-            raise InvalidOption("backoff delays belong to kind 'steps' only.", option="delays")
+        if self.kind == "sequence" and not 1 <= len(self.delays) <= DELAYS_MAX:
+            raise InvalidOption(
+                f"a backoff sequence needs 1 to {DELAYS_MAX} delays.", option="delays"
+            )
+        if self.kind != "sequence" and self.delays:
+            raise InvalidOption("backoff delays belong to kind 'sequence' only.", option="delays")
 
     @classmethod
     def exponential(
@@ -126,15 +128,15 @@ class Backoff:
         return cls(_seconds("delay", delay), jitter=jitter, kind="fixed")
 
     @classmethod
-    def steps(cls, delays: Sequence[Seconds], *, jitter: Jitter = "none") -> Backoff:
+    def sequence(cls, delays: Sequence[Seconds], *, jitter: Jitter = "none") -> Backoff:
         """Returns a backoff with these delays in seconds, in order. The last one repeats."""
         listed = tuple(_seconds("delays", delay) for delay in delays)
-        return cls(jitter=jitter, kind="steps", delays=listed)
+        return cls(jitter=jitter, kind="sequence", delays=listed)
 
     def ceiling(self, attempt: int) -> float:
         """Returns the longest delay in seconds after failed attempt number `attempt` (from 1)."""
         failures = max(attempt, 1) - 1
-        if self.kind == "steps":
+        if self.kind == "sequence":
             return self.delays[min(failures, len(self.delays) - 1)]
         if self.kind == "fixed":
             return self.base
@@ -159,7 +161,7 @@ class Backoff:
     def encode(self) -> str:
         """Returns the policy as text without spaces, for the task's record."""
         jitter = _JITTERS[self.jitter]
-        if self.kind == "steps":
+        if self.kind == "sequence":
             return f"s:{','.join(map(_write_ms, self.delays))}:{jitter}"
         if self.kind == "fixed":
             return f"c:{_write_ms(self.base)}:{jitter}"
@@ -194,6 +196,6 @@ def _decode(text: str) -> Backoff:
             return Backoff.fixed(_read_ms(delay), jitter=_JITTER_OF[jitter])
         case ["s", delays, jitter]:
             listed = [_read_ms(delay) for delay in delays.split(",")]
-            return Backoff.steps(listed, jitter=_JITTER_OF[jitter])
+            return Backoff.sequence(listed, jitter=_JITTER_OF[jitter])
         case _:
             raise ValueError(text)

@@ -52,7 +52,7 @@ class RoundTrip:
     """Whether defaults may be left out as a last resort: only if every reader has the hint."""
 
     def dump(self, value: Any) -> bytes:
-        """JSON that is read as `value`, or as what the hint makes of it in one validation.
+        """Returns JSON that is read as `value`, or as what one validation makes of it.
 
         Raises ValueChanged, and what `convert` raises for a value that does not fit the hint.
         """
@@ -97,7 +97,7 @@ class RoundTrip:
         raise changed
 
     def _forms(self, value: Any) -> Iterator[dict[str, Any]]:
-        """Options for `write`, in order of preference."""
+        """Yields options for `write`, in order of preference."""
         yield {"by_alias": True, "round_trip": not self.computed_fields}
         exclude = _derived_fields(value) or None
         yield {"by_alias": True, "round_trip": True, "exclude": exclude}
@@ -201,7 +201,9 @@ def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool
     received_parts = _parts(received)
     kind = _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
-    objects_only = objects_only and not (is_object and isinstance(sent, type(received)))
+    # An instance of the hinted class needs no conversion, so all that is in it must be equal.
+    is_kept_object = is_object and isinstance(sent, type(received))
+    objects_only = objects_only and not is_kept_object
     if (
         received_parts is None
         or kind is not _kind(received.__class__)

@@ -172,6 +172,9 @@ def _parse(line: bytes) -> TaskSpec:
     options = dict(option.split("=", 1) for option in option_words)
     role, *capabilities = options.get(OPTION.REQUIREMENT, "").split("+")
     schedule, _, occurrence = options.get(OPTION.SCHEDULE, "").partition("@")
+    cost = options.get(OPTION.COST)
+    budget = options.get(OPTION.BUDGET)
+    conditions = options.get(OPTION.CONDITIONS)
     return TaskSpec(
         queue=queue,
         name=name,
@@ -193,18 +196,14 @@ def _parse(line: bytes) -> TaskSpec:
         occurrence_ms=read_ms(occurrence or 0),
         tenant=options.get(OPTION.TENANT, ""),
         limits=tuple(filter(None, options.get(OPTION.LIMITS, "").split(","))),
-        cost=check_shape(float(options[OPTION.COST]), float) if OPTION.COST in options else 1.0,
-        budget=check_shape(float(options[OPTION.BUDGET]), float)
-        if OPTION.BUDGET in options
-        else None,
+        cost=1.0 if cost is None else check_shape(float(cost), float),
+        budget=None if budget is None else check_shape(float(budget), float),
         inherited_budgets=tuple(
             filter(is_id, options.get(OPTION.INHERITED_BUDGETS, "").split(","))
         ),
         flow=options.get(OPTION.FLOW, ""),
         edges=tuple(filter(None, options.get(OPTION.EDGES, "").split(","))),
-        conditions=tuple(unquote(options[OPTION.CONDITIONS]).split("\n"))
-        if OPTION.CONDITIONS in options
-        else (),
+        conditions=() if conditions is None else tuple(unquote(conditions).split("\n")),
         fallback=options.get(OPTION.FALLBACK, ""),
         fallback_for=options.get(OPTION.FALLBACK_FOR, ""),
         delay_ms=read_ms(options.get(OPTION.DELAY_AFTER_PARENTS, 0)),

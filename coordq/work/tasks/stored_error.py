@@ -90,5 +90,8 @@ def own_frames(trace: TracebackType) -> TracebackType | None:
 
 
 def _tail(text: str) -> str:
-    cut = text[-TRACEBACK_MAX + 10 :]
-    return "...\n" + cut.partition("\n")[2] if "\n" in cut[:-1] else "...\n" + cut
+    """Returns the end of a long traceback, from the start of a line if there is one."""
+    tail = text[-TRACEBACK_MAX + 10 :]
+    if "\n" in tail[:-1]:
+        _, _, tail = tail.partition("\n")
+    return "...\n" + tail

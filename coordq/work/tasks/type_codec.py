@@ -34,7 +34,7 @@ INT_BITS_MAX: Final = 14_000
 EXTRA: Final = "**"
 """Stands for the arguments that **kwargs takes."""
 VALUES_MAX: Final = 2**20
-"""Values in containers that occur again: the check ends for a list that contains itself."""
+"""The most values in containers that occur repeatedly. Shared parts can multiply at each level."""
 CONFIG: Final = {
     "extra": "forbid",
     "allow_inf_nan": False,
@@ -62,7 +62,7 @@ def check_json(value: object, *, exact: bool) -> None:
     """
     other_type = ""
     stack = [(value, 1)]
-    left = VALUES_MAX
+    repeats_left = VALUES_MAX
     seen: set[int] = set()
     while stack:
         item, depth = stack.pop()
@@ -75,9 +75,10 @@ def check_json(value: object, *, exact: bool) -> None:
             raise NotJSONSerializable(
                 f"it is nested more than {DEPTH_MAX} levels deep, or contains itself"
             )
-        left -= len(inner) if id(item) in seen else 0
+        if id(item) in seen:
+            repeats_left -= len(inner)
         seen.add(id(item))
-        if left < 0:
+        if repeats_left < 0:
             raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values in repeated parts")
         stack.extend((part, depth + 1) for part in inner)
     if other_type:
@@ -152,12 +153,12 @@ def _field_values(item: object) -> Collection[object] | None:
     return None
 
 
-def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> bytes:
-    """`value` as JSON. Raises InvalidInput, PayloadTooLarge.
+def dump_json(subject: str, value: Any, size_max: int, *, exact: bool = True) -> bytes:
+    """Returns `value` as JSON. Raises InvalidInput, PayloadTooLarge.
 
     Args:
-        what: The subject of the error messages.
-        size_max: Bytes.
+        subject: Names the value in error messages.
+        size_max: The most bytes that the JSON may have.
         exact: See `check_json`.
     """
     from pydantic_core import to_json
@@ -166,9 +167,9 @@ def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> by
         check_json(value, exact=exact)
         body = to_json(value)
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidInput(f"{what} cannot be sent as JSON: {first_line(error)}.") from error
+        raise InvalidInput(f"{subject} cannot be sent as JSON: {first_line(error)}.") from error
     if len(body) > size_max:
-        raise too_large(what, len(body), size_max)
+        raise too_large(subject, len(body), size_max)
     return body
 
 
@@ -178,17 +179,17 @@ _SHORT_REPR.maxlevel = 3
 _SHORT_REPR.maxstring = _SHORT_REPR.maxother = _SHORT_REPR.maxlong = 80
 
 
-def short_repr(value: object, most: int = 80) -> str:
-    """`value` as a short text on one line for messages; never raises."""
+def short_repr(value: object, length_max: int = 80) -> str:
+    """Returns `value` as a short text on one line for messages; never raises."""
     try:
         text = _SHORT_REPR.repr(value)
     except Exception:  # noqa: BLE001 - an error in __repr__ must not hide the real one
         text = f"<{type(value).__name__}>"
     text = " ".join(text.encode(errors="replace").decode().split())
-    return text if len(text) <= most else text[: most - 3] + "..."
+    return text if len(text) <= length_max else text[: length_max - 3] + "..."
 
 
-# Plain hints
+# Simple hints
 
 
 def simple_schema(hint: Any) -> CoreSchema | None:
@@ -210,10 +211,10 @@ def simple_schema(hint: Any) -> CoreSchema | None:
     try:
         return simple[hint]()
     except (KeyError, TypeError):
-        return _plain_generic(hint)
+        return _simple_generic(hint)
 
 
-def _plain_generic(hint: Any) -> CoreSchema | None:
+def _simple_generic(hint: Any) -> CoreSchema | None:
     """Returns the schema of list, dict and union with simple parts."""
     from pydantic_core import core_schema
 
@@ -267,18 +268,19 @@ def compile_arguments(
     """
     schemas = {name: simple_schema(hint) for name, hint in parameters.items()}
     extra_schema = None if extra is Parameter.empty else simple_schema(extra)
-    if None not in schemas.values() and (extra is Parameter.empty or extra_schema is not None):
-        return _plain_arguments(schemas, required, extra_schema, ignores_extra=ignores_extra)
+    extra_is_simple = extra is Parameter.empty or extra_schema is not None
+    if extra_is_simple and None not in schemas.values():
+        return _simple_arguments(schemas, required, extra_schema, ignores_extra=ignores_extra)
     from pydantic_core import from_json
 
-    shape, adapter = _typed_arguments(
+    typed_dict, adapter = _typed_arguments(
         task, parameters, required, extra, ignores_extra=ignores_extra
     )
     read = partial(adapter.validator.validate_json, by_name=True)
     convert = partial(adapter.validator.validate_python, by_name=True)
 
     def write(values: dict[str, Any], **options: Any) -> bytes:
-        return _write_item(_serializer(shape), values, **options)
+        return _write_item(_serializer(typed_dict), values, **options)
 
     round_trip = RoundTrip(write, read, convert, omits_defaults=True)
 
@@ -293,20 +295,20 @@ def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: 
     text: bytes = serializer.to_json(
         [value], exclude=exclude and {0: exclude}, warnings="none", **options
     )
-    return text[1:-1]
+    return text[1:-1]  # without the brackets of the list
 
 
 @cache
-def _serializer(shape: Any) -> Any:
+def _serializer(typed_dict: Any) -> Any:
     """Makes the function that writes arguments; workers do not need it.
 
     It writes a list, because pydantic takes no config for a bare TypedDict, and ignores the one in
     a TypedDict when it writes the fields of that directly.
     """
-    return make_adapter(list[shape], config=CONFIG).serializer
+    return make_adapter(list[typed_dict], config=CONFIG).serializer
 
 
-def _plain_arguments(
+def _simple_arguments(
     schemas: Mapping[str, CoreSchema | None],
     required: Collection[str],
     extra_schema: CoreSchema | None,
@@ -348,15 +350,15 @@ def _typed_arguments(
         for name, hint in parameters.items()
     }
     extra_items = {} if extra is Parameter.empty else {"extra_items": extra}
-    config = {
-        name: value for name, value in CONFIG.items() if not (extra_items and name == "extra")
-    }
-    if ignores_extra and not extra_items:
+    config = dict(CONFIG)
+    if extra_items:
+        del config["extra"]
+    elif ignores_extra:
         config["extra"] = "ignore"
     try:
-        shape = TypedDict(task, fields, **extra_items)  # type: ignore[misc]
-        shape.__pydantic_config__ = config  # type: ignore[attr-defined]
-        return shape, make_adapter(shape)
+        typed_dict = TypedDict(task, fields, **extra_items)  # type: ignore[misc]
+        typed_dict.__pydantic_config__ = config  # type: ignore[attr-defined]
+        return typed_dict, make_adapter(typed_dict)
     except Exception as error:
         culprit = next((name for name, hint in parameters.items() if not is_usable(hint)), EXTRA)
         raise invalid_agent(
@@ -453,7 +455,10 @@ def dump_plain(value: Any) -> bytes:
 
 
 def _holds_secret(value: object) -> bool:
-    return is_secret(value) or any(map(_holds_secret, _check_value(value, exact=False) or ()))
+    if is_secret(value):
+        return True
+    inner = _check_value(value, exact=False) or ()
+    return any(map(_holds_secret, inner))
 
 
 def check_result(body: bytes) -> None:
@@ -461,6 +466,7 @@ def check_result(body: bytes) -> None:
 
     Raises ValueError for an integer that is too long to be read.
     """
+    # Searching is cheaper than parsing, so only text that may be wrong is parsed.
     if b"NaN" in body or b"Infinity" in body or (len(body) > DIGITS_MAX and has_long_number(body)):
         json.loads(body, parse_constant=_refuse_constant)
     if body.count(b"[") + body.count(b"{") > DEPTH_MAX:

@@ -30,7 +30,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(proxy: LossyProxy, fleet:
     twice(CREATE)
     page = twice(calls.exchange(NEW, b"delta", 1))
     at = page.cursor
-    assert (page.verdict, page.deltas, fleet.info().deltas) == ("stored", [], 1)
+    assert (page.status, page.deltas, fleet.info().deltas) == ("stored", [], 1)
     twice(calls.add_conflicts(at, [("a", "{}")]))
     differs = [twice(calls.compare_digest(at, digest, "ada")) for digest in "aab"]
     assert (differs, len(fleet.events("plan-diverged"))) == ([False, False, True], 1)
@@ -64,7 +64,7 @@ def test_large_deltas_seal_the_stream_and_come_in_pages(fleet: PlanFleet) -> Non
 
     pages = [run(calls.exchange(NEW, bytes([number]) * 2**18, 1)) for number in range(9)]
 
-    assert [page.verdict for page in pages] == ["stored"] * 8 + ["read"]
+    assert [page.status for page in pages] == ["stored"] * 8 + ["read"]
     assert max(len(page.deltas) for page in pages) == 4
 
 

@@ -69,9 +69,9 @@ def test_an_audit_reads_shared_indexes_once_for_all_queues(shard: ShardClient) -
     shard.claim_all(200)
 
     def audit() -> tuple[int, AuditReport]:
-        steps: list[AuditReport] = []
-        report = Audit(shard.engine, after_step=steps.append).run()
-        return len(steps), report
+        reports: list[AuditReport] = []
+        report = Audit(shard.engine, after_call=reports.append).run()
+        return len(reports), report
 
     alone, _ = audit()
     for n in range(10):

@@ -35,7 +35,7 @@ def effect(edge: Edge, ended: str, result: Any) -> str:
     return "met" if met else "neutral"
 
 
-def verdict(node: CompiledNode, effects: list[str]) -> str:
+def start_decision(node: CompiledNode, effects: list[str]) -> str:
     """Whether a node runs, is unmet or is skipped, given the effects of its edges."""
     needed = max(node.need, 1)
     met = effects.count("met")
@@ -65,7 +65,7 @@ class FlowModel:
         elif not node.parents:
             runs = "runs"
         else:
-            runs = verdict(node, [self.effect(edge) for edge in node.parents])
+            runs = start_decision(node, [self.effect(edge) for edge in node.parents])
         self.states[node.id] = self.ends[node.id][0] if runs == "runs" else runs
 
     def final(self, node_id: str) -> str:

@@ -71,7 +71,7 @@ def test_edges_from_existing_nodes_are_staged(flows: FlowClient, how: str) -> No
 
 
 def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) -> None:
-    """Later pages of edges use the verdicts of the first, and miss a planted change."""
+    """Later pages of edges use the condition values of the first, and miss a planted change."""
     first = node("first")
     children = [node(f"c{n}", after(first, when=f"n == {n % 2}")) for n in range(120)]
     flows.start(first, *children)
@@ -114,7 +114,7 @@ def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str)
     assert states == ["ready", "skipped"] * 60
 
 
-def test_a_retry_keeps_the_verdicts_on_a_large_result(client: coordq.Client) -> None:
+def test_a_retry_keeps_the_condition_values_of_a_large_result(client: coordq.Client) -> None:
     """Redis cannot find the last value, and would skip the node that has failed before."""
     agent, flow = coordq.Agent("rows"), coordq.Flow("large")
 

@@ -22,7 +22,7 @@ policies = st.one_of(
         Backoff.exponential, delays, factor=st.floats(1, FACTOR_MAX), max=delays, jitter=jitters
     ),
     st.builds(Backoff.fixed, delays, jitter=jitters),
-    st.builds(Backoff.steps, st.lists(delays, min_size=1, max_size=50), jitter=jitters),
+    st.builds(Backoff.sequence, st.lists(delays, min_size=1, max_size=50), jitter=jitters),
 )
 
 
@@ -38,9 +38,9 @@ def test_fixed_is_the_same_every_time() -> None:
     assert [Backoff.fixed(5).delay(attempt) for attempt in (1, 2, 99)] == [5, 5, 5]
 
 
-def test_steps_are_used_in_order_and_the_last_repeats() -> None:
+def test_listed_delays_are_used_in_order_and_the_last_repeats() -> None:
     """They are chosen by hand."""
-    backoff = Backoff.steps([1, timedelta(minutes=1), 3600])
+    backoff = Backoff.sequence([1, timedelta(minutes=1), 3600])
 
     assert [backoff.delay(attempt) for attempt in range(1, 6)] == [1, 60, 3600, 3600, 3600]
 
@@ -73,8 +73,8 @@ def test_every_delay_is_between_zero_and_a_year(
 
 @given(policies, st.integers(1, 5_000))
 def test_growing_delays_never_shrink(backoff: Backoff, attempt: int) -> None:
-    """A later failure has no lower ceiling, except with listed steps."""
-    if backoff.kind != "steps":
+    """A later failure has no lower ceiling, except with listed delays."""
+    if backoff.kind != "sequence":
         assert backoff.ceiling(attempt) <= backoff.ceiling(attempt + 1)
 
 
@@ -111,8 +111,8 @@ def test_unused_fields_do_not_matter() -> None:
         {"factor": "2"},
         {"jitter": "some"},
         {"kind": "cubic"},
-        {"kind": "steps"},
-        {"kind": "steps", "delays": (1,) * 51},
+        {"kind": "sequence"},
+        {"kind": "sequence", "delays": (1,) * 51},
         {"delays": (1, 2)},
     ],
     ids=repr,

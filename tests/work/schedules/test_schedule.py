@@ -78,7 +78,7 @@ KEPT = [
     {
         "every": 60,
         "queue": "slow",
-        "backoff": Backoff.steps([1, 10]),
+        "backoff": Backoff.sequence([1, 10]),
         "timeout": timedelta(hours=1),
     },
     {"every": 60, "capabilities": ("b", "a"), "headers": {"x": "ü"}, "role": "r"},

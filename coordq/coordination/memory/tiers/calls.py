@@ -25,16 +25,22 @@ Sized = list[tuple[MemoryEntry, int]]
 
 @dataclass(frozen=True, slots=True)
 class TierStatus:
-    """See lua/memory/tier_status.lua."""
+    """The fleet's cold store, and how full the memory in Redis is."""
 
     identity: str
+    """Identifies the cold store. It is "" until the first entry becomes cold."""
     shown: str
+    """The name of the cold store in messages."""
     now_ms: int
     used: int
+    """0 if the fleet has no memory."""
     warm: int
+    """The number of warm entries."""
     dropped: int
+    """The number of cold entries that were deleted because there is no store."""
     used_bytes: int
     limit_bytes: int
+    """The memory's share of Redis's maxmemory, or 0 if that is not set."""
 
     @property
     def has_store(self) -> bool:
@@ -53,16 +59,19 @@ def tier_status() -> Call[TierStatus]:
 
 
 def without_text(entry_id: bytes, state: bytes) -> MemoryEntry:
-    """An entry as far as its state tells. Raises ValueError."""
+    """Returns an entry as far as its state tells. Raises ValueError."""
     return MemoryEntry(entry_id.decode(), "", **read_state(state))
 
 
 def list_states(after: bytes) -> Call[tuple[bytes, Sized]]:
     """Returns the next cursor, b"" at the end, and a page of the entries in Redis."""
 
+    def read_row(entry_id: bytes, state: bytes, size: int) -> tuple[MemoryEntry, int]:
+        return without_text(entry_id, state), size
+
     def read_reply(rows: list[Any]) -> tuple[bytes, Sized]:
-        sized = read_each("memory entry", lambda *row: (without_text(*row[:2]), row[2]), rows)
-        return rows[-1][0] if rows else b"", sized
+        last_id = rows[-1][0] if rows else b""
+        return last_id, read_each("memory entry", read_row, rows)
 
     return Call("memory/list_states", SHARD, (after,), read_reply)
 
@@ -74,7 +83,7 @@ def bind_store(epoch: str, expected: str, identity: str, shown: str) -> Call[boo
 
 def move(epoch: str, identity: str, action: Action, entries: Iterable[MemoryEntry]) -> Call[int]:
     """Applies an action to those of up to BATCH entries that are unchanged; returns how many."""
-    listed = [str(value) for one in entries for value in (one.id, one.version, one.uses)]
+    listed = [str(value) for entry in entries for value in (entry.id, entry.version, entry.uses)]
     return Call("memory/move", SHARD, (epoch, identity, action, *listed), int)
 
 
@@ -97,11 +106,12 @@ def restore(
 ) -> Call[int]:
     """Makes those of up to BATCH cold entries known that are neither known nor forgotten."""
     listed = []
-    for one in entries:
+    for entry in entries:
+        # The format that `read_state` reads.
         state = (
-            f"{one.version} {one.created_us} {one.count} {one.uses} {one.used_ms} 0 0 "
-            f"{one.importance} cold {one.namespace} {one.scope} {one.type} "
-            f"{one.superseded_by or ''} {','.join(one.tags)}"
+            f"{entry.version} {entry.created_us} {entry.count} {entry.uses} {entry.used_ms} 0 0 "
+            f"{entry.importance} cold {entry.namespace} {entry.scope} {entry.type} "
+            f"{entry.superseded_by or ''} {','.join(entry.tags)}"
         )
-        listed += [one.id, state]
+        listed += [entry.id, state]
     return Call("memory/restore", SHARD, (epoch, deadline_ms, last_id, *listed), int)

@@ -43,11 +43,13 @@ def get_settings() -> Call[RecorderSettings]:
     """Reads the settings. A damaged rule is logged and left out."""
 
     def read(reply: Any) -> RecorderSettings:
-        fields, cursors = (dict(zip(flat[::2], flat[1::2], strict=True)) for flat in reply[:2])
-        active = bool(fields or reply[2])
+        flat_fields, flat_cursors, has_entries, now_ms = reply
+        fields = dict(zip(flat_fields[::2], flat_fields[1::2], strict=True))
+        cursors = dict(zip(flat_cursors[::2], flat_cursors[1::2], strict=True))
+        active = bool(fields or has_entries)
         head_start_ms = count_or_zero(fields.pop(b"head-start", b"").partition(b" ")[2])
         rules = read_each("memory rule", _read_rule, sorted(fields.items()))
-        return RecorderSettings(rules, head_start_ms, cursors, active, reply[3])
+        return RecorderSettings(rules, head_start_ms, cursors, active, now_ms)
 
     return Call("work_history/get_settings", 0, (), read)
 
@@ -111,7 +113,7 @@ def record(
             )
         return reply == b"ok"
 
-    lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
+    lines = "\n".join(f"{run.agent} {run.task} {run.last_ms} {run.outcomes}" for run in runs)
     added = (value for entry in entries for value in calls.add(entry).args)
     after, upto = span
     args: NamedArguments = {
@@ -127,9 +129,10 @@ def record(
 
 
 def forget_summary(task_id: str, version: int | None) -> Call[bool]:
-    """Removes the outcome of a task from past work. Returns whether it was there.
+    """Removes the outcome of a task from past work. The reply is whether it was there.
 
-    version: of the task at that outcome. None only removes the task's summaries.
+    Args:
+        version: The task's version at that outcome. None only removes the task's summaries.
     """
     return Call(
         "work_history/forget", 0, (new_id(), task_id, "" if version is None else version), bool

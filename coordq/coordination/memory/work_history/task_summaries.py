@@ -98,7 +98,8 @@ async def without_forgotten(engine: AsyncEngine, ended: list[MemoryEntry]) -> li
 
 
 def _read_summary(field: str, value: bytes) -> MemoryEntry:
-    (agent, name, outcome), (ms, rest) = field.split(" "), value.split(b" ", 1)
+    agent, name, outcome = field.split(" ")
+    ms, rest = value.split(b" ", 1)
     kind, _, tenant = outcome.partition("@")
     *texts, version = read_json(rest)
     task_id, queue, text = check_shape(texts, [str])

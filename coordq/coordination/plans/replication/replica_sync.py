@@ -61,7 +61,7 @@ class ReplicaSync:
         while True:
             page = await self._engine.run(calls.exchange(self.cursor))
             await self._follow(page)
-            if self.cursor.is_at_end and page.verdict != "missing":
+            if self.cursor.is_at_end and page.status != "missing":
                 return
 
     async def send(self) -> None:
@@ -70,7 +70,7 @@ class ReplicaSync:
             page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
             page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
-            if page.verdict == "stored":
+            if page.status == "stored":
                 self.replica.acknowledge(batch.upto)
                 self._stream_bytes += len(batch.data)
                 metrics.PLAN_DELTA_BYTES.add(len(batch.data))
@@ -158,13 +158,13 @@ class ReplicaSync:
 
     async def _follow(self, page: DeltaPage) -> None:
         """Acts on a reply of plans/exchange: merges its deltas, or reloads the plan."""
-        if page.verdict == "deleted":
+        if page.status == "deleted":
             self.is_deleted = True
             self.replica.read_only = "it was deleted"
             raise self.deleted_error()
-        if page.verdict == "missing":
+        if page.status == "missing":
             await self._engine.run(calls.create(self.cursor, self.cursor.id, self._options))
-        elif page.verdict in ("trimmed", "lost"):
+        elif page.status in ("trimmed", "lost"):
             await self._reload(page)
         else:
             known = len(self.replica.generation.log)
@@ -174,7 +174,7 @@ class ReplicaSync:
 
     async def _reload(self, page: DeltaPage) -> None:
         in_redis = page.cursor
-        if page.verdict == "lost" or in_redis.generation <= self.cursor.generation:
+        if page.status == "lost" or in_redis.generation <= self.cursor.generation:
             _log.warning("Redis has lost edits of plan %s; they are sent again", in_redis.name)
         # If Redis has lost the whole plan, this replica restores it from its own state.
         if self.cursor.snapshot_id and not in_redis.snapshot_id and in_redis.last == START:

@@ -44,6 +44,7 @@ from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.model import StatusWord
 from coordq.work.tasks.options import TaskOptions, make_template
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
@@ -182,7 +183,11 @@ class ItemRuns:
         return entry is not None
 
     def detach_call(self, item: str, run_id: str | bytes, *, removed: bool = False) -> Call[int]:
-        """Forgets the run of an item, if it still is this one. removed: the item is gone."""
+        """Forgets the run of an item, unless another run has replaced it.
+
+        Args:
+            removed: Whether the item was removed from the plan.
+        """
         args = (self.plan, item, run_id, "1" if removed else "")
         return Call("plan_runs/detach", self.shard, args, int)
 
@@ -283,11 +288,16 @@ def _worker_name(claimant: str) -> str:
 
 def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> ItemRun:
     """Adds what the first line of a task's record says; see lua/tasks/lib/record.lua."""
-    state, *rest = record.partition(b"\n")[0].decode().split(" ")
-    status = _STATUS_BY_LETTER[state[0]]
+    words = record.partition(b"\n")[0].decode().split(" ")
+    state_letter = words[StatusWord.STATE_AND_VERSION][0]
+    status = _STATUS_BY_LETTER[state_letter]
     if status == "running" and progress and progress.blockers:
         status = "blocked"
-    since_ms, worker = (read_ms(rest[3]), _worker_name(rest[4])) if rest else (0, "")
+    since_ms = 0
+    worker = ""
+    if len(words) > 1:  # the record of a new task has only the first word
+        since_ms = read_ms(words[StatusWord.SINCE_MS])
+        worker = _worker_name(words[StatusWord.WORKER])
     is_known = worker or (status == "queued" and since_ms)
     return replace(
         run,
@@ -301,9 +311,9 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
 def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
     """Adds who works on a flow, or did last, and whether it waits: by its first 500 nodes."""
     claimed = [
-        (one.state == "running", one.since_ms, one.worker, one.name)
-        for one in page.nodes
-        if one.worker
+        (node.state == "running", node.since_ms, node.worker, node.name)
+        for node in page.nodes
+        if node.worker
     ]
     states = {node.state for node in page.nodes}
     status = run.status
@@ -312,5 +322,7 @@ def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
             status = "blocked"
         elif states <= {"waiting", "ready", "scheduled"}:
             status = "queued"
-    worker, task = max(claimed)[2:] if claimed else (None, "")
+    if not claimed:
+        return replace(run, status=status, worker=None, node_task="")
+    _, _, worker, task = max(claimed)
     return replace(run, status=status, worker=worker, node_task=task)

@@ -47,7 +47,7 @@ class Auditor(ShardService):
         began = clock.monotonic()
         logged = 0
 
-        async def after_step(report: AuditReport) -> None:
+        async def after_call(report: AuditReport) -> None:
             nonlocal began, logged
             self._log_repairs(report.findings[logged:])
             logged = len(report.findings)
@@ -57,7 +57,7 @@ class Auditor(ShardService):
                 await asyncio.sleep(took_s * PAUSE_FACTOR)
                 began = clock.monotonic()
 
-        audit = Audit(term.engine, shard, epoch=term.epoch, after_step=after_step)
+        audit = Audit(term.engine, shard, epoch=term.epoch, after_call=after_call)
         try:
             self._count(await audit.run())
         finally:

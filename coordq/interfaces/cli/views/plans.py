@@ -60,7 +60,9 @@ CONFLICT_COLUMNS: Final[Columns[PlanConflict]] = (
 
 
 def _text(value: Any) -> str:
-    return "" if value is None else one_line(value if isinstance(value, str) else json_text(value))
+    if value is None:
+        return ""
+    return one_line(value if isinstance(value, str) else json_text(value))
 
 
 def _field_text(field: str, value: Any) -> str:

@@ -95,6 +95,7 @@ def parse_standalone(
 
 
 def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+    """Parses the text of a file, and fills in its parameters."""
     check_size(len(text), path)
     data = read_data(text, path)
     defaults = data.pop("parameters", {})
@@ -105,16 +106,20 @@ def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any
 
 
 def _arguments(data: Any) -> Any:
-    """Arguments by name, whose types the handler decides."""
-    return (
-        {name: from_yaml(value) for name, value in data.items()}
-        if isinstance(data, dict)
-        else as_value(data)
-    )
+    """Returns arguments by name. The handler's hints decide the types of unquoted values."""
+    if not isinstance(data, dict):
+        return as_value(data)
+    return {name: from_yaml(value) for name, value in data.items()}
 
 
 class _FlowFileParser(FieldReader):
-    """Builds the flow of one file. default_options: for its nodes, unless it has its own."""
+    """Builds the flow of one file.
+
+    A `place` is where a value is in the file, such as `tasks.check.map`. Error messages name it.
+
+    Args:
+        default_options: Options for all nodes. Those in the file take precedence.
+    """
 
     def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
         super().__init__(path)
@@ -153,7 +158,7 @@ class _FlowFileParser(FieldReader):
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
-        """Adds callbacks and milestones, which refer to tasks, and say what the flow returns."""
+        """Adds callbacks and milestones, which refer to tasks, and sets what the flow returns."""
         for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
             if name in data:
                 with self.errors_at(name):
@@ -168,6 +173,7 @@ class _FlowFileParser(FieldReader):
     # -- tasks ---------------------------------------------------------------------------------
 
     def _task(self, key: str, value: Any) -> dict[str, Any]:
+        """Returns the mapping of one task, after checking its keys."""
         place = f"tasks.{key}"
         task: dict[str, Any] = {} if value is None else self.mapping(place, value)
         self.check_keys(place, task, _TASK_KEYS)
@@ -180,7 +186,8 @@ class _FlowFileParser(FieldReader):
         """Returns the keys of all tasks that must be added to the flow before this one."""
         place = f"tasks.{key}"
         parent_keys = [self._link_key(place, link) for link in as_list(task.get("after", ()))]
-        parent_keys += [self._key(place, task["of"])] if "of" in task else []
+        if "of" in task:
+            parent_keys.append(self._key(place, task["of"]))
         parent_keys += self._input_keys(place, task.get("inputs", {}))
         for fallback in as_list(task.get("fallback", ())):
             if isinstance(fallback, str) and fallback in self.tasks:
@@ -192,7 +199,8 @@ class _FlowFileParser(FieldReader):
         ]
         over = task["map"].get("over") if isinstance(task.get("map"), dict) else None
         if isinstance(over, str):
-            parent_keys.append(self._split_input(f"{place}.map.over", over)[0])
+            source_key, _, _ = self._split_input(f"{place}.map.over", over)
+            parent_keys.append(source_key)
         return parent_keys
 
     def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Node | NodeGroup:
@@ -223,9 +231,12 @@ class _FlowFileParser(FieldReader):
         return flow.map(name, over, args, into=mapped.get("into"), key=key, **options)
 
     def _map_items(self, place: str, mapped: Mapping[str, Any]) -> Any:
+        """Returns what a map runs over: listed items, or the result of another task."""
         over = mapped.get("over")
         if isinstance(over, list):
-            return list(map(_arguments if mapped.get("into") is None else from_yaml, over))
+            # Without `into`, each item is a mapping of arguments.
+            read_item = _arguments if mapped.get("into") is None else from_yaml
+            return [read_item(item) for item in over]
         return self._input(f"{place}.map.over", over) if isinstance(over, str) else over
 
     def _add_builtin(
@@ -257,10 +268,13 @@ class _FlowFileParser(FieldReader):
         return {"of": (), **as_text(args, except_keys={"at_least"})}
 
     def _fallback(self, place: str, value: Any) -> Any:
-        if not isinstance(value, str):
-            task, args, options = self._named_task(f"{place}.fallback", value)
-            return task, args if "args" in value or "inputs" in value else None, options
-        return self.nodes.get(value, value)
+        """Returns a fallback as `Flow.task` takes it: a node, a name, or (name, args, options)."""
+        if isinstance(value, str):
+            return self.nodes.get(value, value)
+        name, args, options = self._named_task(f"{place}.fallback", value)
+        if "args" in value or "inputs" in value:
+            return name, args, options
+        return name, None, options
 
     def _add_callback(self, add: Callable[..., Node], place: str, value: Any) -> None:
         task, args, options = self._named_task(
@@ -269,7 +283,7 @@ class _FlowFileParser(FieldReader):
         add(task, args, **options)
 
     def _named_task(self, place: str, value: Any) -> tuple[str, dict[str, Any], dict[str, Any]]:
-        """Name, arguments and options of a fallback or callback."""
+        """Returns the name, arguments and options of a fallback or callback."""
         task = self.mapping(place, value)
         options = self.options(place, task, _FALLBACK_KEYS)
         if "task" not in task:
@@ -301,15 +315,13 @@ class _FlowFileParser(FieldReader):
         for name in inputs:
             if name in args:
                 self.refuse(f"{place}.inputs.{name}", "it is in args as well")
-        return {
-            **_arguments(args),
-            **{
-                name: self._input(f"{place}.inputs.{name}", source)
-                for name, source in inputs.items()
-            },
-        }
+        merged: dict[str, Any] = _arguments(args)
+        for name, source in inputs.items():
+            merged[name] = self._input(f"{place}.inputs.{name}", source)
+        return merged
 
     def _input(self, place: str, value: Any) -> Any:
+        """Returns the reference to results that a value of `inputs` stands for."""
         if isinstance(value, list):
             return [self._input(place, item) for item in value]
         if value == _ERROR_INPUT:
@@ -334,7 +346,10 @@ class _FlowFileParser(FieldReader):
         return NodeResult(node, mark, path) if mark or path else node
 
     def _split_input(self, place: str, text: Any) -> tuple[str, str, tuple[str, ...]]:
-        """Key, mark and path of an input. The longest key wins, since keys may contain dots."""
+        """Splits an input such as `fetch.pages.0?` into its key, its mark and its path.
+
+        The longest key wins, since keys may contain dots. The mark may also follow the key.
+        """
         if not isinstance(text, str):
             self.refuse(place, "write the key of a task")
         if text.count(".") > _INPUT_DOTS_MAX:  # the search for the key takes quadratic time
@@ -351,6 +366,7 @@ class _FlowFileParser(FieldReader):
         return self._refuse_key(place, words[0])
 
     def _input_keys(self, place: str, inputs: Any) -> list[str]:
+        """Returns the keys of all tasks that `inputs` refers to."""
         return [
             self._split_input(f"{place}.inputs.{name}", alternative)[0]
             for name, value in self.mapping(f"{place}.inputs", inputs or {}).items()

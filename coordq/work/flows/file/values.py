@@ -68,7 +68,7 @@ class FieldReader:
         from coordq.work.tasks.backoff import Backoff
 
         with self.errors_at(place):
-            return Backoff.steps([self.duration(place, delay) for delay in as_list(value)])
+            return Backoff.sequence([self.duration(place, delay) for delay in as_list(value)])
 
     def duration(self, place: str, value: Any) -> float:
         """`value` as seconds."""

@@ -18,9 +18,10 @@ PAGE_MAX: Final = 100
 
 
 def get_flow(flow_id: str, *, mailbox: str = "") -> Call[FlowView]:
-    """Read a flow without its nodes. Raises FlowNotFound, UnrecognizedData.
+    """Reads a flow without its nodes. The reply raises FlowNotFound and UnrecognizedData.
 
-    mailbox: where to announce the end of the flow.
+    Args:
+        mailbox: Where to announce the end of the flow.
     """
 
     def read(reply: Any) -> FlowView:
@@ -32,7 +33,10 @@ def get_flow(flow_id: str, *, mailbox: str = "") -> Call[FlowView]:
 
 
 def notify_on_completion(ids: Sequence[str], mailbox: str) -> Call[list[str | None]]:
-    """The state of a flow if it has ended, else None; then its end is announced in `mailbox`."""
+    """Has the end of one flow announced in `mailbox`.
+
+    The reply holds its state if it has ended already, and otherwise None.
+    """
     (flow_id,) = ids
     call = get_flow(flow_id, mailbox=mailbox)
 
@@ -44,7 +48,7 @@ def notify_on_completion(ids: Sequence[str], mailbox: str) -> Call[list[str | No
 
 
 def read_completion(entry: bytes) -> tuple[str, str]:
-    """Read an entry of a mailbox: the id of a flow, and the state in which it ended."""
+    """Reads an entry of a mailbox: the id of a flow, and the state in which it ended."""
     flow_id, _, facts = entry.partition(b"\n")
     return flow_id.decode(), read_json(facts)["state"]
 
@@ -60,17 +64,18 @@ class FlowGraphPage:
 
 
 def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
-    """Read a page of the nodes and edges of a flow. Pages count from 0."""
+    """Reads a page of the nodes and edges of a flow. Pages count from 0."""
 
     def read(reply: Any) -> FlowGraphPage:
         pages, *rest = reply
         if not rest:
             return FlowGraphPage((), (), pages)
-        graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [[(str, None)]]})
-        records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
+        graph_json, *lines = rest
+        graph = check_shape(read_json(graph_json), {"nodes": [[str]], "edges": [[(str, None)]]})
+        records = zip(lines[::3], lines[1::3], lines[2::3], strict=True)
         nodes = tuple(
-            read_node(row, life, spec, outcome)
-            for row, (life, spec, outcome) in zip(graph["nodes"], records, strict=True)
+            read_node(row, status, spec, outcome)
+            for row, (status, spec, outcome) in zip(graph["nodes"], records, strict=True)
         )
         return FlowGraphPage(nodes, tuple(EdgeView(*row) for row in graph["edges"]), pages)
 
@@ -87,7 +92,7 @@ class FlowListPage:
 
 
 def list_flows(shard: int, *, offset: int = 0) -> Call[FlowListPage]:
-    """Read a page of the flows of a shard, newest first."""
+    """Reads a page of the flows of a shard, newest first."""
 
     def read(reply: Any) -> FlowListPage:
         looked_at, *rest = reply
@@ -102,7 +107,7 @@ def _read_listed(flow_id: bytes, flat: list[bytes]) -> FlowView:
 
 
 def not_found(flow_id: str) -> FlowNotFound:
-    """The error for a flow that does not exist."""
+    """Returns the error for a flow that does not exist."""
     return FlowNotFound(
         f"There is no flow {flow_id}: it never existed, or has expired.", id=flow_id
     )
@@ -132,9 +137,10 @@ class FlowCleanupPage:
 def cleanup(
     shard: int, *, limit: int = SMALL_PAGE, epoch: int | None = None
 ) -> Call[FlowCleanupPage]:
-    """Delete a page of a flow whose ttl is over, or that was not started within an hour.
+    """Deletes a page of a flow whose ttl is over, or that was not started within an hour.
 
-    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    Args:
+        epoch: The epoch of the calling leader. The reply raises StaleEpoch if it is over.
     """
 
     def read(reply: Any) -> FlowCleanupPage:

@@ -153,22 +153,29 @@ def mark_stuck(
 
 
 def causing_nodes(view: FlowView) -> list[NodeView]:
-    """Nodes that failed, and cancelled ones that no node ran after. Handled failures come last."""
-    needed: set[str] = set()
-    handled: set[str] = set()
+    """Returns the nodes that kept a flow from succeeding.
+
+    These have failed, are gone, or were cancelled with no node running after them. Failures that
+    another node has handled come last.
+    """
+    needed: set[str] = set()  # parents of a node that never ran
+    handled: set[str] = set()  # parents of any other node
     for edge in view.edges:
         parent = view.by_id.get(edge.parent)
         child = view.by_id.get(edge.child)
         if parent is not None and child is not None and not child.is_callback:
             never_ran = child.state == SKIPPED or child.reason == "parent-failed"
-            (needed if never_ran else handled).add(view.effective_node(parent).id)
+            parent_id = view.effective_node(parent).id
+            if never_ran:
+                needed.add(parent_id)
+            else:
+                handled.add(parent_id)
     cancelled = [node for node in view.nodes if _was_cancelled(node)]
-    last = [
-        node for node in cancelled if node.id not in handled and view.outcome == TaskState.FAILED
-    ]
-    cancelled = [node for node in cancelled if node.id in needed] or last
+    blamed = [node for node in cancelled if node.id in needed]
+    if not blamed and view.outcome == TaskState.FAILED:
+        blamed = [node for node in cancelled if node.id not in handled]
     gone = (node for node in view.nodes if node.state == GONE)
-    causes = [node for node in (*view.failures(), *cancelled, *gone) if not node.is_callback]
+    causes = [node for node in (*view.failures(), *blamed, *gone) if not node.is_callback]
     return sorted(causes, key=lambda node: node.id in handled and node.id not in needed)
 
 
@@ -182,7 +189,9 @@ def describe_cause(view: FlowView) -> str | None:
         reasons.append(f"and {len(nodes) - CAUSES_NAMED_MAX} more")
     if view.outcome == TaskState.CANCELLED:
         last = max(filter(_was_cancelled, view.nodes), key=lambda node: node.since_ms, default=None)
-        return "; ".join([_message(last), *reasons] if last else reasons) or None
+        if last:
+            reasons.insert(0, _message(last))
+        return "; ".join(reasons) or None
     unmet = (f"{node.key}: {_why(node)}" for node in view.nodes if node.reason == "parent-failed")
     return "; ".join(reasons) or next(unmet, "the node that failed has been requeued since")
 

@@ -139,7 +139,7 @@ class _Forecaster:
         given_ms: Mapping[str, float],
     ) -> None:
         self.now_ms = now_ms
-        self.pace = durations_ms
+        self.durations_ms = durations_ms
         self.since_ms = since_ms
         self.given_ms = given_ms
         self.order = graph.order()
@@ -151,7 +151,7 @@ class _Forecaster:
             node_id: [edge.parent for edge in self.edges[node_id] if edge.parent in self.expected]
             for node_id in self.pending
         }
-        self.average = sum(durations_ms.values()) / len(durations_ms) if durations_ms else 0.0
+        self.average_ms = sum(durations_ms.values()) / len(durations_ms) if durations_ms else 0.0
 
     def _expected(self) -> set[str]:
         """Returns the ids of the unfinished tasks that are going to run."""
@@ -178,13 +178,13 @@ class _Forecaster:
 
     def _remaining_ms(self, node: RenderNode) -> float:
         """Returns how long a task will run, from now or from its start."""
-        known = self.given_ms.get(node.key)
-        if known is None:
-            known = self.pace.get(node.name)
-        if known is None:
-            known = self.average if node.kind == "task" else 0.0
+        duration_ms = self.given_ms.get(node.key)
+        if duration_ms is None:
+            duration_ms = self.durations_ms.get(node.name)
+        if duration_ms is None:
+            duration_ms = self.average_ms if node.kind == "task" else 0.0
         ran_ms = self.now_ms - self.since_ms.get(node.id, self.now_ms)
-        return max(known - ran_ms, 0.0) if node.state == "running" else known
+        return max(duration_ms - ran_ms, 0.0) if node.state == "running" else duration_ms
 
     def forecast(self) -> Forecast:
         finish: dict[str, float] = {}
@@ -207,7 +207,7 @@ class _Forecaster:
             for node_id in self.pending
             if self.nodes[node_id].name in (APPROVAL, SIGNAL)
         )
-        unknown = bool(waits) or (bool(guessed) and not self.pace)
+        unknown = bool(waits) or (bool(guessed) and not self.durations_ms)
         return Forecast(
             finish_ms=None if unknown and self.pending else end,
             path=tuple(self.nodes[node_id].key for node_id in path),
@@ -229,6 +229,7 @@ class _Forecaster:
             ends = self.parents[last]
 
     def _guessed(self) -> tuple[str, ...]:
+        """Returns the names of the pending tasks whose duration is not known."""
         nodes = [self.nodes[node_id] for node_id in self.pending]
         return tuple(
             dict.fromkeys(
@@ -236,7 +237,7 @@ class _Forecaster:
                 for node in nodes
                 if node.kind == "task"
                 and node.key not in self.given_ms
-                and node.name not in self.pace
+                and node.name not in self.durations_ms
             )
         )
 

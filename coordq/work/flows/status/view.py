@@ -204,9 +204,9 @@ class FlowView(JSONFields):
 
 
 def _null_times(values: dict[str, Any]) -> dict[str, Any]:
-    return {
-        name: value or None if name.endswith("_ms") else value for name, value in values.items()
-    }
+    """Returns the values with None in place of each time that is 0."""
+    unset_times = [name for name, value in values.items() if name.endswith("_ms") and not value]
+    return values | dict.fromkeys(unset_times)
 
 
 def _count_succeeded(texts: Mapping[str, bytes]) -> int:
@@ -254,27 +254,26 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
         ) from error
 
 
-def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -> NodeView:
+def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None) -> NodeView:
     """Reads a node from its row of the graph and the lines of its task record.
 
     Raises UnrecognizedData if coordq did not write them.
     """
     task_id, key, name, queue, kind = row
     node = NodeView(task_id, key, name, queue, kind)
-    if not life:
+    if not status:
         return replace(node, state=GONE)
     try:
-        fields = life.decode().split(" ")
+        fields = status.decode().split(" ")
         state = BY_LETTER[fields[StatusWord.STATE_AND_VERSION][0]]
         started = len(fields) >= _FULL_LENGTH
         flags = fields[StatusWord.FLAGS] if started else ""
         worker = fields[StatusWord.WORKER] if started else "-"
+        is_skipped = state is TaskState.CANCELLED and FLAG.SKIPPED in flags
         value = read_json(inline_part(outcome or b"") or b"null")
         return replace(
             node,
-            state=SKIPPED
-            if state is TaskState.CANCELLED and FLAG.SKIPPED in flags
-            else state.value,
+            state=SKIPPED if is_skipped else state.value,
             attempt=int(fields[StatusWord.ATTEMPT]) if started else 0,
             since_ms=read_ms(fields[StatusWord.SINCE_MS]) if started else 0,
             worker=None if worker == "-" else worker,
@@ -287,7 +286,7 @@ def read_node(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(
-            f"The record of task {task_id} holds something coordq did not write: {life[:60]!r}.",
+            f"The record of task {task_id} holds something coordq did not write: {status[:60]!r}.",
             id=task_id,
         ) from error
 

@@ -6,7 +6,11 @@
 
 It also finds tasks that wait for nothing, in two passes over the dependencies. The first finds
 suspects: waiting tasks without an unfinished predecessor. Only if there are any, a second pass
-collects all their predecessors, for the script `tasks/repair_inconsistency` to check in one step.
+collects all their predecessors, for the script `tasks/repair_inconsistency` to check atomically.
+
+A suspect is a pair of a kind and a subject. The header of that script lists the kinds. Among them,
+"line" is a ready list, "park" the tasks that wait for a limit, and "standing" a ready task that may
+be missing from its ready list.
 
 The leading supervisor runs the same audit slowly.
 """
@@ -21,6 +25,7 @@ from typing import Any, Final, TypeVar
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, SMALL_PAGE, Call, chunks
+from coordq.engine.codes import LENGTH
 from coordq.engine.scan import scan_pairs, scan_set
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import (
@@ -54,7 +59,7 @@ class Audit:
         shard: The shard to audit.
         dry_run: Reports what is wrong and changes nothing.
         epoch: The epoch of the leader that audits, if a leader does.
-        after_step: Is called with the report after each call to Redis, and may pause the audit.
+        after_call: Is called with the report after each call to Redis, and may pause the audit.
 
     """
 
@@ -65,10 +70,10 @@ class Audit:
         *,
         dry_run: bool = False,
         epoch: int | None = None,
-        after_step: Callable[[AuditReport], Awaitable[object]] | None = None,
+        after_call: Callable[[AuditReport], Awaitable[object]] | None = None,
     ) -> None:
         self._engine = engine
-        self._after_step = after_step
+        self._after_call = after_call
         self.shard = shard
         self.root = keys.root(engine.namespace, shard)
         self.dry_run = dry_run
@@ -82,30 +87,36 @@ class Audit:
         await self._repair(await dependencies.begin())
         await self._check_keys(queues, dependencies)
         await self._check_indexes()
-        known = {finding.subject for finding in self.report.findings}
-        orphans = await dependencies.suspects()
-        await self._repair([orphan for orphan in orphans if orphan[1].split(" ")[0] not in known])
+        reported_ids = {finding.subject for finding in self.report.findings}
+        orphans = []
+        for kind, subject in await dependencies.suspects():
+            task_id = subject.partition(" ")[0]
+            if task_id not in reported_ids:
+                orphans.append((kind, subject))
+        await self._repair(orphans)
         await self._recount_queues(sorted(queues))
         return self.report
 
     async def _command(self, *words: str | int) -> Any:
-        return await self._step(self._engine.execute(self.shard, *words))
+        return await self._finish_call(self._engine.execute(self.shard, *words))
 
     async def _call(self, call: Call[T]) -> T:
-        return await self._step(self._engine.run(call))
+        return await self._finish_call(self._engine.run(call))
 
-    async def _step(self, pending: Awaitable[T]) -> T:
+    async def _finish_call(self, pending: Awaitable[T]) -> T:
         reply = await pending
-        if self._after_step is not None:
-            await self._after_step(self.report)
+        if self._after_call is not None:
+            await self._after_call(self.report)
         return reply
 
     async def _repair(self, suspects: Sequence[Suspect], *, size: int = SMALL_PAGE) -> None:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
-        for some in chunks(suspects, size):
+        for chunk in chunks(suspects, size):
             findings = await self._call(
-                calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+                calls.repair_inconsistency(
+                    self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
+                )
             )
             self.report.findings += findings
 
@@ -126,7 +137,7 @@ class Audit:
             queues.update(unlisted)
             await self._repair([("queue", name) for name in unlisted])
             await self._check_other_keys(page.indexes)
-            await self._repair(await dependencies.lists(page.indexes.get("children", ())))
+            await self._repair(await dependencies.read_edge_lists(page.indexes.get("children", ())))
             for ids in chunks(page.tasks):
                 records = await self._records(ids)
                 dependencies.read(ids, records)
@@ -151,15 +162,17 @@ class Audit:
                 scores = await self._command("ZMSCORE", key, *members)
                 suspects += calls.missing_entries(members, scores)
         if expected.cancels:
-            known = await self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
-            suspects += calls.missing_entries(expected.cancels, known)
+            is_listed = await self._command(
+                "SMISMEMBER", keys.cancels(self.root), *expected.cancels
+            )
+            suspects += calls.missing_entries(expected.cancels, is_listed)
         if expected.payloads:
-            present = (keys.payload(self.root, task_id) for task_id in expected.payloads)
-            if await self._command("EXISTS", *present) < len(expected.payloads):
+            payload_keys = (keys.payload(self.root, task_id) for task_id in expected.payloads)
+            if await self._command("EXISTS", *payload_keys) < len(expected.payloads):
                 suspects += [("task", task_id) for task_id in expected.payloads]
         if expected.fences:
-            last = await self._command("GET", keys.fence(self.root))
-            suspects += calls.fences_ahead(expected.fences, last)
+            last_fence = await self._command("GET", keys.fence(self.root))
+            suspects += calls.fences_ahead(expected.fences, last_fence)
         await self._repair(suspects)
 
     async def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
@@ -187,13 +200,16 @@ class Audit:
     async def _check_listeners(self, name: str) -> None:
         """Checks whether tasks that are listed for a signal wait for it."""
         async for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
-            who = [member.decode(errors="replace") for member in flat[::2]]
-            await self._repair([("listening", f"{waiter} {name}") for waiter in who])
+            waiters = [member.decode(errors="replace") for member in flat[::2]]
+            await self._repair([("listening", f"{waiter} {name}") for waiter in waiters])
 
     async def _check_ready_lists(self, ready: dict[str, str]) -> None:
-        """Finds ready tasks in no ready list.
+        """Finds ready tasks that are in no ready list.
 
-        It reads from the end, because claims take from the start.
+        It reads each list from the end, because claims take from the start.
+
+        Args:
+            ready: The key of the list that each task should be in, by id.
         """
         unseen = set(ready)
         for key in sorted(set(ready.values())):
@@ -201,7 +217,9 @@ class Audit:
             while True:
                 words = ("LRANGE", key, last - LIST_PAGE + 1, last)
                 entries = await self._command(*words)
-                unseen.difference_update(entry[:22].decode(errors="replace") for entry in entries)
+                unseen.difference_update(
+                    entry[: LENGTH.ID].decode(errors="replace") for entry in entries
+                )
                 if len(entries) < LIST_PAGE or not unseen:
                     break
                 last -= LIST_PAGE
@@ -218,12 +236,14 @@ class Audit:
             ("waiting", keys.waiting(self.root)),
             ("cancel", keys.cancels(self.root)),
         ):
-            scan, step = ("SSCAN", 1) if kind == "cancel" else ("ZSCAN", 2)
+            has_scores = kind != "cancel"
+            scan = "ZSCAN" if has_scores else "SSCAN"
             async for flat in _scan(self._command, (scan, key)):
-                members = [member.decode(errors="replace") for member in flat[::step]]
-                for some in chunks(members):
-                    records = await self._records([_id_in(kind, member) for member in some])
-                    await self._repair(calls.wrong_entries(kind, some, records))
+                raw_members = flat[::2] if has_scores else flat
+                members = [member.decode(errors="replace") for member in raw_members]
+                for chunk in chunks(members):
+                    records = await self._records([_id_in(kind, member) for member in chunk])
+                    await self._repair(calls.wrong_entries(kind, chunk, records))
 
     # -- counters ------------------------------------------------------------------------------
 
@@ -233,8 +253,8 @@ class Audit:
             return
         large: list[str] = []
         while queues:
-            some = queues[:100]
-            call = calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+            chunk = queues[:100]
+            call = calls.recount_queue(self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run)
             counted = await self._call(call)
             self.report.findings += counted.findings
             large += counted.large
@@ -253,18 +273,22 @@ class Audit:
             page = await self._call(calls.count_queue_page(self.shard, queue, "token", "", "0"))
             counts[queue] = PagedCount(page.token)
         slots = await scan_set(self._engine, self.shard, keys.limits_with_waiting(self.root))
-        for where, slot in (("lease", ""), ("due", ""), *(("park", name) for name in slots)):
-            await self._count_pages(counts, "", where, slot)
+        await self._count_pages(counts, "lease")
+        await self._count_pages(counts, "due")
+        for slot in slots:
+            await self._count_pages(counts, "park", list_name=slot)
         changed: list[str] = []
         for queue, count in counts.items():
-            for line in await self._ready_lists(queue):
-                await self._count_pages(counts, queue, "line", line)
+            for list_name in await self._ready_lists(queue):
+                await self._count_pages(counts, "line", queue=queue, list_name=list_name)
             call = calls.set_queue_counters(
                 self.shard, queue, count.token, count.sums, epoch=self.epoch, dry_run=self.dry_run
             )
             findings = await self._call(call)
-            self.report.findings += findings or []
-            changed += [queue] if findings is None else []
+            if findings is None:
+                changed.append(queue)
+            else:
+                self.report.findings += findings
         return changed
 
     async def _check_flows(self, flows: Sequence[str]) -> None:
@@ -289,25 +313,30 @@ class Audit:
             lost = 0
             while start:
                 page = await self._call(calls.count_unfinished_page(self.shard, flow, start))
-                if not page.token:
+                if not page.token:  # it is not running, or is being retried
                     return
-                if page.token != (token or page.token):
-                    break
+                if token and page.token != token:
+                    break  # the flow has changed, so count again
                 token = page.token
                 start = page.after
-                left = left + page.unfinished
-                lost = lost + page.lost
+                left += page.unfinished
+                lost += page.lost
             else:
                 await self._repair([("left", f"{flow} {token} {left} {lost}")])
                 return
 
     async def _count_pages(
-        self, counts: dict[str, PagedCount], queue: str, where: str, line: str
+        self, counts: dict[str, PagedCount], where: str, *, queue: str = "", list_name: str = ""
     ) -> None:
-        """Adds the tasks of one place to `counts`. Stops if `queue` has changed; "": all queues."""
+        """Adds the tasks of one index to `counts`. The arguments are those of `count_queue_page`.
+
+        It stops early if `queue` changes meanwhile, since the count is useless then.
+        """
         start = "0"
         while start:
-            page = await self._call(calls.count_queue_page(self.shard, queue, where, line, start))
+            page = await self._call(
+                calls.count_queue_page(self.shard, queue, where, list_name, start)
+            )
             if queue:
                 if page.token != counts[queue].token:
                     return
@@ -319,21 +348,21 @@ class Audit:
 
     async def _ready_lists(self, queue: str) -> list[str]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
-        lines: list[str] = []
+        names: list[str] = []
         index = keys.ready_index(self.root, queue)
-        for line in await scan_pairs(self._engine, self.shard, "ZSCAN", index):
-            if line.endswith("~"):
-                fair = keys.fair(self.root, queue, line)
+        for list_name in await scan_pairs(self._engine, self.shard, "ZSCAN", index):
+            if list_name.endswith("~"):
+                fair = keys.fair(self.root, queue, list_name)
                 tenants = await scan_pairs(self._engine, self.shard, "ZSCAN", fair)
-                lines += [line + tenant for tenant in tenants]
+                names += [list_name + tenant for tenant in tenants]
             else:
-                lines.append(line)
-        return lines
+                names.append(list_name)
+        return names
 
 
 def _id_in(kind: str, member: str) -> str:
-    """Returns the id of the task in an entry."""
-    return member[-22:] if kind == "due" else member[:22]
+    """Returns the id of the task in an entry. Entries of `due` may have a prefix before it."""
+    return member[-LENGTH.ID :] if kind == "due" else member[: LENGTH.ID]
 
 
 async def _scan(command: Command, scan: Sequence[str], *options: str) -> AsyncIterator[list[bytes]]:
@@ -351,7 +380,10 @@ EdgeReader = Callable[[str, Sequence[bytes]], None]
 
 
 class DependencyAudit:
-    """The dependencies of one shard."""
+    """Finds the tasks of one shard that wait although no parent will notify them.
+
+    Call `begin`, then `read` and `read_edge_lists` for each page of keys, then `suspects`.
+    """
 
     def __init__(self, root: str, command: Command, records: RecordReader) -> None:
         self._root = root
@@ -369,12 +401,12 @@ class DependencyAudit:
         """Reads a page of task records."""
         self._scan.read(ids, records)
 
-    async def lists(self, parents: Sequence[str]) -> list[Suspect]:
-        """Reads the dependency lists of some tasks. Returns the lists that belong to none."""
+    async def read_edge_lists(self, parents: Sequence[str]) -> list[Suspect]:
+        """Reads the edges from some tasks. Returns the lists whose task is gone as suspects."""
         orphaned: list[Suspect] = []
-        for some in chunks(parents):
-            records = await self._records(some)
-            for parent, record in zip(some, records, strict=True):
+        for chunk in chunks(parents):
+            records = await self._records(chunk)
+            for parent, record in zip(chunk, records, strict=True):
                 will_notify = await self._will_notify(parent, record)
                 if will_notify:
                     await self._read_list(parent, lambda _, edges: self._scan.add_edges(edges))
@@ -385,11 +417,11 @@ class DependencyAudit:
     async def suspects(self) -> list[Suspect]:
         """Returns tasks that wait for nothing, each with all its predecessors."""
         waiting: list[str] = []
-        for some in chunks(self._scan.suspects()):
-            records = await self._records(some)
+        for chunk in chunks(self._scan.suspects()):
+            records = await self._records(chunk)
             waiting += [
                 task_id
-                for task_id, record in zip(some, records, strict=True)
+                for task_id, record in zip(chunk, records, strict=True)
                 if record is not None and state_and_version(record) == self._scan.waiting[task_id]
             ]
         if not waiting:

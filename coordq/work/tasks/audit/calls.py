@@ -3,7 +3,7 @@
 The record of a task is right. Ready lists, leases, due times, dead letters, unique keys and
 counters are kept beside it. An audit reads all of them page by page while tasks run, so one page
 may be older than another, and a difference is only a suspicion. `tasks/repair_inconsistency` checks
-each suspect again in one step, in which nothing else can change.
+each suspect again in one call, in which nothing else can change.
 
 A waiting task that has no unfinished task before it will never start, and is a suspect of the kind
 `orphan`. lua/flows/lib/edge_rules.lua describes the edges. `api.py` does the reading.
@@ -22,13 +22,15 @@ from coordq.base.json_fields import JSONFields
 from coordq.engine import keys
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
+from coordq.work.tasks.spec import NORMAL
 
 Suspect = tuple[str, str]
 """Kind, as tasks/repair_inconsistency takes it, and subject."""
 
 _RECORD_START: Final = re.compile(
-    rb"([a-z])\d+(?: (\d+) \d+ \d+ \d+ [^ \n]+ [^ \n]+ ([^ \n]+))?"
-    rb"\n([^ \n]+) ([^ \n]+)([^\n]*)\n(@?)"
+    rb"(?P<state>[a-z])\d+(?: (?P<fence>\d+) \d+ \d+ \d+ [^ \n]+ [^ \n]+ (?P<flags>[^ \n]+))?\n"
+    rb"(?P<queue>[^ \n]+) (?P<name>[^ \n]+)(?P<options>[^\n]*)\n"
+    rb"(?P<args_apart>@?)"
 )
 _CHECKED_OPTIONS: Final = (
     OPTION.PRIORITY + OPTION.REQUIREMENT + OPTION.TOTAL_TIMEOUT + OPTION.TENANT
@@ -60,11 +62,10 @@ _STATES_OF_INDEX: Final = {
     "waiting": STATES.BLOCKED,
 }
 COUNTED_MAX: Final = 250
-"""Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
+"""Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one call; for more there is
 `count_unfinished_page`."""
 KNOWN_MAX: Final = 200_000
 """Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
-_ID: Final = 22
 _CALLBACK: Final = re.compile(
     rf".*\n.* {OPTION.CALLBACK}=[{CALLBACK.ON_SUCCESS}{CALLBACK.ON_FAILURE}]".encode()
 )
@@ -93,23 +94,18 @@ class KeyPage:
 
 
 def sort_keys(root: str, names: Iterable[bytes]) -> KeyPage:
-    """Sort a page of keys by type; types that no audit checks are left out."""
+    """Sorts a page of keys by type; types that no audit checks are left out."""
     page = KeyPage()
     root_length = len(root)
     for name in names:
         key = name.decode(errors="replace")[root_length:]
-        if key[:2] == "t:":
-            if is_id(key[2:]):
-                page.tasks.append(key[2:])
-            continue
-        if key[:5] == "flow:":
-            if is_id(key[5:]):
-                page.indexes.setdefault("flow", []).append(key[5:])
-            continue
-        for prefix, kind in _KINDS_BY_PREFIX.items():
-            if key.startswith(prefix):
-                page.indexes.setdefault(kind, []).append(key[len(prefix) :])
-                break
+        prefix, colon, subject = key.partition(":")
+        if prefix == "t" and is_id(subject):
+            page.tasks.append(subject)
+        elif prefix == "flow" and is_id(subject):
+            page.indexes.setdefault("flow", []).append(subject)
+        elif kind := _KINDS_BY_PREFIX.get(prefix + colon):
+            page.indexes.setdefault(kind, []).append(subject)
     return page
 
 
@@ -137,9 +133,10 @@ class ExpectedEntries:
 def read_records(
     root: str, ids: Sequence[str], records: Sequence[bytes | None], *, routes: frozenset[str]
 ) -> ExpectedEntries:
-    """Collect the index entries that the records of a page require.
+    """Returns the index entries that the records of a page require.
 
-    routes: the routes with requirements that workers can find, `<queue> <route>`.
+    Args:
+        routes: The routes with requirements that workers can find, each as `<queue> <route>`.
     """
     expected = ExpectedEntries()
     for task_id, record in zip(ids, records, strict=True):
@@ -149,9 +146,9 @@ def read_records(
         if start is None:
             expected.suspects.append(("task", task_id))
             continue
-        state = start[1].decode()
-        if start[2] not in {None, b"0"}:
-            expected.fences[task_id] = int(start[2])
+        state = start["state"].decode()
+        if start["fence"] not in {None, b"0"}:
+            expected.fences[task_id] = int(start["fence"])
         if state in {STATE.SUCCEEDED, STATE.CANCELLED}:
             continue
         if state in STATES.BLOCKED:
@@ -170,36 +167,55 @@ def _add_unfinished(
     start: re.Match[bytes],
     routes: frozenset[str],
 ) -> None:
-    """Add a scheduled, ready or running task."""
-    state = start[1].decode()
-    flags = (start[3] or b"").decode(errors="replace")
-    queue = start[4].decode(errors="replace")
-    name = start[5].decode(errors="replace")
-    options = dict(_OPTION.findall(start[6].decode(errors="replace"))) if start[6] else {}
-    expected.suspects += [("task", task_id)] if FLAG.HOLDS_SLOTS in flags else []
-    if OPTION.TOTAL_TIMEOUT in options and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
+    """Adds a scheduled, ready or running task."""
+    state = start["state"].decode()
+    flags = (start["flags"] or b"").decode(errors="replace")
+    if FLAG.HOLDS_SLOTS in flags:  # only the script can check its slots
+        expected.suspects.append(("task", task_id))
+    if OPTION.TOTAL_TIMEOUT in _options(start) and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
         expected.due.append(DUE.TOTAL_TIMEOUT + task_id)
     if state == STATE.RUNNING:
-        expected.leased.append(f"{task_id}|{(start[2] or b'0').decode(errors='replace')}")
+        fence = (start["fence"] or b"0").decode()
+        expected.leased.append(f"{task_id}|{fence}")
         if FLAG.CANCEL_REQUESTED in flags or FLAG.TOTAL_TIMEOUT_PASSED in flags:
             expected.cancels.append(task_id)
         return
-    if start[7]:
+    if start["args_apart"]:
         expected.payloads.append(task_id)
-    route = f"{name}@{options[OPTION.REQUIREMENT]}" if OPTION.REQUIREMENT in options else name
-    if OPTION.REQUIREMENT in options and f"{queue} {route}" not in routes:
-        expected.suspects.append(("task", task_id))
+    _add_queued(expected, root, task_id, start, routes)
+
+
+def _add_queued(
+    expected: ExpectedEntries,
+    root: str,
+    task_id: str,
+    start: re.Match[bytes],
+    routes: frozenset[str],
+) -> None:
+    """Adds the place where a scheduled or ready task waits to be claimed."""
+    state = start["state"].decode()
+    queue = start["queue"].decode(errors="replace")
+    route = start["name"].decode(errors="replace")
+    options = _options(start)
+    if OPTION.REQUIREMENT in options:
+        route += f"@{options[OPTION.REQUIREMENT]}"
+        if f"{queue} {route}" not in routes:
+            expected.suspects.append(("task", task_id))
     if state == STATE.SCHEDULED:
         expected.due.append(task_id)
     elif state == STATE.READY:
+        priority = options.get(OPTION.PRIORITY, str(NORMAL))
         tenant = f"~{options[OPTION.TENANT]}" if OPTION.TENANT in options else ""
-        expected.ready[task_id] = keys.ready_list(
-            root, queue, options.get(OPTION.PRIORITY, "2") + route + tenant
-        )
+        expected.ready[task_id] = keys.ready_list(root, queue, priority + route + tenant)
+
+
+def _options(start: re.Match[bytes]) -> dict[str, str]:
+    """Returns the options of a record that the audit checks."""
+    return dict(_OPTION.findall(start["options"].decode(errors="replace")))
 
 
 def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspect]:
-    """Suspects among tasks whose members an index lacks: their score is None or 0."""
+    """Returns the suspects among tasks whose members an index lacks: their score is None or 0."""
     return [
         ("task", member.partition("|")[0][-LENGTH.ID :])
         for member, score in zip(members, scores, strict=True)
@@ -208,7 +224,7 @@ def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspe
 
 
 def fences_ahead(fences: dict[str, int], last: bytes | None) -> list[Suspect]:
-    """Tasks whose fence is above the last one given out, which would be given out again."""
+    """Returns the tasks whose fence is above the counter `last`, which would give it out again."""
     last_fence = int(last) if last is not None and last.isdigit() else 0
     return [("task", task_id) for task_id, fence in fences.items() if fence > last_fence]
 
@@ -216,7 +232,7 @@ def fences_ahead(fences: dict[str, int], last: bytes | None) -> list[Suspect]:
 def wrong_entries(
     kind: str, members: Sequence[str], records: Sequence[bytes | None]
 ) -> list[Suspect]:
-    """Entries of lease, due, dead, waiting or cancels that disagree with the records."""
+    """Returns the entries of an index that disagree with the records of their tasks."""
     return [
         (kind, member)
         for member, record in zip(members, records, strict=True)
@@ -234,13 +250,16 @@ def _agrees(kind: str, member: str, record: bytes | None) -> bool:
         return state == STATE.SCHEDULED
     if kind == "due":
         return state not in {STATE.SUCCEEDED, STATE.FAILED, STATE.CANCELLED}
-    if kind == "lease" and record.split(b" ", 2)[1:2] != [member[LENGTH.ID + 1 :].encode()]:
-        return False
+    if kind == "lease":
+        leased_fence = member[LENGTH.ID + 1 :].encode()  # the member is `<id>|<fence>`
+        _, *words = record.split(b" ", 2)
+        if not words or words[0] != leased_fence:
+            return False
     return state in _STATES_OF_INDEX[kind]
 
 
 def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> list[Suspect]:
-    """Unique keys whose holder is gone or has ended."""
+    """Returns the unique keys whose holder is gone or has ended."""
     return [
         ("unique", digest)
         for digest, record in zip(digests, records, strict=True)
@@ -252,7 +271,7 @@ def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> li
 
 
 def _mode(epoch: int | None, *, dry_run: bool) -> tuple[Argument, Argument]:
-    """The first two arguments of the scripts that repair."""
+    """Returns the first two arguments of the scripts that repair."""
     return "" if epoch is None else epoch, "look" if dry_run else "repair"
 
 
@@ -264,9 +283,11 @@ def _findings(shard: int, flat: Sequence[bytes]) -> list[AuditFinding]:
 def repair_inconsistency(
     shard: int, suspects: Sequence[Suspect], *, epoch: int | None = None, dry_run: bool = False
 ) -> Call[list[AuditFinding]]:
-    """Check some suspects again, and repair what is wrong. The reply lists the errors.
+    """Checks some suspects again, and repairs what is wrong. The reply lists the errors.
 
-    dry_run: repair nothing. epoch: the leader's; the reply then raises StaleEpoch.
+    Args:
+        epoch: The epoch of the calling leader. The reply raises StaleEpoch if it is over.
+        dry_run: Whether to report the errors without repairing them.
     """
     flat = [word for suspect in suspects for word in suspect]
     args = (*_mode(epoch, dry_run=dry_run), *flat)
@@ -275,7 +296,7 @@ def repair_inconsistency(
 
 @dataclass(frozen=True, slots=True)
 class QueueRecount:
-    """The result of counting queues in one step each."""
+    """The result of counting queues in one call each."""
 
     large: tuple[str, ...]
     """Queues that were too large to be counted completely."""
@@ -287,11 +308,12 @@ class QueueRecount:
 def recount_queue(
     shard: int, queues: Sequence[str], *, epoch: int | None = None, dry_run: bool = False
 ) -> Call[QueueRecount]:
-    """Count up to 100 small queues, and correct wrong counters."""
+    """Counts up to 100 small queues, and corrects wrong counters."""
 
     def read(reply: Any) -> QueueRecount:
-        large = tuple(name.decode(errors="replace") for name in reply[0])
-        return QueueRecount(large, tuple(_findings(shard, reply[1])), reply[2])
+        large_names, findings, handled = reply
+        large = tuple(name.decode(errors="replace") for name in large_names)
+        return QueueRecount(large, tuple(_findings(shard, findings)), handled)
 
     args = (*_mode(epoch, dry_run=dry_run), *queues)
     return Call("tasks/recount_queue", shard, args, read)
@@ -312,10 +334,17 @@ class QueuePage:
     """Queue, id and bytes of tasks that may also be on another page."""
 
 
-def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) -> Call[QueuePage]:
-    """Count a page of a ready list, or of an index that all queues share.
+def count_queue_page(
+    shard: int, queue: str, where: str, list_name: str, start: str
+) -> Call[QueuePage]:
+    """Counts a page of a ready list, or of an index that all queues share.
 
-    where: line, park, due, lease, or token for nothing. start: "0", then `QueuePage.after`.
+    Args:
+        queue: The queue for "line" and "token", otherwise "".
+        where: "line" for a ready list, "park" for the tasks that wait for a limit, "due" for
+            scheduled and "lease" for running tasks. "token" only reads the token of the queue.
+        list_name: The ready list for "line", the slot of the limit for "park", otherwise "".
+        start: "0" for the first page, then `QueuePage.after`.
     """
 
     def read(reply: Any) -> QueuePage:
@@ -329,7 +358,7 @@ def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) 
             list(zip(queues, flat[1::3], flat[2::3], strict=True)),
         )
 
-    return Call("tasks/count_queue_page", shard, (queue, where, line, start), read)
+    return Call("tasks/count_queue_page", shard, (queue, where, list_name, start), read)
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,11 +376,17 @@ class FlowPage:
 
 
 def count_unfinished_page(shard: int, flow_id: str, start: str) -> Call[FlowPage]:
-    """Count a page of a flow. start: "0", then `FlowPage.after`."""
+    """Counts the unfinished tasks on a page of a flow.
+
+    Args:
+        start: "0" for the first page, then `FlowPage.after`.
+    """
 
     def read(reply: Any) -> FlowPage:
-        token, after = (word.decode(errors="replace") for word in reply[:2])
-        return FlowPage(token, after, reply[2], reply[3])
+        token, after, unfinished, lost = reply
+        return FlowPage(
+            token.decode(errors="replace"), after.decode(errors="replace"), unfinished, lost
+        )
 
     return Call("flows/count_unfinished_page", shard, (flow_id, start), read)
 
@@ -366,12 +401,15 @@ class PagedCount:
     seen: set[bytes] = field(default_factory=set)
 
     def add(self, where: str, count: int, size: int) -> None:
-        """Add tasks that were found in a place, and their bytes."""
-        self.sums[{"lease": "running", "due": "scheduled"}.get(where, "ready")] += count
-        self.sums["bytes"] += 0 if where == "lease" else size
+        """Adds tasks that were found in a place, and their bytes."""
+        if where == "lease":  # running tasks are not part of the backlog's bytes
+            self.sums["running"] += count
+            return
+        self.sums["scheduled" if where == "due" else "ready"] += count
+        self.sums["bytes"] += size
 
     def add_once(self, where: str, task_id: bytes, size: int) -> None:
-        """Add a task, unless another page has named it."""
+        """Adds a task, unless another page has named it."""
         if task_id not in self.seen:
             self.seen.add(task_id)
             self.add(where, 1, size)
@@ -386,7 +424,7 @@ def set_queue_counters(
     epoch: int | None = None,
     dry_run: bool = False,
 ) -> Call[list[AuditFinding] | None]:
-    """Correct the counters ready, scheduled, running and bytes of a queue.
+    """Corrects the counters ready, scheduled, running and bytes of a queue.
 
     The reply is None when the queue has changed since it was counted.
     """
@@ -421,7 +459,7 @@ class AuditReport:
 
 
 def children_in(record: bytes) -> Iterator[str]:
-    """The children in a record: those of its edges, and its fallback task."""
+    """Returns the children in a record: those of its edges, and its fallback task."""
     spec = record.partition(b"\n")[2].partition(b"\n")[0]
     for option in spec.split(b" ")[2:]:
         if option.startswith(f"{OPTION.EDGES}=".encode()):
@@ -431,11 +469,11 @@ def children_in(record: bytes) -> Iterator[str]:
 
 
 def _children(edges: Iterable[bytes]) -> Iterator[str]:
-    return (edge[:_ID].decode(errors="replace") for edge in edges)
+    return (edge[: LENGTH.ID].decode(errors="replace") for edge in edges)
 
 
 def may_notify_children(record: bytes) -> bool:
-    """Whether a task has not ended yet, or its fallback may have taken its place."""
+    """Returns whether a task has not ended yet, or its fallback may have taken its place."""
     return (
         record[:1] not in STATES.ENDED.encode()
         or f" {OPTION.FALLBACK}=".encode() in record.split(b"\n", 2)[1]
@@ -454,7 +492,7 @@ class WaitGraphScan:
     """Tasks that an unfinished parent will notify."""
 
     def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
-        """Add a page of records."""
+        """Adds a page of records."""
         for task_id, record in zip(ids, records, strict=True):
             if record is None or record.count(b"\n") < 2:  # noqa: PLR2004 - not written by coordq
                 continue
@@ -464,18 +502,18 @@ class WaitGraphScan:
                 self.with_parent.update(children_in(record))
 
     def add_edges(self, edges: Iterable[bytes]) -> None:
-        """Add edges of an unfinished task that are stored apart from its record."""
+        """Adds edges of an unfinished task that are stored apart from its record."""
         self.with_parent.update(_children(edges))
 
     def suspects(self) -> list[str]:
-        """Tasks that wait without an unfinished parent."""
+        """Returns the tasks that wait without an unfinished parent."""
         if len(self.waiting) + len(self.with_parent) > KNOWN_MAX:
             return []
         return [task_id for task_id in self.waiting if task_id not in self.with_parent]
 
 
 def state_and_version(record: bytes) -> bytes:
-    """State and version of a record; equal as long as nothing happens to the task."""
+    """Returns the state and version of a record; equal as long as nothing happens to the task."""
     return record.split(b"\n", 1)[0].split(b" ", 1)[0]
 
 
@@ -487,19 +525,20 @@ class DependencyEdges:
     """Task -> its parents."""
 
     def read(self, parent: str, children: Iterable[str]) -> None:
-        """Add edges of `parent`."""
+        """Adds edges of `parent`."""
         for child in children:
             if child in self.parents:
                 self.parents[child].add(parent)
 
     def add_edges(self, parent: str, edges: Iterable[bytes]) -> None:
-        """Add edges of `parent` as a LIST holds them."""
+        """Adds edges of `parent` as a LIST holds them."""
         self.read(parent, _children(edges))
 
     def subject(self, task_id: str, edges: bytes | None) -> str:
-        """The suspect as `tasks/repair_inconsistency` takes it.
+        """Returns the subject of an "orphan" suspect, for `tasks/repair_inconsistency`.
 
-        edges: how many parents its HASH pending-parents counts.
+        Args:
+            edges: The number of edges into the task, as its HASH pending-parents has it.
         """
         amount = (edges or b"0").decode(errors="replace")
         return f"{task_id} {amount} {','.join(sorted(self.parents[task_id]))}"

@@ -54,6 +54,9 @@ def cancel_first_page(
     """
     call = cancel_task(task_id, reason=reason)
     args = (*call.args[:-1], state.letter) if state else call.args
-    return Call(
-        call.script, call.shard, args, lambda reply: (call.read(reply), reply[-1] == b"more")
-    )
+
+    def read(reply: Any) -> tuple[Cancellation, bool]:
+        has_more_descendants = reply[-1] == b"more"
+        return call.read(reply), has_more_descendants
+
+    return Call(call.script, call.shard, args, read)

@@ -173,7 +173,7 @@ def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
 ) -> ClaimResult:
     """Reads what tasks/claim and tasks/finish return about claims."""
     return ClaimResult(
-        tuple(read_claim(granted[at], granted[at + 1]) for at in range(0, len(granted), 2)),
+        tuple(map(read_claim, granted[::2], granted[1::2])),  # ids and records alternate
         None if wait_ms < 0 else wait_ms,
         more=more == 1,
         routes_version=routes,
@@ -200,15 +200,17 @@ def claim_one(
     def read(reply: Any) -> Claim:
         match reply[0]:
             case b"ok":
-                return _read_claim(reply[1], reply[2])
+                _, claimed_id, record = reply
+                return _read_claim(claimed_id, record)
             case b"conflict":
-                state = BY_LETTER[reply[1].decode()]
+                _, letter, stored_version, _worker = reply
+                state = BY_LETTER[letter.decode()]
                 raise Conflict(
-                    f"Task {task_id} is {state.value} at version {int(reply[2])} now, not ready at "
-                    f"version {version}: read it again.",
+                    f"Task {task_id} is {state.value} at version {int(stored_version)} now, "
+                    f"not ready at version {version}: read it again.",
                     id=task_id,
                     state=state.value,
-                    version=int(reply[2]),
+                    version=int(stored_version),
                 )
             case b"limited":
                 slot = unquote(reply[1].decode())

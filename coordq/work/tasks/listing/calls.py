@@ -37,9 +37,11 @@ def list_tasks(
         return ScanRow(task_id, int(since_ms), after, shard, name, error)
 
     def read(reply: Any) -> Scan:
-        rows = [read_row(text) for text in reply[3:]]
-        rows = [row for row in rows if not by_error or wanted.matches_error(*row.error)]
-        return Scan(rows, reply[0], reply[1].decode(errors="replace"), reply[2])
+        scanned, next_position, last_ms, *texts = reply
+        rows = [read_row(text) for text in texts]
+        if by_error:  # the script cannot filter by errors
+            rows = [row for row in rows if wanted.matches_error(*row.error)]
+        return Scan(rows, scanned, next_position.decode(errors="replace"), last_ms)
 
     args: NamedArguments = {
         "states": states,
@@ -56,6 +58,7 @@ def list_tasks(
 
 
 def _read_error(stored: bytes, name: str) -> tuple[str, str]:
+    """Returns the type and message of an error. The name "?" marks an unreadable record."""
     error = (unrecognized_task("", b"").error or {}) if name == "?" else parse_object(stored)
     return str(error.get("type", "")), str(error.get("message", ""))
 

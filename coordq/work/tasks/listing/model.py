@@ -25,7 +25,10 @@ from coordq.work.tasks.stored_error import MESSAGE_MAX
 
 NEVER_MS: Final = 2**53
 NAMES_MAX: Final = 10
+_DIGEST_LENGTH: Final = 12
+"""In hex digits."""
 _ZEROS: Final = "".join("0" if chr(code).isdigit() else chr(code) for code in range(128))
+"""Translates each digit to 0, so that similar messages share an entry of the cache."""
 _VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,](?:\d\w*|[0-9a-f]+\b))*")
 
 
@@ -163,16 +166,29 @@ def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     for row in sorted(rows, key=lambda row: -row.since_ms):
         members[group_key(*row.error)].append(row)
     groups = []
-    for key, own in members.items():
-        names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))
-        times = (own[0].since_ms, own[-1].since_ms)
-        messages = len({row.error for row in own})
-        groups.append(ErrorGroup(key, *own[0].error, len(own), names, *times, messages))
+    for key, group_rows in members.items():
+        newest = group_rows[0]
+        oldest = group_rows[-1]
+        error_type, message = newest.error
+        name_counts = Counter(row.name for row in group_rows)
+        group = ErrorGroup(
+            key=key,
+            type=error_type,
+            message=message,
+            count=len(group_rows),
+            names=tuple(name for name, _ in name_counts.most_common(NAMES_MAX)),
+            newest_ms=newest.since_ms,
+            oldest_ms=oldest.since_ms,
+            messages=len({row.error for row in group_rows}),
+        )
+        groups.append(group)
     return sorted(groups, key=lambda group: -group.count)
 
 
 def _digest(text: str) -> str:
-    return hashlib.blake2b(text.encode(errors="replace"), digest_size=6).hexdigest()
+    return hashlib.blake2b(
+        text.encode(errors="replace"), digest_size=_DIGEST_LENGTH // 2
+    ).hexdigest()
 
 
 def write_cursor(positions: dict[str, str], search: str) -> str:
@@ -183,9 +199,12 @@ def write_cursor(positions: dict[str, str], search: str) -> str:
 
 def read_cursor(cursor: object, search: str) -> dict[str, str]:
     """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
-    if isinstance(cursor, str) and cursor[:12] == _digest(search + cursor[12:]):
+    text = cursor if isinstance(cursor, str) else ""
+    checksum = text[:_DIGEST_LENGTH]
+    encoded = text[_DIGEST_LENGTH:]
+    if checksum == _digest(search + encoded):
         with suppress(*READ_ERRORS):
-            positions = read_json(base64.urlsafe_b64decode(cursor[12:] + "=="))
+            positions = read_json(base64.urlsafe_b64decode(encoded + "=="))
             return {source: str(position) for source, position in positions.items()}
     raise InvalidInput(
         "The cursor is not one of this list. Pass the cursor of the previous page with the same "

@@ -20,7 +20,16 @@ from coordq.work.tasks.model import Task, TaskState
 
 UNFINISHED: Final = (STATE.WAITING, STATE.SCHEDULED, STATE.READY, STATE.RUNNING, STATE.SUSPENDED)
 """In the order of a task's life, so that a task that moves on during a search is still found."""
-_SHOWN_ORDER: Final = "rpqdwfsc"
+_SHOWN_ORDER: Final = (
+    STATE.RUNNING,
+    STATE.SUSPENDED,
+    STATE.READY,
+    STATE.SCHEDULED,
+    STATE.WAITING,
+    STATE.FAILED,
+    STATE.SUCCEEDED,
+    STATE.CANCELLED,
+)
 _CALL_WORK: Final = 40
 """A call that stopped early counts as so many entries, since it may have seen only empty queues."""
 
@@ -54,7 +63,8 @@ class AsyncTaskSearch:
             for shard in range(engine.shards)
         }
         """Where to go on in each source that is not exhausted."""
-        self.scanned = self._work = 0
+        self.scanned = 0
+        self._work = 0
         self._description = str(wanted)
         self.large_results = True
         """Whether the tasks of a page have their results, however large they are."""

@@ -27,9 +27,9 @@ class Backlog(NamedTuple):
 
     def has_room(self, tasks: int, size: int) -> bool:
         """Returns whether so many more tasks and bytes fit."""
-        return not (
-            0 < self.max_backlog < self.tasks + tasks or 0 < self.max_bytes < self.bytes + size
-        )
+        too_many = 0 < self.max_backlog < self.tasks + tasks
+        too_large = 0 < self.max_bytes < self.bytes + size
+        return not (too_many or too_large)
 
 
 def size_of(request: TaskRequest) -> int:
@@ -93,7 +93,8 @@ def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tup
     """Applies entries, each once. The reply is the number of the last, and why any have failed."""
 
     def read(reply: Any) -> tuple[int, list[str]]:
-        return int(reply[0]), [problem.decode(errors="replace") for problem in reply[1]]
+        last_applied, problems = reply
+        return int(last_applied), [problem.decode(errors="replace") for problem in problems]
 
     return Call("shards/apply_outbox", target, (source, *entries), read)
 
@@ -105,7 +106,11 @@ def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
 
 def refuse_all(requests: Sequence[bytes]) -> list[bytes]:
     """Returns decisions for unanswered requests, whose tasks wait and ask again later."""
-    return [b" ".join((*request.split(b" ", 2)[:2], b"wait -")) for request in requests]
+    decisions = []
+    for request in requests:
+        task_id, ticket, _ = request.split(b" ", 2)
+        decisions.append(b"%b %b wait -" % (task_id, ticket))
+    return decisions
 
 
 def claim_permitted(

@@ -80,7 +80,7 @@ def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> Non
             shard.finish_one(shard.claim_only(), "succeeded")
             shard.enqueue()  # so the queue stays large during the audit
 
-    report = Audit(shard.engine, after_step=change).run()
+    report = Audit(shard.engine, after_call=change).run()
 
     assert report.unsettled == ["default"]
     assert shard.queue().ready == shard.execute("LLEN", shard.key("ready:default:2job")) + 3
@@ -93,19 +93,19 @@ def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> No
     fill(shard, LARGE)
     shard.execute("HINCRBY", shard.key("queue:default"), "running", 3)
 
-    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
+    found = found_errors(Audit(shard.engine, after_call=lambda _: shard.claim_only()).run())
 
     assert [wrong.split()[0] for _, wrong in found] == ["running"]
 
 
 @pytest.mark.integration
-def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
+def test_a_small_queue_is_counted_in_one_call(shard: ShardClient) -> None:
     """It does not wait for a large one."""
     fill(shard, LARGE)
     shard.enqueue(queue="tiny")
     shard.execute("HINCRBY", shard.key("queue:tiny"), "ready", 3)
 
-    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
+    found = found_errors(Audit(shard.engine, after_call=lambda _: shard.claim_only()).run())
 
     assert found == [("tiny", "ready was stored as 4, but is 1")]
 

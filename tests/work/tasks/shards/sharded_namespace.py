@@ -41,8 +41,8 @@ class ShardedNamespace:
         first = self[shard].claim(want)
         if not first.permit_requests:
             return list(first.claims)
-        verdicts = self[0].run(grant_permits(first.permit_requests))
-        second = self[shard].run(claim_permitted(shard, claim_request(), verdicts))
+        decisions = self[0].run(grant_permits(first.permit_requests))
+        second = self[shard].run(claim_permitted(shard, claim_request(), decisions))
         return [*first.claims, *second.claims]
 
     def claim_all(self) -> list[Claim]:

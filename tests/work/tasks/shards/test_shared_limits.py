@@ -109,8 +109,8 @@ def test_a_late_repeat_leaves_the_permit_to_a_restart(shards: ShardedNamespace) 
     """A worker froze before the reply. Its task keeps the slot, and another worker runs it."""
     shards.client.limits.set("task:job", concurrency=1)
     shards[1].enqueue()
-    verdicts = shards[0].run(grant_permits(shards[1].claim().permit_requests))
-    call = claim_permitted(1, claim_request(), verdicts)
+    decisions = shards[0].run(grant_permits(shards[1].claim().permit_requests))
+    call = claim_permitted(1, claim_request(), decisions)
     shards[1].expire_leases(*shards[1].run(call).claims)
     shards[1].reclaim_expired()
     assert len(shards.claim(1)) == 1
@@ -159,8 +159,8 @@ def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: Lossy
 
     shards.client.limits.set("task:job", concurrency=1, quota="100/366d")
     shards[1].enqueue(cost=2)
-    verdicts = twice(grant_permits(shards[1].claim().permit_requests))
-    (claim,) = twice(claim_permitted(1, claim_request(), verdicts)).claims
+    decisions = twice(grant_permits(shards[1].claim().permit_requests))
+    (claim,) = twice(claim_permitted(1, claim_request(), decisions)).claims
     shards[1].finish(TaskOutcome("succeeded", claim.id, claim.fence, b"1", units=7))
     applied, _ = twice(apply_outbox(1, 0, twice(read_outbox(1, 0))))
 
@@ -185,11 +185,11 @@ def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]: 
                 asked += [(shard, got.permit_requests)] if got.permit_requests else []
             case 3 | 4 if asked:
                 shard, requests = asked.pop()
-                verdicts = shards[0].run(grant_permits(requests))
-                answered.append((shard, rng.choice([verdicts] * 4 + [refuse_all(requests), []])))
+                decisions = shards[0].run(grant_permits(requests))
+                answered.append((shard, rng.choice([decisions] * 4 + [refuse_all(requests), []])))
             case 5 | 6 if answered:
-                shard, verdicts = answered.pop()
-                running += shards[0].run(claim_permitted(shard, claim_request(), verdicts)).claims
+                shard, decisions = answered.pop()
+                running += shards[0].run(claim_permitted(shard, claim_request(), decisions)).claims
             case 7 | 8 if running:
                 shards.finish(running.pop(), rng.choice(["succeeded", "release"]))
             case 9 | 10:

@@ -95,7 +95,8 @@ def without_forgotten(engine: Engine, ended: list[MemoryEntry]) -> list[MemoryEn
 
 
 def _read_summary(field: str, value: bytes) -> MemoryEntry:
-    (agent, name, outcome), (ms, rest) = field.split(" "), value.split(b" ", 1)
+    agent, name, outcome = field.split(" ")
+    ms, rest = value.split(b" ", 1)
     kind, _, tenant = outcome.partition("@")
     *texts, version = read_json(rest)
     task_id, queue, text = check_shape(texts, [str])

@@ -24,20 +24,20 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
     while True:
         page = engine.run(calls.exchange(cursor))
         cursor = page.cursor
-        if page.verdict in ("deleted", "missing"):
+        if page.status in ("deleted", "missing"):
             raise NotFound(
                 f"There is no plan {cursor.name!r}. `client.plans.open` creates it.",
                 code="plan-not-found",
                 name=cursor.name,
             )
-        if page.verdict != "read":
+        if page.status != "read":
             snapshot = _read_snapshot(engine, cursor)
             deltas = []
         deltas += page.deltas
         if snapshot is None or len(snapshot) == cursor.snapshot_bytes:
             if cursor.is_at_end:
                 return StoredPlan(cursor, snapshot, deltas)
-        elif page.verdict == "read":  # no trim has replaced it meanwhile
+        elif page.status == "read":  # no trim has replaced it meanwhile
             raise UnrecognizedData(
                 f"The snapshot of plan {cursor.name!r} is incomplete. Call `trim()` on a replica "
                 "that is still open, or delete the plan."

@@ -7,7 +7,11 @@
 
 It also finds tasks that wait for nothing, in two passes over the dependencies. The first finds
 suspects: waiting tasks without an unfinished predecessor. Only if there are any, a second pass
-collects all their predecessors, for the script `tasks/repair_inconsistency` to check in one step.
+collects all their predecessors, for the script `tasks/repair_inconsistency` to check atomically.
+
+A suspect is a pair of a kind and a subject. The header of that script lists the kinds. Among them,
+"line" is a ready list, "park" the tasks that wait for a limit, and "standing" a ready task that may
+be missing from its ready list.
 
 The leading supervisor runs the same audit slowly.
 """
@@ -20,6 +24,7 @@ from typing import Any, Final, TypeVar
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs, scan_set
 from coordq.engine.call import PAGE, SMALL_PAGE, Call, chunks
+from coordq.engine.codes import LENGTH
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import (
@@ -53,7 +58,7 @@ class Audit:
         shard: The shard to audit.
         dry_run: Reports what is wrong and changes nothing.
         epoch: The epoch of the leader that audits, if a leader does.
-        after_step: Is called with the report after each call to Redis, and may pause the audit.
+        after_call: Is called with the report after each call to Redis, and may pause the audit.
 
     """
 
@@ -64,10 +69,10 @@ class Audit:
         *,
         dry_run: bool = False,
         epoch: int | None = None,
-        after_step: Callable[[AuditReport], object] | None = None,
+        after_call: Callable[[AuditReport], object] | None = None,
     ) -> None:
         self._engine = engine
-        self._after_step = after_step
+        self._after_call = after_call
         self.shard = shard
         self.root = keys.root(engine.namespace, shard)
         self.dry_run = dry_run
@@ -81,30 +86,36 @@ class Audit:
         self._repair(dependencies.begin())
         self._check_keys(queues, dependencies)
         self._check_indexes()
-        known = {finding.subject for finding in self.report.findings}
-        orphans = dependencies.suspects()
-        self._repair([orphan for orphan in orphans if orphan[1].split(" ")[0] not in known])
+        reported_ids = {finding.subject for finding in self.report.findings}
+        orphans = []
+        for kind, subject in dependencies.suspects():
+            task_id = subject.partition(" ")[0]
+            if task_id not in reported_ids:
+                orphans.append((kind, subject))
+        self._repair(orphans)
         self._recount_queues(sorted(queues))
         return self.report
 
     def _command(self, *words: str | int) -> Any:
-        return self._step(self._engine.execute(self.shard, *words))
+        return self._finish_call(self._engine.execute(self.shard, *words))
 
     def _call(self, call: Call[T]) -> T:
-        return self._step(self._engine.run(call))
+        return self._finish_call(self._engine.run(call))
 
-    def _step(self, pending: T) -> T:
+    def _finish_call(self, pending: T) -> T:
         reply = pending
-        if self._after_step is not None:
-            self._after_step(self.report)
+        if self._after_call is not None:
+            self._after_call(self.report)
         return reply
 
     def _repair(self, suspects: Sequence[Suspect], *, size: int = SMALL_PAGE) -> None:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
-        for some in chunks(suspects, size):
+        for chunk in chunks(suspects, size):
             findings = self._call(
-                calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+                calls.repair_inconsistency(
+                    self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
+                )
             )
             self.report.findings += findings
 
@@ -125,7 +136,7 @@ class Audit:
             queues.update(unlisted)
             self._repair([("queue", name) for name in unlisted])
             self._check_other_keys(page.indexes)
-            self._repair(dependencies.lists(page.indexes.get("children", ())))
+            self._repair(dependencies.read_edge_lists(page.indexes.get("children", ())))
             for ids in chunks(page.tasks):
                 records = self._records(ids)
                 dependencies.read(ids, records)
@@ -150,15 +161,15 @@ class Audit:
                 scores = self._command("ZMSCORE", key, *members)
                 suspects += calls.missing_entries(members, scores)
         if expected.cancels:
-            known = self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
-            suspects += calls.missing_entries(expected.cancels, known)
+            is_listed = self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
+            suspects += calls.missing_entries(expected.cancels, is_listed)
         if expected.payloads:
-            present = (keys.payload(self.root, task_id) for task_id in expected.payloads)
-            if self._command("EXISTS", *present) < len(expected.payloads):
+            payload_keys = (keys.payload(self.root, task_id) for task_id in expected.payloads)
+            if self._command("EXISTS", *payload_keys) < len(expected.payloads):
                 suspects += [("task", task_id) for task_id in expected.payloads]
         if expected.fences:
-            last = self._command("GET", keys.fence(self.root))
-            suspects += calls.fences_ahead(expected.fences, last)
+            last_fence = self._command("GET", keys.fence(self.root))
+            suspects += calls.fences_ahead(expected.fences, last_fence)
         self._repair(suspects)
 
     def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
@@ -186,13 +197,16 @@ class Audit:
     def _check_listeners(self, name: str) -> None:
         """Checks whether tasks that are listed for a signal wait for it."""
         for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
-            who = [member.decode(errors="replace") for member in flat[::2]]
-            self._repair([("listening", f"{waiter} {name}") for waiter in who])
+            waiters = [member.decode(errors="replace") for member in flat[::2]]
+            self._repair([("listening", f"{waiter} {name}") for waiter in waiters])
 
     def _check_ready_lists(self, ready: dict[str, str]) -> None:
-        """Finds ready tasks in no ready list.
+        """Finds ready tasks that are in no ready list.
 
-        It reads from the end, because claims take from the start.
+        It reads each list from the end, because claims take from the start.
+
+        Args:
+            ready: The key of the list that each task should be in, by id.
         """
         unseen = set(ready)
         for key in sorted(set(ready.values())):
@@ -200,7 +214,9 @@ class Audit:
             while True:
                 words = ("LRANGE", key, last - LIST_PAGE + 1, last)
                 entries = self._command(*words)
-                unseen.difference_update(entry[:22].decode(errors="replace") for entry in entries)
+                unseen.difference_update(
+                    entry[: LENGTH.ID].decode(errors="replace") for entry in entries
+                )
                 if len(entries) < LIST_PAGE or not unseen:
                     break
                 last -= LIST_PAGE
@@ -217,12 +233,14 @@ class Audit:
             ("waiting", keys.waiting(self.root)),
             ("cancel", keys.cancels(self.root)),
         ):
-            scan, step = ("SSCAN", 1) if kind == "cancel" else ("ZSCAN", 2)
+            has_scores = kind != "cancel"
+            scan = "ZSCAN" if has_scores else "SSCAN"
             for flat in _scan(self._command, (scan, key)):
-                members = [member.decode(errors="replace") for member in flat[::step]]
-                for some in chunks(members):
-                    records = self._records([_id_in(kind, member) for member in some])
-                    self._repair(calls.wrong_entries(kind, some, records))
+                raw_members = flat[::2] if has_scores else flat
+                members = [member.decode(errors="replace") for member in raw_members]
+                for chunk in chunks(members):
+                    records = self._records([_id_in(kind, member) for member in chunk])
+                    self._repair(calls.wrong_entries(kind, chunk, records))
 
     # -- counters ------------------------------------------------------------------------------
 
@@ -232,8 +250,8 @@ class Audit:
             return
         large: list[str] = []
         while queues:
-            some = queues[:100]
-            call = calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+            chunk = queues[:100]
+            call = calls.recount_queue(self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run)
             counted = self._call(call)
             self.report.findings += counted.findings
             large += counted.large
@@ -252,18 +270,22 @@ class Audit:
             page = self._call(calls.count_queue_page(self.shard, queue, "token", "", "0"))
             counts[queue] = PagedCount(page.token)
         slots = scan_set(self._engine, self.shard, keys.limits_with_waiting(self.root))
-        for where, slot in (("lease", ""), ("due", ""), *(("park", name) for name in slots)):
-            self._count_pages(counts, "", where, slot)
+        self._count_pages(counts, "lease")
+        self._count_pages(counts, "due")
+        for slot in slots:
+            self._count_pages(counts, "park", list_name=slot)
         changed: list[str] = []
         for queue, count in counts.items():
-            for line in self._ready_lists(queue):
-                self._count_pages(counts, queue, "line", line)
+            for list_name in self._ready_lists(queue):
+                self._count_pages(counts, "line", queue=queue, list_name=list_name)
             call = calls.set_queue_counters(
                 self.shard, queue, count.token, count.sums, epoch=self.epoch, dry_run=self.dry_run
             )
             findings = self._call(call)
-            self.report.findings += findings or []
-            changed += [queue] if findings is None else []
+            if findings is None:
+                changed.append(queue)
+            else:
+                self.report.findings += findings
         return changed
 
     def _check_flows(self, flows: Sequence[str]) -> None:
@@ -288,25 +310,28 @@ class Audit:
             lost = 0
             while start:
                 page = self._call(calls.count_unfinished_page(self.shard, flow, start))
-                if not page.token:
+                if not page.token:  # it is not running, or is being retried
                     return
-                if page.token != (token or page.token):
-                    break
+                if token and page.token != token:
+                    break  # the flow has changed, so count again
                 token = page.token
                 start = page.after
-                left = left + page.unfinished
-                lost = lost + page.lost
+                left += page.unfinished
+                lost += page.lost
             else:
                 self._repair([("left", f"{flow} {token} {left} {lost}")])
                 return
 
     def _count_pages(
-        self, counts: dict[str, PagedCount], queue: str, where: str, line: str
+        self, counts: dict[str, PagedCount], where: str, *, queue: str = "", list_name: str = ""
     ) -> None:
-        """Adds the tasks of one place to `counts`. Stops if `queue` has changed; "": all queues."""
+        """Adds the tasks of one index to `counts`. The arguments are those of `count_queue_page`.
+
+        It stops early if `queue` changes meanwhile, since the count is useless then.
+        """
         start = "0"
         while start:
-            page = self._call(calls.count_queue_page(self.shard, queue, where, line, start))
+            page = self._call(calls.count_queue_page(self.shard, queue, where, list_name, start))
             if queue:
                 if page.token != counts[queue].token:
                     return
@@ -318,21 +343,21 @@ class Audit:
 
     def _ready_lists(self, queue: str) -> list[str]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
-        lines: list[str] = []
+        names: list[str] = []
         index = keys.ready_index(self.root, queue)
-        for line in scan_pairs(self._engine, self.shard, "ZSCAN", index):
-            if line.endswith("~"):
-                fair = keys.fair(self.root, queue, line)
+        for list_name in scan_pairs(self._engine, self.shard, "ZSCAN", index):
+            if list_name.endswith("~"):
+                fair = keys.fair(self.root, queue, list_name)
                 tenants = scan_pairs(self._engine, self.shard, "ZSCAN", fair)
-                lines += [line + tenant for tenant in tenants]
+                names += [list_name + tenant for tenant in tenants]
             else:
-                lines.append(line)
-        return lines
+                names.append(list_name)
+        return names
 
 
 def _id_in(kind: str, member: str) -> str:
-    """Returns the id of the task in an entry."""
-    return member[-22:] if kind == "due" else member[:22]
+    """Returns the id of the task in an entry. Entries of `due` may have a prefix before it."""
+    return member[-LENGTH.ID :] if kind == "due" else member[: LENGTH.ID]
 
 
 def _scan(command: Command, scan: Sequence[str], *options: str) -> Iterator[list[bytes]]:
@@ -350,7 +375,10 @@ EdgeReader = Callable[[str, Sequence[bytes]], None]
 
 
 class DependencyAudit:
-    """The dependencies of one shard."""
+    """Finds the tasks of one shard that wait although no parent will notify them.
+
+    Call `begin`, then `read` and `read_edge_lists` for each page of keys, then `suspects`.
+    """
 
     def __init__(self, root: str, command: Command, records: RecordReader) -> None:
         self._root = root
@@ -368,12 +396,12 @@ class DependencyAudit:
         """Reads a page of task records."""
         self._scan.read(ids, records)
 
-    def lists(self, parents: Sequence[str]) -> list[Suspect]:
-        """Reads the dependency lists of some tasks. Returns the lists that belong to none."""
+    def read_edge_lists(self, parents: Sequence[str]) -> list[Suspect]:
+        """Reads the edges from some tasks. Returns the lists whose task is gone as suspects."""
         orphaned: list[Suspect] = []
-        for some in chunks(parents):
-            records = self._records(some)
-            for parent, record in zip(some, records, strict=True):
+        for chunk in chunks(parents):
+            records = self._records(chunk)
+            for parent, record in zip(chunk, records, strict=True):
                 will_notify = self._will_notify(parent, record)
                 if will_notify:
                     self._read_list(parent, lambda _, edges: self._scan.add_edges(edges))
@@ -384,11 +412,11 @@ class DependencyAudit:
     def suspects(self) -> list[Suspect]:
         """Returns tasks that wait for nothing, each with all its predecessors."""
         waiting: list[str] = []
-        for some in chunks(self._scan.suspects()):
-            records = self._records(some)
+        for chunk in chunks(self._scan.suspects()):
+            records = self._records(chunk)
             waiting += [
                 task_id
-                for task_id, record in zip(some, records, strict=True)
+                for task_id, record in zip(chunk, records, strict=True)
                 if record is not None and state_and_version(record) == self._scan.waiting[task_id]
             ]
         if not waiting:

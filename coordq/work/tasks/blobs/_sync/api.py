@@ -182,9 +182,12 @@ def read_with_results(
     """Returns records with their large results in place of the references. Raises as `load`."""
     records = read_records(engine, ids)
     for task_id, record in records.items():
-        lines = record.split(b"\n", 3) if record and MARK in record else []
-        if lines[3:]:
-            records[task_id] = b"\n".join([*lines[:3], load(engine, lines[3], patient=patient)])
+        if not record or MARK not in record:
+            continue
+        match record.split(b"\n", 3):
+            case [status, spec, args, outcome]:
+                loaded = load(engine, outcome, patient=patient)
+                records[task_id] = b"\n".join([status, spec, args, loaded])
     return records
 
 
