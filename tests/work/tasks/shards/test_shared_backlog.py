@@ -15,6 +15,7 @@ from coordq.errors import QueueFull
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.scheduler import Scheduler
 from coordq.work.tasks.shards.api import rebalance, shed_for
+from coordq.work.tasks.shards.calls import Backlog, check_can_fit, size_of
 from coordq.work.tasks.shards.placement import shard_of_schedule
 from coordq.work.tasks.typed_options import Priority
 from tests.stepping import stepped
@@ -136,3 +137,48 @@ def test_a_schedule_has_all_the_room(
     wait_until(lambda: asyncio.run(fire()), what="a skipped occurrence")
 
     assert client.queues.get("default").ready == 2
+
+
+def test_an_empty_shard_of_a_full_queue_advises_a_retry(shards: ShardedNamespace) -> None:
+    """Whether waiting can help depends on the whole queue, not on the shard that refuses."""
+    client = shards.client
+    client.queues.set("default", max_backlog=1)
+    client.schedules.add("hourly", "job", every=3600, on_full="reject")
+    empty_shard = shard_of_schedule("hourly", SHARDS)
+    assert offer(client, (empty_shard + 1) % SHARDS)
+
+    with pytest.raises(QueueFull) as single:
+        client.tasks.enqueue("job", id=new_id(empty_shard), on_full="reject")
+    with pytest.raises(QueueFull) as triggered:
+        client.schedules.trigger("hourly")
+
+    assert (single.value.depth, single.value.retry_after) == (1, 1)
+    assert (triggered.value.depth, triggered.value.retry_after) == (1, 1)
+
+
+def test_what_never_fits_gets_no_time_for_a_retry(shards: ShardedNamespace) -> None:
+    """A producer that follows `retry_after` would try for ever."""
+    client = shards.client
+    client.queues.set("default", max_bytes=100)
+
+    with pytest.raises(QueueFull) as rejected:
+        client.tasks.enqueue("job", {"text": "x" * 100}, on_full="reject")
+    assert offer(client, 1)
+    with pytest.raises(QueueFull) as not_waiting:
+        client.tasks.enqueue("job", {"text": "x" * 100}, on_full="wait")
+
+    assert (rejected.value.depth, rejected.value.retry_after) == (0, None)
+    assert (not_waiting.value.depth, not_waiting.value.retry_after) == (1, None)
+
+
+def test_a_task_of_exactly_max_bytes_fits(shards: ShardedNamespace) -> None:
+    """Python and Lua must count a task's bytes alike, or the producer would try without end."""
+    request = task_request()
+    shards[0].enqueue_request(request)
+    size = shards.client.queues.get("default").bytes
+    empty = Backlog(version=0, tasks=0, bytes=0, max_backlog=0, resume_at=0, max_bytes=size)
+
+    assert size_of(request) == size
+    assert empty.has_room(1, size)
+    assert not empty.has_room(1, size + 1)
+    check_can_fit(empty, request)

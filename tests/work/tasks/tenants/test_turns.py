@@ -356,3 +356,17 @@ def test_retries_and_delays_return_to_their_tenant(shard: ShardClient) -> None:
     shard.promote()
 
     assert sorted(claimed_tenants(shard, 5)) == ["a", "a", "b", "b", "b"]
+
+
+def test_a_tenant_saves_up_at_most_sixteen_turns(shard: ShardClient) -> None:
+    """Turns without a task are given back, but must not let a tenant hold up others for long."""
+    cancelled = [shard.enqueue(tenant="a") for _ in range(26)][1:]
+    shard.enqueue_requests(task_requests(5, tenant="a"))
+    shard.enqueue_requests(task_requests(40, tenant="b"))
+    for task_id in cancelled:
+        shard.cancel(task_id)
+
+    shard.claim_all(24)
+
+    pass_a, pass_b = shard.execute("ZMSCORE", shard.key("fair:default:2job~"), "a", "b")
+    assert float(pass_b) - float(pass_a) == 16
