@@ -54,7 +54,7 @@ class AgentRegistrar:
                     await backoff.pause("registering the agents", error)
                 else:
                     self._registered = current
-                    backoff.logged = False
+                    backoff.reset()
 
     async def _register(self, agents: dict[str, AgentProfile]) -> None:
         """Stores the agents. A full registry is logged, and not tried again."""

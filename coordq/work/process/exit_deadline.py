@@ -28,7 +28,7 @@ _deadline = math.inf
 
 
 def set_on_signal(number: signal.Signals, limit_s: float) -> None:
-    """Exit at most `limit_s` after a signal. Call it after the loop's `add_signal_handler`."""
+    """Exits at most `limit_s` after a signal. Call it after the loop's `add_signal_handler`."""
     previous = signal.getsignal(number)
     _null_device()  # now: later there may be no file descriptor left
 
@@ -41,7 +41,7 @@ def set_on_signal(number: signal.Signals, limit_s: float) -> None:
 
 
 def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
-    """Exit about `limit_s` after the parent process has died."""
+    """Exits about `limit_s` after the parent process has died."""
     _null_device()
 
     def watch() -> None:
@@ -54,7 +54,7 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
 
 
 def cancel() -> None:
-    """Remove the deadline, because the shutdown has finished."""
+    """Removes the deadline, because the shutdown has finished."""
     global _deadline  # noqa: PLW0603 - a process has one deadline
     if _deadline < math.inf:
         _deadline = math.inf
@@ -62,15 +62,16 @@ def cancel() -> None:
 
 
 def set_after(limit_s: float) -> None:
-    """Set the deadline, unless there is an earlier one. faulthandler's timer needs no GIL."""
+    """Sets the deadline, unless there is an earlier one. faulthandler's timer needs no GIL."""
     global _deadline  # noqa: PLW0603 - a process has one deadline
-    if (deadline := clock.monotonic() + limit_s) < _deadline:
+    deadline = clock.monotonic() + limit_s
+    if deadline < _deadline:
         _deadline = deadline
         faulthandler.dump_traceback_later(limit_s, file=_null_device(), exit=True)
 
 
 def set_alarm_on_parent_exit() -> None:
-    """End an orphan also while C code holds the GIL, so that no Python code can run.
+    """Ends an orphan also while C code holds the GIL, so that no Python code can run.
 
     The kernel sends USR2 when the parent dies. Its handler is the C library's `alarm`, which takes
     the signal's number for seconds: 12 s later ALRM ends the process. KILL in place of USR2 would

@@ -37,14 +37,14 @@ class ProcessGossip:
         return {}
 
     def running(self, engine: AsyncEngine) -> AbstractAsyncContextManager[None]:
-        """Is a member within the block."""
+        """Returns a context manager, inside which the process takes part in gossip."""
         return nullcontext()
 
     def publish(self, status: Callable[[], GossipStatus]) -> None:
-        """Keeps the metadata as `status` says, from now on."""
+        """Keeps telling the other members what `status` returns."""
 
     def events(self, *, from_start: bool) -> list[GossipEvent]:
-        """The events since the last call. from_start: one for each live member instead."""
+        """Returns the events since the last call, or with `from_start` one per live member."""
         return []
 
 

@@ -60,7 +60,7 @@ class HealthServer:
         """The `host:port` at which others reach it, once it listens."""
 
     async def connect(self, open_engine: Callable[[], Awaitable[AsyncEngine]]) -> AsyncEngine:
-        """Connect to Redis. A process that listens for probes waits for it without a limit."""
+        """Connects to Redis. If the health port is open, it retries without a time limit."""
         outage = OutageLog(_log, meanwhile="the start waits for it")
         while True:
             try:
@@ -74,7 +74,7 @@ class HealthServer:
     def attach(
         self, facts: Facts, engine: AsyncEngine, role: str, pages: Mapping[str, Page] | None = None
     ) -> None:
-        """Serve the status's `healthy` and `ready`, /metrics, and further pages from now on.
+        """Serves the status's `healthy` and `ready`, /metrics, and further pages from now on.
 
         Args:
             facts: Returns the status of the process.
@@ -91,11 +91,12 @@ class HealthServer:
             self._pages["/targets"] = self._exporter.targets
 
     async def start(self, host: str, port: int, *, log: logging.Logger) -> None:
-        """Listen and log the address. Raises InvalidOption."""
-        log.info("health at http://%s:%d/healthz", host, await self.open(host, port))
+        """Listens and logs the address. Raises InvalidOption."""
+        bound_port = await self.open(host, port)
+        log.info("health at http://%s:%d/healthz", host, bound_port)
 
     async def open(self, host: str, port: int) -> int:
-        """Listen; returns the port, which is a free one for `port` 0. Raises InvalidOption."""
+        """Listens; returns the port, which is a free one for `port` 0. Raises InvalidOption."""
         loop = asyncio.get_running_loop()
 
         def answer(target: str) -> Answer:
@@ -116,7 +117,7 @@ class HealthServer:
         return int(port)
 
     async def close(self) -> None:
-        """Stop listening."""
+        """Stops listening."""
         if self._server is not None:
             asyncio.get_running_loop().remove_reader(self._server.fileno())
             self._server.server_close()
@@ -124,13 +125,15 @@ class HealthServer:
             await self._exporter.close()
 
     async def _answer(self, target: str) -> Answer:
+        """Returns the status and body for `target`, which is a request's path and query."""
         path, _, query = target.partition("?")
         if path in {"/healthz", "/readyz"}:
             facts = self._facts()
             if path == "/readyz" and facts["ready"] is None:  # it does not watch Redis itself
                 facts["ready"] = await self._exporter.redis_answers()
             is_ok = facts["healthy" if path == "/healthz" else "ready"]
-            return HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, facts
+            status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
+            return status, facts
         if self._pages is None:
             return HTTPStatus.SERVICE_UNAVAILABLE, self._facts()
         if path not in self._pages:
@@ -142,9 +145,10 @@ class HealthServer:
 
 
 class _Server(socketserver.ThreadingTCPServer):
-    """Not `HTTPServer`, whose start waits for a reverse lookup of the host's name."""
+    """Accepts requests. `HTTPServer` would delay the start by a reverse lookup of the host."""
 
-    allow_reuse_address = daemon_threads = True
+    allow_reuse_address = True
+    daemon_threads = True
     request_queue_size = 128
     timeout = 0  # the event loop calls `handle_request` when a client has connected
 
@@ -156,7 +160,8 @@ class _Server(socketserver.ThreadingTCPServer):
         self.socket.setblocking(False)  # noqa: FBT003 - the name says what it is
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        self._clients = [one for one in (*self._clients, request) if one.fileno() >= 0]
+        self._clients.append(request)
+        self._clients = [client for client in self._clients if client.fileno() >= 0]  # still open
         if len(self._clients) > CLIENTS_MAX:
             with suppress(OSError):
                 self._clients.pop(0).shutdown(socket.SHUT_RDWR)
@@ -185,12 +190,14 @@ class _RequestHandler(BaseHTTPRequestHandler):
         self._send(HTTPStatus.METHOD_NOT_ALLOWED, {})
 
     def _send(self, status: HTTPStatus, body: Body) -> None:
-        kind = _PROMETHEUS_TEXT
+        content_type = _PROMETHEUS_TEXT
         if not isinstance(body, bytes):
-            kind = "application/json"
-            body = json.dumps({"error": status.phrase} if body == {} else body).encode() + b"\n"
+            content_type = "application/json"
+            if body == {}:
+                body = {"error": status.phrase}
+            body = json.dumps(body).encode() + b"\n"
         self.send_response_only(status)
-        self.send_header("Content-Type", kind)
+        self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Cache-Control", "no-store")
         self.end_headers()

@@ -51,24 +51,32 @@ def task_log_fields() -> dict[str, Any]:
     if not claims:
         return {}
     fields = claim_fields(claims[0]) | trace_fields()
-    if clock := getattr(getattr(claims[0], "message", None), "clock", None):
-        fields["vector_clock"] = str(clock)
-    return fields if len(claims) == 1 else {**fields, "task_ids": [one.id for one in claims]}
+    message = getattr(claims[0], "message", None)  # only the claim of a listener has one
+    vector_clock = getattr(message, "clock", None)
+    if vector_clock:
+        fields["vector_clock"] = str(vector_clock)
+    if len(claims) > 1:
+        fields["task_ids"] = [claim.id for claim in claims]
+    return fields
 
 
 def claim_fields(claim: Claim) -> dict[str, Any]:
-    """The fields that name a claim in a log record."""
+    """Returns the fields that name a claim in a log record."""
     return {"task_id": claim.id, "task_name": claim.name, "attempt": claim.attempt}
 
 
 def trace_fields() -> dict[str, str]:
-    """`trace_id` and `span_id` of the current span, or else of the one that sent the task."""
-    ids = tracing.current_context().get("traceparent", "").split("-")[1:3]
+    """Returns `trace_id` and `span_id` of the current span, or of the one that sent the task."""
+    traceparent = tracing.current_context().get("traceparent", "")
+    _version, *ids = traceparent.split("-")
     return dict(zip(("trace_id", "span_id"), ids, strict=False))
 
 
 def add_trace_fields(record: logging.LogRecord) -> bool:
-    """A filter that adds them. `extra=` would raise if the application's records have their own."""
+    """Adds `trace_fields` to a record, as a logging filter that lets every record pass.
+
+    `extra=` would raise if the application's records had these fields already.
+    """
     for name, value in trace_fields().items():
         vars(record).setdefault(name, value)
     return True
@@ -93,7 +101,9 @@ class TaskLogFilter(logging.Filter):
 class TextFormatter(logging.Formatter):
     """Formats a record as one escaped line; a traceback follows on marked lines.
 
-    who, role: the name and the kind of the process; left out without a name.
+    Args:
+        who: The name of the process. Without it, the process is left out.
+        role: The kind of the process.
     """
 
     def __init__(self, who: str = "", role: str = "worker") -> None:
@@ -103,27 +113,39 @@ class TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         moment = time.strftime("%H:%M:%S", time.localtime(record.created))
         source = "" if record.name.startswith("coordq") else f"[{record.name}] "
-        source += _LEVELS.get(record.levelname, "")
-        if task := _task_of(record):
-            more = f" and {len(task['task_ids']) - 1} more" if "task_ids" in task else ""
-            names = ("trace_id", "span_id", "vector_clock")
-            ids = "".join(f" {name}={task[name]}" for name in names if name in task)
-            source += f"task {task['task_id']}{more} ({task['task_name']}){ids}: "
-        elif record.name == FAILURE_LOGGER and (trace_id := vars(record).get("trace_id")):
-            source += f"trace_id={trace_id} span_id={vars(record).get('span_id')}: "
+        level = _LEVELS.get(record.levelname, "")
         message = record.getMessage().rstrip("\n")
         # RQ writes the traceback of a failed job into the message
         message, heading, frames = message.partition("\nTraceback (most recent call last):\n")
-        parts = [printable(f"{moment} {self._process}{source}{message}", keep="\t")]
-        parts += [printable(heading[1:] + frames, keep="\n\t")] if heading else []
-        parts += (printable(one, keep="\n\t") for one in _stacks(self, record).values())
+        stacks = list(_stacks(self, record).values())
+        if heading:
+            stacks.insert(0, heading.removeprefix("\n") + frames)
+        first_line = f"{moment} {self._process}{source}{level}{_task_prefix(record)}{message}"
+        parts = [printable(first_line, keep="\t")]
+        parts += [printable(stack, keep="\n\t") for stack in stacks]
         return "\n".join(continued_lines("\n".join(parts)))
+
+
+def _task_prefix(record: logging.LogRecord) -> str:
+    """Returns the part of a text line that names the record's task and trace, if it has any."""
+    task = _task_of(record)
+    if task:
+        more = f" and {len(task['task_ids']) - 1} more" if "task_ids" in task else ""
+        names = ("trace_id", "span_id", "vector_clock")
+        ids = "".join(f" {name}={task[name]}" for name in names if name in task)
+        return f"task {task['task_id']}{more} ({task['task_name']}){ids}: "
+    trace_id = vars(record).get("trace_id")
+    if record.name == FAILURE_LOGGER and trace_id:
+        return f"trace_id={trace_id} span_id={vars(record).get('span_id')}: "
+    return ""
 
 
 class JSONFormatter(logging.Formatter):
     """Formats a record as a JSON object on one line, with its task and the fields of `extra=`.
 
-    who, role: the name and the kind of the process; left out without a name.
+    Args:
+        who: The name of the process. Without it, the process is left out.
+        role: The kind of the process.
     """
 
     def __init__(self, who: str = "", role: str = "worker") -> None:
@@ -131,9 +153,9 @@ class JSONFormatter(logging.Formatter):
         self._process = {role: who} if who else {}
 
     def format(self, record: logging.LogRecord) -> str:
+        second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         entry = {
-            "time": f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}"
-            f".{int(record.msecs):03d}Z",
+            "time": f"{second}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "logger": record.name,
             **self._process,
@@ -144,19 +166,20 @@ class JSONFormatter(logging.Formatter):
         for name, given in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES:
                 value = _json_value(given)
-                if entry.setdefault(str(name), value) != value:
+                is_name_taken = entry.setdefault(str(name), value) != value
+                if is_name_taken:
                     entry[f"extra_{name}"] = value
         return printable_json(json.dumps(entry, ensure_ascii=False))
 
 
 def _stacks(formatter: logging.Formatter, record: logging.LogRecord) -> dict[str, str]:
     trace = formatter.formatException(record.exc_info) if record.exc_info else record.exc_text
-    found = {"traceback": trace, "stack": record.stack_info}
-    return {name: text for name, text in found.items() if text}
+    stacks = {"traceback": trace, "stack": record.stack_info}
+    return {name: text for name, text in stacks.items() if text}
 
 
 def _json_value(value: Any) -> Any:
-    """A value as JSON has it; text where JSON has no form for it."""
+    """Returns a value as JSON has it; text where JSON has no form for it."""
     try:
         return json.loads(json.dumps(value, default=str), parse_constant=str)
     except Exception:  # noqa: BLE001 - a cycle or a broken __str__ must not cost the line
@@ -179,7 +202,7 @@ class _StderrHandler(logging.Handler):
 
 
 def set_last_resort(formatter: logging.Formatter | None = None) -> None:
-    """Escape the warnings of loggers without a handler, which Python would print as they are."""
+    """Escapes the warnings of loggers without a handler, which Python would print unchanged."""
     logging.lastResort = _StderrHandler(formatter or TextFormatter(), None)
     logging.lastResort.setLevel(logging.WARNING)
 
@@ -188,23 +211,29 @@ class _DefaultHandler(_StderrHandler):
     """Writes the records that no handler of the application takes."""
 
     def handle(self, record: logging.LogRecord) -> bool:
-        is_left = all(isinstance(one, _DefaultHandler) for one in _handlers_of(record))
+        is_left = all(isinstance(handler, _DefaultHandler) for handler in _handlers_of(record))
         return is_left and bool(super().handle(record))
 
 
 def _writes_nothing(handler: logging.Handler) -> bool:
-    """True also for a QueueHandler in a fork, such as a job of RQ: its listener stays behind."""
+    """Returns whether a handler drops its records.
+
+    A QueueHandler does so in a fork, such as a job of RQ, because its listener stays behind.
+    """
     is_local = isinstance(getattr(handler, "queue", None), queue.Queue | queue.SimpleQueue)
     return isinstance(handler, logging.NullHandler) or (is_local and os.getpid() != _PID)
 
 
 def _handlers_of(record: logging.LogRecord) -> Iterator[logging.Handler]:
-    """Their filters are not asked: one that drops repeats would then drop the record itself."""
+    """Yields the handlers that would write a record.
+
+    Their filters are not asked, since one that drops repeats would then drop the record itself.
+    """
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
-        for one in logger.handlers:
-            if record.levelno >= one.level and not _writes_nothing(one):
-                yield one
+        for handler in logger.handlers:
+            if record.levelno >= handler.level and not _writes_nothing(handler):
+                yield handler
         logger = logger.parent if logger.propagate else None
 
 
@@ -223,11 +252,15 @@ class _ProtectedLogger(logging.Logger):
         if record.levelno < logging.ERROR or logging.lastResort is None:
             return
         handlers = list(_handlers_of(record))
-        own = [one for one in handlers if not isinstance(one, _DefaultHandler)]
-        is_taken = any(one.filter(record) for one in own or handlers)
+        application_handlers = _without_default(handlers)
+        is_taken = any(handler.filter(record) for handler in application_handlers or handlers)
         # Without any handler, Python has used the last resort itself.
         if not is_enabled or (self.hasHandlers() and not is_taken):
             logging.lastResort.handle(record)
+
+
+def _without_default(handlers: list[logging.Handler]) -> list[logging.Handler]:
+    return [handler for handler in handlers if not isinstance(handler, _DefaultHandler)]
 
 
 def _basic_config(**options: Any) -> None:
@@ -237,7 +270,7 @@ def _basic_config(**options: Any) -> None:
     """
     root = logging.getLogger()
     if options.keys() - {"level"}:
-        root.handlers[:] = [one for one in root.handlers if not isinstance(one, _DefaultHandler)]
+        root.handlers[:] = _without_default(root.handlers)
     elif options.get("level") is not None:
         root.setLevel(options["level"])
     _PYTHONS_BASIC_CONFIG(**options)
@@ -246,25 +279,26 @@ def _basic_config(**options: Any) -> None:
 def configure(
     who: str, *, form: Format, level: str, everything: bool, role: str = "worker"
 ) -> None:
-    """Log to stderr under the name `who`, where the application configures nothing else.
+    """Logs to stderr under the name `who`, where the application configures nothing else.
 
-    everything: also what libraries and handlers log, and Python's warnings, not only coordq's own
-        lines.
-    role: the kind of the process.
+    Args:
+        everything: Whether to include Python's warnings, and what libraries and handlers log.
+        role: The kind of the process.
     """
     configured.update(who=who, form=form, level=level)
     formatter = JSONFormatter(who, role) if form == "json" else TextFormatter(who, role)
     logger = logging.getLogger() if everything else logging.getLogger("coordq")
-    logger.handlers[:] = [one for one in logger.handlers if not isinstance(one, _DefaultHandler)]
-    if everything or not (logger.level or logger.hasHandlers()):  # manage.py has applied LOGGING
+    logger.handlers[:] = _without_default(logger.handlers)
+    is_configured = logger.level or logger.hasHandlers()  # as when manage.py has applied LOGGING
+    if everything or not is_configured:
         logger.setLevel(level.upper())
     logger.addHandler(_DefaultHandler(formatter, sys.stderr))
     set_last_resort(formatter)
-    ours = [name for name in logging.root.manager.loggerDict if name.startswith("coordq.")]
-    for one in map(logging.getLogger, {*ours, *_WORKER_LOGGERS, "rq.worker"}):
-        one.disabled = False
-        if type(one) is logging.Logger:
-            one.__class__ = _ProtectedLogger
+    own_names = [name for name in logging.root.manager.loggerDict if name.startswith("coordq.")]
+    for protected in map(logging.getLogger, {*own_names, *_WORKER_LOGGERS, "rq.worker"}):
+        protected.disabled = False
+        if type(protected) is logging.Logger:
+            protected.__class__ = _ProtectedLogger
     if everything:
         logging.captureWarnings(capture=True)
         logging.basicConfig = _basic_config

@@ -25,7 +25,7 @@ awaited_pids: Final[set[int]] = set()
 
 
 def run_main(main: Coroutine[Any, Any, int]) -> int:
-    """Run the main coroutine of a process, and return its exit code."""
+    """Runs the main coroutine of a process, and returns its exit code."""
     if os.getpid() == 1:
         # until `main` has connected and handles it; nothing has to be drained before
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
@@ -41,7 +41,7 @@ def run_main(main: Coroutine[Any, Any, int]) -> int:
 def main_runner(
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
 ) -> Iterator[asyncio.Runner]:
-    """A runner for the main thread, whose loop may handle signals.
+    """Yields a runner for the main thread, whose loop may handle signals.
 
     asyncio closes its wakeup socket for signals before it unregisters it. A signal in between
     would print a traceback.
@@ -54,7 +54,7 @@ def main_runner(
 
 
 def kill_group(leader: int) -> None:
-    """Kill what is left of the process group of `leader`."""
+    """Kills what is left of the process group of `leader`."""
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(leader, signal.SIGKILL)
 
@@ -68,7 +68,7 @@ def _reap_orphans() -> None:
 
 
 def _first_zombie() -> int:
-    """The pid of a child that has exited, without reaping it; 0 if there is none."""
+    """Returns the pid of a child that has exited, without reaping it; 0 if there is none."""
     flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
-    found = os.waitid(os.P_ALL, 0, flags) if sys.platform == "linux" else None
-    return found.si_pid if found else 0
+    zombie = os.waitid(os.P_ALL, 0, flags) if sys.platform == "linux" else None
+    return zombie.si_pid if zombie else 0

@@ -1,6 +1,7 @@
 """Passes the outbox entries of one shard on to the others. See lua/shards/lib/outbox.lua.
 
-Every worker does so. A relay keeps no state, so any number may work on the same entries.
+A script cannot write to another shard, so it leaves an entry in its own shard's *outbox* for that
+*target*. Every worker runs a relay. A relay keeps no state, so many may work on the same entries.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 async def flush_outboxes(engine: AsyncEngine, *sources: int) -> int:
-    """Pass on the entries of these shards, by default of all; returns how many there were."""
+    """Passes on the entries of these shards, by default of all; returns how many there were."""
     amount = 0
     for source in sources or range(engine.shards):
         for target in await _targets(engine, source):
@@ -35,6 +36,7 @@ async def flush_outboxes(engine: AsyncEngine, *sources: int) -> int:
 
 
 async def _targets(engine: AsyncEngine, source: int) -> list[int]:
+    """Returns the shards for which `source` has entries."""
     if engine.shards == 1:
         return []
     key = keys.outboxes(keys.root(engine.namespace, source))
@@ -51,7 +53,7 @@ class OutboxRelay:
         self._senders = BackgroundTasks()
 
     async def run(self) -> None:
-        """Pass entries on as they come, for ever."""
+        """Passes entries on as they come, for ever."""
         engine = self._engine
         refusals = RefusalBackoff(_log)
         check_at = 0.0
@@ -63,9 +65,11 @@ class OutboxRelay:
                     if clock.monotonic() >= check_at:
                         check_at = clock.monotonic() + CHECK_S
                         self._wake(await _targets(engine, self._source))
-                    if reply := await connection.block("BZPOPMIN", markers, timeout_s=CHECK_S):
-                        self._wake(read_shards([reply[1]], engine.shards))
-                    refusals.logged = False
+                    reply = await connection.block("BZPOPMIN", markers, timeout_s=CHECK_S)
+                    if reply:
+                        _key, target, _score = reply
+                        self._wake(read_shards([target], engine.shards))
+                    refusals.reset()
                 except CoordqError as error:
                     await refusals.pause(f"reading the outbox of shard {self._source}", error)
         finally:
@@ -73,6 +77,7 @@ class OutboxRelay:
             await connection.close()
 
     def _wake(self, targets: list[int]) -> None:
+        """Wakes the sender of each target, and starts it first if there is none."""
         for target in targets:
             if target not in self._pending:
                 self._pending[target] = asyncio.Event()
@@ -86,6 +91,6 @@ class OutboxRelay:
             pending.clear()
             try:
                 await flush_outbox(self._engine, self._source, target, until_empty=True)
-                refusals.logged = False
+                refusals.reset()
             except CoordqError as error:
                 await refusals.pause(f"flushing the outbox for shard {target}", error)

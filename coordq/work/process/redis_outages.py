@@ -22,7 +22,9 @@ T = TypeVar("T")
 class OutageLog:
     """Logs once when Redis stops answering, and once when it answers again.
 
-    where: which part of Redis. meanwhile: what goes on without it.
+    Args:
+        where: Names the part of Redis in the message, such as " (shard 2)".
+        meanwhile: Says what goes on without Redis.
     """
 
     def __init__(self, log: logging.Logger, *, where: str = "", meanwhile: str = "") -> None:
@@ -32,43 +34,52 @@ class OutageLog:
         self._logged = ""
 
     def failed(self, error: BaseException) -> None:
-        """Note that a call had no answer. A denial is logged even if an outage was before it."""
-        what = "denies access" if isinstance(error, RedisAccessDenied) else "does not answer"
-        if self._logged not in (what, "denies access"):
-            self._logged = what
-            why = str(error) or "no answer in time"
-            self._log.warning("Redis %s%s%s: %s", what, self._where, self._meanwhile, why)
+        """Notes that a call had no answer. A denial is logged even if an outage was before it."""
+        problem = "denies access" if isinstance(error, RedisAccessDenied) else "does not answer"
+        if self._logged not in (problem, "denies access"):
+            self._logged = problem
+            cause = str(error) or "no answer in time"
+            self._log.warning("Redis %s%s%s: %s", problem, self._where, self._meanwhile, cause)
 
     def answered(self) -> None:
-        """Note that a call was answered."""
+        """Notes that a call was answered."""
         if self._logged:
             self._logged = ""
             self._log.info("Redis answers again%s", self._where)
 
 
 class RefusalBackoff:
-    """Logs the first refusal of several in a row, and pauses after each."""
+    """Pauses a loop after each failed call, and logs a series of failures only once.
+
+    A refusal is logged even after an outage, because waiting will not cure it.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
-        self.logged = False
-        """Set it to False after a success, so that the next refusal is logged."""
+        self._logged_level = logging.NOTSET
+
+    def reset(self) -> None:
+        """Notes a success, so that the next failure is logged again."""
+        self._logged_level = logging.NOTSET
 
     async def pause(self, action: str, error: CoordqError) -> None:
-        """Log that an action was refused, unless that is known, and wait a little."""
-        if not self.logged:
-            if isinstance(error, RedisUnreachable):
-                self._log.warning("%s waits for Redis: %s", action, error)
-            else:
-                self._log.error("%s is refused: %s", action, error)
-        self.logged = True
+        """Logs that an action has failed, unless that is known, and waits a little."""
+        if isinstance(error, RedisUnreachable):
+            level = logging.WARNING
+            message = "%s waits for Redis: %s"
+        else:
+            level = logging.ERROR
+            message = "%s is refused: %s"
+        if level > self._logged_level:
+            self._logged_level = level
+            self._log.log(level, message, action, error)
         await asyncio.sleep(REFUSAL_PAUSE_S * random.uniform(0.5, 1.0))
 
 
 async def call_until_answered(
     engine: AsyncEngine, call: Call[T], *, log: logging.Logger
 ) -> T | None:
-    """Repeat a call until Redis has answered. A refusal is logged, and None returned."""
+    """Repeats a call until Redis has answered. A refusal is logged, and None returned."""
     while True:
         try:
             return await engine.run(call)
@@ -80,7 +91,7 @@ async def call_until_answered(
 
 
 async def last_call(work: Awaitable[T], failure: str, *, log: logging.Logger) -> T | None:
-    """Make a call before the process ends: wait a second at most, and log a failure."""
+    """Awaits a call of an exiting process for at most a second. Logs `failure` if it fails."""
     try:
         async with asyncio.timeout(LAST_CALL_S):
             return await work

@@ -40,7 +40,11 @@ class ShutdownStage(IntEnum):
 
 
 class Shutdown:
-    """The current stage, and what leads to the next one. on_stage: called with each new stage."""
+    """The current stage, and the signals and timeouts that lead to the next one.
+
+    Args:
+        on_stage: Called with each new stage.
+    """
 
     def __init__(
         self, *, drain_timeout_s: float, on_stage: Callable[[ShutdownStage], None]
@@ -51,7 +55,7 @@ class Shutdown:
         self._timer: asyncio.TimerHandle | None = None
 
     def watch_signals(self) -> None:
-        """Handle TERM, INT and QUIT."""
+        """Handles TERM, INT and QUIT."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._on_signal, "TERM")
         loop.add_signal_handler(signal.SIGINT, self._on_signal, "INT")
@@ -64,16 +68,17 @@ class Shutdown:
         self.advance(ShutdownStage(min(self.stage + 1, ShutdownStage.KILLED)), name)
 
     def advance(self, stage: ShutdownStage, reason: str) -> None:
-        """Go on to `stage`; does nothing if the worker is there already, or further."""
+        """Enters `stage`, unless the worker is there already, or further."""
         if stage <= self.stage:
             return
         self.stage = stage
         _log.info("%s: %s", stage.name.lower(), reason)
         if self._timer is not None:
             self._timer.cancel()
-        if (limit_s := self._limits_s.get(stage)) is not None:
+        limit_s = self._limits_s.get(stage)
+        if limit_s is not None:
             loop = asyncio.get_running_loop()
-            following = ShutdownStage(stage + 1)
-            late = f"not done after {format_duration(limit_s * 1000)}"
-            self._timer = loop.call_later(limit_s, self.advance, following, late)
+            next_stage = ShutdownStage(stage + 1)
+            timeout_reason = f"not done after {format_duration(limit_s * 1000)}"
+            self._timer = loop.call_later(limit_s, self.advance, next_stage, timeout_reason)
         self._on_stage(stage)

@@ -29,14 +29,15 @@ class SpawnerLink:
         self._on_exit = on_exit
 
     def watch(self) -> None:
-        """Start to watch, if there are file descriptors. Raises InvalidOption."""
+        """Starts to watch, if there are file descriptors. Raises InvalidOption."""
         if not self._fds:
             return
+        liveness_fd, *_ = self._fds
         try:
             for fd in self._fds:
                 os.set_inheritable(fd, False)  # noqa: FBT003 - the name says what it is
-            os.set_blocking(self._fds[0], False)
-            asyncio.get_running_loop().add_reader(self._fds[0], self._on_end)
+            os.set_blocking(liveness_fd, False)
+            asyncio.get_running_loop().add_reader(liveness_fd, self._on_end)
         except OSError as error:
             raise InvalidOption(
                 f"--spawner-fds: {self._fds} cannot be watched: {error.strerror}. Leave it out: "
@@ -45,23 +46,24 @@ class SpawnerLink:
             ) from error
 
     def _on_end(self) -> None:
-        if _read_some(self._fds[0]):
+        liveness_fd, *output_fds = self._fds
+        if _read_some(liveness_fd):
             return
         loop = asyncio.get_running_loop()
-        loop.remove_reader(self._fds[0])
-        for fd in self._fds[1:]:
+        loop.remove_reader(liveness_fd)
+        for fd in output_fds:
             os.set_blocking(fd, False)
             loop.add_reader(fd, self._drop_output, fd)
         self._on_exit()
 
     def _drop_output(self, fd: int) -> None:
-        """Drop output, so that no print blocks."""
+        """Drops output, so that no print blocks."""
         if not _read_some(fd):
             asyncio.get_running_loop().remove_reader(fd)
 
 
 def _read_some(fd: int) -> bool:
-    """Read what is there; false at the end of the pipe."""
+    """Reads what is there; false at the end of the pipe."""
     try:
         return bool(os.read(fd, READ_MAX))
     except BlockingIOError:

@@ -14,6 +14,7 @@ from typing import Final
 
 from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
 
+BUILTIN_ROW: Final = 0
 OTHERS_ROW: Final = AGENT_ROWS - 1
 """The row of all agents without one of their own."""
 BUILTIN: Final = "coordq"
@@ -39,22 +40,31 @@ class AgentCounters:
 
 
 class AgentCounterTable(dict[str, AgentCounters]):
-    """Task name -> counters of its agent. agents: name and task names of each, as loaded."""
+    """Maps each task name to the counters of its agent.
+
+    Args:
+        agents: The name and the task names of each agent, in the order of loading.
+    """
 
     def __init__(self, agents: Sequence[tuple[str, Iterable[str]]]) -> None:
         super().__init__()
-        self._by_row = {
-            row: AgentCounters(row) for row in agents_by_row([name for name, _ in agents])
-        }
-        for row, (_, tasks) in enumerate(agents, 1):
-            self.update(dict.fromkeys(tasks, self._by_row[min(row, OTHERS_ROW)]))
+        rows = agents_by_row([name for name, _ in agents])
+        self._by_row = {row: AgentCounters(row) for row in rows}
+        for row, (_name, tasks) in enumerate(agents, start=BUILTIN_ROW + 1):
+            counters = self._by_row[min(row, OTHERS_ROW)]
+            self.update(dict.fromkeys(tasks, counters))
 
     def __missing__(self, task: str) -> AgentCounters:
-        """The counters for a task that nobody has loaded: a built-in one, or an unknown name."""
-        return self._by_row[0 if task.startswith(f"{BUILTIN}.") else OTHERS_ROW]
+        """Returns the counters for a built-in task, or for one with an unknown name."""
+        is_builtin = task.startswith(f"{BUILTIN}.")
+        return self._by_row[BUILTIN_ROW if is_builtin else OTHERS_ROW]
 
     def write(self, claim_table: SharedClaimTable, running: Iterable[str]) -> None:
-        """Write all counters into the claim table. running: the task names of all claims held."""
+        """Writes all counters into the claim table.
+
+        Args:
+            running: The task name of each claim that the child holds.
+        """
         for counters in self._by_row.values():
             counters.running = 0
         for task in running:
@@ -70,8 +80,11 @@ class AgentCounterTable(dict[str, AgentCounters]):
 
 
 def agents_by_row(agents: Sequence[str]) -> dict[int, str]:
-    """Row -> agent."""
-    return {**dict(enumerate([BUILTIN, *agents][:OTHERS_ROW])), OTHERS_ROW: OTHERS}
+    """Returns the name of the agent that each row counts."""
+    with_own_row = [BUILTIN, *agents][:OTHERS_ROW]
+    names = dict(enumerate(with_own_row))
+    names[OTHERS_ROW] = OTHERS
+    return names
 
 
 def read(
@@ -81,21 +94,26 @@ def read(
     exited: bool = False,
     plus: AgentSums | None = None,
 ) -> AgentSums:
-    """The counters in a child's claim table, added to `plus`. agents: as it has loaded them.
+    """Returns the counters in a child's claim table. Agents of the same name count together.
 
-    Agents of the same name are counted together. A child that has exited runs nothing.
+    Args:
+        agents: The names of the child's agents, in the order of loading.
+        exited: Whether the child has exited, and so runs nothing.
+        plus: Counters to add to the result.
     """
     sums = dict(plus or {})
     for row, name in agents_by_row(agents).items():
         counts = claim_table.agent_row(row)
         if exited:
             counts[FIELDS.index("running")] = 0
-        sums[name] = list(map(add, sums[name], counts)) if name in sums else counts
+        if name in sums:
+            counts = list(map(add, sums[name], counts))
+        sums[name] = counts
     return sums
 
 
 def to_json(sums: AgentSums) -> dict[str, dict[str, int]]:
-    """The counters by name, without agents that have done nothing."""
+    """Returns the counters by name, without agents that have done nothing."""
     return {
         name: dict(zip(FIELDS, counts, strict=True)) for name, counts in sums.items() if any(counts)
     }

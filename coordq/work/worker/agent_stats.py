@@ -1,4 +1,8 @@
-"""Statistics of agents: their stored totals, and what the infos of running workers say."""
+"""Statistics of agents, from their stored totals and the infos of running workers.
+
+An *info* is the JSON object that a worker sends with its heartbeats; see `Worker._info`. Anybody
+may write to Redis, so malformed parts of an info are skipped.
+"""
 
 from __future__ import annotations
 
@@ -63,11 +67,13 @@ class AgentStats(JSONFields):
 
 
 def get_worker_infos() -> Call[list[dict[str, Any]]]:
-    """Read the infos of all workers; unreadable ones are left out."""
+    """Reads the infos of all workers; unreadable ones are left out."""
 
     def read(reply: Any) -> list[dict[str, Any]]:
-        by_worker = dict(zip(reply[3][::2], reply[3][1::2], strict=True))
-        return [info for text in by_worker.values() if (info := parse_object(text))]
+        _cursor, _now, _heartbeats, workers_and_infos, *_ = reply
+        by_worker = dict(zip(workers_and_infos[::2], workers_and_infos[1::2], strict=True))
+        infos = map(parse_object, by_worker.values())
+        return [info for info in infos if info]
 
     return paged("supervisor/get_members", 0, (), read)
 
@@ -85,9 +91,13 @@ def summarize(
     stored: Mapping[str, AgentTotals] | None = None,
     claimants: Iterable[str] = (),
 ) -> tuple[AgentStats, ...]:
-    """The statistics of all agents, by name. rates: what the leader's aggregator measured.
+    """Returns the statistics of all agents, sorted by name.
 
-    claimants: the holder of each claim outside workers.
+    Args:
+        infos: The infos of the live workers.
+        rates: What the leader's metrics aggregator has measured.
+        stored: The totals in Redis, by agent.
+        claimants: The holder of each claim outside workers.
     """
     sums: dict[str, _Totals] = {}
     for info in infos:
@@ -99,9 +109,11 @@ def summarize(
             total.roles |= dict.fromkeys(agent_roles.get(name, ()))
             for counter, amount in agent_counts.get(name, {}).items():
                 total.counts[counter] += amount
-    for name, done in (stored or {}).items():
+    for name, stored_totals in (stored or {}).items():
+        # The stored totals include the runs of live workers, but lag behind. So they are not added.
         live = sums.setdefault(name, _Totals()).counts
-        live |= most_runs(done, AgentTotals(*(live[one] for one in done._fields)))._asdict()
+        live_totals = AgentTotals(live["succeeded"], live["failed"], live["worked_ms"])
+        live.update(most_runs(stored_totals, live_totals)._asdict())
     for name in claimants:
         sums.setdefault(name, _Totals()).counts["running"] += 1
     measured = (rates or {}).get("agents")
@@ -112,9 +124,10 @@ def summarize(
 def _summary(name: str, total: _Totals, recent: Any) -> AgentStats:
     stats = None
     if isinstance(recent, dict):
-        rate = _number(recent.get("ended_s")) or 0.0
         stats = RecentAgentStats(
-            rate, _number(recent.get("success_percent")), _number(recent.get("mean_ms"))
+            ended_s=_number(recent.get("ended_s")) or 0.0,
+            success_percent=_number(recent.get("success_percent")),
+            mean_ms=_number(recent.get("mean_ms")),
         )
     return AgentStats(name, tuple(sorted(total.roles)), total.workers, **total.counts, recent=stats)
 
@@ -123,52 +136,61 @@ def _summary(name: str, total: _Totals, recent: Any) -> AgentStats:
 
 
 def roles(info: Mapping[str, Any]) -> dict[str, list[str]]:
-    """The agents of a worker, each with its roles."""
-    found: dict[str, list[str]] = {}
+    """Returns the agents of a worker, each with its roles."""
+    roles_by_agent: dict[str, list[str]] = {}
     for agent in _agents(info):
         role = agent.get("role")
-        found.setdefault(agent["name"], []).extend([role] if isinstance(role, str) and role else [])
-    return found
+        agent_roles = roles_by_agent.setdefault(agent["name"], [])
+        if isinstance(role, str) and role:
+            agent_roles.append(role)
+    return roles_by_agent
 
 
 def agent_infos(info: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """By agent of a worker: name, role, capabilities, tasks."""
+    """Returns the name, role, capabilities and tasks of each agent of a worker, by name."""
     return {agent["name"]: agent for agent in _agents(info)}
 
 
 def counts(info: Mapping[str, Any]) -> dict[str, Counts]:
-    """The counts by agent of a worker."""
-    given = info.get("by_agent")
-    pairs = list(given.items())[:_AGENTS_MAX] if isinstance(given, dict) else []
-    return {name: _counts(one) for name, one in pairs if isinstance(one, dict)}
+    """Returns the counts by agent of a worker."""
+    by_agent = info.get("by_agent")
+    if not isinstance(by_agent, dict):
+        return {}
+    pairs = list(by_agent.items())[:_AGENTS_MAX]
+    return {name: _counts(fields) for name, fields in pairs if isinstance(fields, dict)}
 
 
 def _agents(info: Mapping[str, Any]) -> list[dict[str, Any]]:
-    given = info.get("agents")
-    some = given[:_AGENTS_MAX] if isinstance(given, list) else []
-    return [one for one in some if isinstance(one, dict) and isinstance(one.get("name"), str)]
+    agents = info.get("agents")
+    if not isinstance(agents, list):
+        return []
+    return [
+        agent
+        for agent in agents[:_AGENTS_MAX]
+        if isinstance(agent, dict) and isinstance(agent.get("name"), str)
+    ]
 
 
-def _counts(facts: Mapping[str, Any]) -> Counts:
-    return {what: whole_or_zero(facts.get(what)) for what in COUNTS}
+def _counts(fields: Mapping[str, Any]) -> Counts:
+    return {counter: whole_or_zero(fields.get(counter)) for counter in COUNTS}
 
 
 # -- calculations ----------------------------------------------------------------------------------
 
 
 def success_percent(succeeded: float, failed: float) -> float | None:
-    """The success rate in percent; None without runs."""
+    """Returns the success rate in percent; None without runs."""
     runs = succeeded + failed
     return round(100 * succeeded / runs, 1) if runs else None
 
 
 def mean_ms(worked_ms: float, runs: float) -> float | None:
-    """The mean duration; None without runs."""
+    """Returns the mean duration; None without runs."""
     return round(worked_ms / runs, 1) if runs else None
 
 
 def whole_or_zero(value: Any) -> int:
-    """`value` if it is a whole number from 0, else 0: anybody may write to Redis."""
+    """Returns `value` if it is a whole number and not negative, and 0 otherwise."""
     return value if is_whole(value, 0, 2**53 - 1) else 0
 
 

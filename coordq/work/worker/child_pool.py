@@ -3,6 +3,9 @@
 When a child dies its claims are released at once: those in its claim table, and the last ones that
 Redis granted to its claimants, because a reply may have been lost. A moment later the latter is
 repeated: the child's last request may still have been on its way.
+
+Each child has an *index*, from 0 to `processes` - 1. A replacement gets the index of its
+*predecessor*, which may still be draining beside it.
 """
 
 from __future__ import annotations
@@ -46,7 +49,9 @@ STABLE_S: Final = 10.0
 """A child that lived so long was healthy: its death does not count with earlier ones."""
 RESTART_MAX_S: Final = 10.0
 LATE_GRANTS_S: Final = 0.3
+"""How long the last request of a dead child may take to reach Redis."""
 DUMP_TURN_S: Final = 0.25
+"""The time that each child gets to write its stacks."""
 EARLY_DEATHS_MAX: Final = 4
 """A worker that has never served gives up after so many early deaths in a row."""
 
@@ -70,7 +75,7 @@ class ChildPoolTotals:
     by_agent: agent_counters.AgentSums = field(default_factory=dict)
 
     def add(self, child: ChildProcess, *, exited: bool = False) -> None:
-        """Add the counters of a child."""
+        """Adds the counters of a child."""
         claim_table = child.claim_table
         self.succeeded += claim_table.get(CounterField.SUCCEEDED)
         self.failed += claim_table.get(CounterField.FAILED)
@@ -83,7 +88,13 @@ class ChildPoolTotals:
 
 
 class ChildPool:
-    """The child processes of one worker."""
+    """The child processes of one worker.
+
+    Args:
+        on_message: Called with each message of a child, after the pool has handled it.
+        on_change: Called when a child has exited, or the pool gives up starting one.
+        on_failure: Called when a background task of the pool fails.
+    """
 
     def __init__(
         self,
@@ -104,8 +115,10 @@ class ChildPool:
         self._on_change = on_change
         self._generation = 0
         self._deaths = [0] * settings.processes
+        """By index: how many children in a row have died within `STABLE_S`."""
         self._consumer_numbers = [0] * settings.processes
         self._confirmed = [0] * engine.shards
+        """By shard: the last moment that was passed to `confirm`."""
         self._background = BackgroundTasks(on_failure)
         self._restarts = BackgroundTasks(on_failure)
         self.children: list[ChildProcess] = []
@@ -122,7 +135,7 @@ class ChildPool:
     # -- starting ------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start all children."""
+        """Starts all children."""
         for index in range(self._settings.processes):
             await self._spawn(index)
 
@@ -157,11 +170,15 @@ class ChildPool:
             self._end(child)
 
     def _consumer_number(self, index: int) -> int:
-        """A child takes over the name and messages of its predecessor only if that has exited."""
-        alike = (one.claim_table for one in self.children if one.index == index)
-        in_use = {table.get(CounterField.CONSUMER) for table in alike}
+        """Returns the number in a new child's name as a consumer of messages.
+
+        It takes over the number of its predecessor, and so its messages, only if that has exited.
+        """
+        predecessors = [child for child in self.children if child.index == index]
+        in_use = {child.claim_table.get(CounterField.CONSUMER) for child in predecessors}
         if self._consumer_numbers[index] in in_use:
-            self._consumer_numbers[index] = min(set(range(len(in_use) + 1)) - in_use)
+            unused = set(range(len(in_use) + 1)) - in_use
+            self._consumer_numbers[index] = min(unused)
         return self._consumer_numbers[index]
 
     async def _watch(self, child: ChildProcess) -> None:
@@ -176,7 +193,8 @@ class ChildPool:
         async for message in child.messages():
             match message.get("event"):
                 case "ready":
-                    child.agents, child.queues = message["agents"], message["queues"]
+                    child.agents = message["agents"]
+                    child.queues = message["queues"]
                     child.code_version = message.get("code_version", "")
                     if child.phase is ChildPhase.STARTING:
                         child.phase = ChildPhase.SERVING
@@ -196,7 +214,7 @@ class ChildPool:
             self._on_message(child, message)
 
     def _reserve_slots(self, index: int) -> None:
-        """Tell a child how many of its slots the children that it replaces still use."""
+        """Tells a child how many of its slots the children that it replaces still use."""
         children = [child for child in self.children if child.index == index]
         reports = [child.slots_report for child in children if child.slots_report]
         tasks = sum(report["tasks"] for report in reports)
@@ -210,9 +228,10 @@ class ChildPool:
     # -- ending --------------------------------------------------------------------------------
 
     async def _on_child_exit(self, child: ChildProcess, code: int) -> None:
+        """Stores the outcomes that a child has left, releases its claims, and replaces it."""
         claims = child.claim_table.claims()
         suspects = child.crash_suspects(claims, code)
-        clean = code == 0 and child.exit_announced and not claims
+        is_clean_exit = code == 0 and child.exit_announced and not claims
         self._exited.add(child, exited=True)
         child.close()
         self.children.remove(child)
@@ -220,7 +239,7 @@ class ChildPool:
             self._on_change()  # before the release, which waits for Redis without a limit
         for call in child.calls_after_exit:
             await self.call_until_answered(call)
-        if not clean and not child.load_error:
+        if not is_clean_exit and not child.load_error:
             how = describe_exit(code)
             tasks = pluralize(len(claims), "task")
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
@@ -231,22 +250,28 @@ class ChildPool:
         if child.load_error:
             self.failure = child.load_error
         self._on_change()
-        if not child.replaced and not self.closing and (self.ever_served or not child.load_error):
+        never_loaded = child.load_error and not self.ever_served
+        if not child.replaced and not self.closing and not never_loaded:
             self._restarts.start(self._restart(child))
 
     async def _release(
         self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str]
     ) -> None:
-        """Release the suspects first, since releasing by claimant would find them as well."""
+        """Gives back the claims of a dead child, and counts a crash for the suspects.
+
+        The suspects go first, since releasing by claimant would release them without a crash.
+        """
         claimants = claimant_names(child.name)
         for shard in range(self._engine.shards):
-            here = [one.member for one in claims if shard_of(one.member) == shard]
-            blamed = [member for member in here if member in suspects]
-            for some in chunks(blamed, SMALL_PAGE):
-                await self.call_until_answered(release(shard, some, reason="crash"))
-            others = [member for member in here if member not in suspects]
-            for some in [*chunks(others, SMALL_PAGE)] or [[]]:
-                await self.call_until_answered(release(shard, some, claimants=claimants))
+            on_shard = [claim.member for claim in claims if shard_of(claim.member) == shard]
+            blamed = [member for member in on_shard if member in suspects]
+            for page in chunks(blamed, SMALL_PAGE):
+                await self.call_until_answered(release(shard, page, reason="crash"))
+            others = [member for member in on_shard if member not in suspects]
+            # Without claims, one call still releases those whose reply was lost.
+            pages = list(chunks(others, SMALL_PAGE)) or [[]]
+            for page in pages:
+                await self.call_until_answered(release(shard, page, claimants=claimants))
 
     async def _release_late_grants(self, child: ChildProcess) -> None:
         await asyncio.sleep(LATE_GRANTS_S)
@@ -255,6 +280,7 @@ class ChildPool:
             await self.call_until_answered(release(shard, [], claimants=claimants))
 
     async def _restart(self, child: ChildProcess) -> None:
+        """Replaces a child that has died. The pause before that doubles with each early death."""
         if clock.monotonic() - child.started_at > STABLE_S:
             self._deaths[child.index] = 0
         deaths = self._deaths[child.index]
@@ -276,13 +302,13 @@ class ChildPool:
                 await asyncio.sleep(RESTART_MAX_S)
 
     async def call_until_answered(self, call: Call[Any]) -> None:
-        """Repeat a call until Redis has answered, however long that takes."""
+        """Repeats a call until Redis has answered, however long that takes."""
         await call_until_answered(self._engine, call, log=_log)
 
     # -- commands ------------------------------------------------------------------------------
 
     async def replace(self, child: ChildProcess) -> None:
-        """Let a child finish what it holds, and start another one beside it."""
+        """Lets a child finish what it holds, and starts another one beside it."""
         if child.replaced or self.closing:
             return
         child.replaced = True
@@ -291,24 +317,24 @@ class ChildPool:
         await self._spawn(child.index)
 
     async def replace_all(self) -> None:
-        """Replace every child, and start those that are missing."""
+        """Replaces every child, and starts those that are missing."""
         for child in [child for child in self.children if not child.replaced]:
             await self.replace(child)
-        here = {child.index for child in self.children if child.alive}
+        alive_indexes = {child.index for child in self.children if child.alive}
         for index in range(self._settings.processes):
-            if index not in here:
+            if index not in alive_indexes:
                 await self._spawn(index)
 
     def drain(self) -> None:
-        """Let all children finish what they hold and exit; none is replaced any more."""
+        """Lets all children finish what they hold and exit; none is replaced any more."""
         self._close(_drain)
 
     def stop(self) -> None:
-        """Have all children cancel what they hold, give it back and exit."""
+        """Has all children cancel what they hold, give it back and exit."""
         self._close(_stop)
 
     def kill(self) -> None:
-        """Kill all children, without blaming their tasks."""
+        """Kills all children, without blaming their tasks."""
         self._close(_kill)
 
     def _close(self, end: Callable[[ChildProcess], None]) -> None:
@@ -318,26 +344,26 @@ class ChildPool:
             end(child)
 
     def dump(self) -> None:
-        """Have the children write their stacks to stderr in turn, or the words get mixed up."""
+        """Has the children write their stacks to stderr, in turn so that the lines do not mix."""
         for turn, child in enumerate(self.children):
             asyncio.get_running_loop().call_later(turn * DUMP_TURN_S, _dump, child)
 
     def confirm(self, shard: int, moment_ns: int) -> None:
-        """Tell all children that a shard answered the heartbeat that was sent at `moment_ns`."""
+        """Tells all children that a shard answered the heartbeat that was sent at `moment_ns`."""
         self._confirmed[shard] = moment_ns
         for child in self.children:
             child.claim_table.confirm(shard, moment_ns)
 
     async def wait_until_released(self, timeout_s: float) -> None:
-        """Wait until the claims of dead children are released, at most `timeout_s`."""
+        """Waits until the claims of dead children are released, at most `timeout_s`."""
         await self._background.wait(timeout_s)
 
     def running(self) -> int:
-        """How many tasks the children hold."""
+        """Returns how many tasks the children hold."""
         return sum(child.claim_table.get(CounterField.RUNNING) for child in self.children)
 
     def totals(self) -> ChildPoolTotals:
-        """What all children have done since the worker started, those that have exited included."""
+        """Returns the summed counters of all children, including those that have exited."""
         totals = replace(self._exited)
         for child in self.children:
             totals.add(child)

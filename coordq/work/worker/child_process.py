@@ -65,7 +65,7 @@ class ChildProcess:
         """If the parent killed it: the claims that caused that."""
         self.exit_announced = False
         """It has sent "bye": an exit code of 0 is intended."""
-        self.cancels_sent: set[str] = set()
+        self.cancels_sent: set[tuple[str, str]] = set()
         """Reason and claim of each cancel that it was sent."""
         self.slots_report: Message | None = None
         """Its last message "slots", if it is recycled or a handler in it did not stop."""
@@ -84,7 +84,7 @@ class ChildProcess:
         generation: int,
         claim_table: SharedClaimTable,
     ) -> ChildProcess:
-        """Start a new process, not a fork, which would inherit the parent's threads and sockets."""
+        """Starts a new process. A fork would inherit the parent's threads and sockets."""
         child = cls(worker=worker, index=index, generation=generation, claim_table=claim_table)
         ours, theirs = socket.socketpair()
         inherited = (theirs.fileno(), claim_table.fd)
@@ -109,7 +109,7 @@ class ChildProcess:
         return self.phase in {ChildPhase.STARTING, ChildPhase.SERVING}
 
     def send(self, message: Message) -> None:
-        """Send it a message."""
+        """Sends the child a message, unless it has exited."""
         if self._ipc is not None and self.phase is not ChildPhase.EXITED:
             self._ipc.send(message)
 
@@ -124,38 +124,42 @@ class ChildProcess:
         self._ipc.end_messages()
 
     def cancel(self, claim: ClaimRecord, reason: str) -> None:
-        """Have the handler of a claim stopped, once per reason, if the claim is still in its slot.
+        """Has the handler of a claim stopped, once per reason, if the claim is still in its slot.
 
         A heartbeat may be answered after the child has died, when its claim table is closed.
         """
         if self.phase is ChildPhase.EXITED:
             return
-        key = f"{reason} {claim.member}"
+        key = (reason, claim.member)
         if key not in self.cancels_sent and self.claim_table.contains(claim):
             self.cancels_sent.add(key)
             self.send({"do": "cancel", "member": claim.member, "reason": reason})
 
     def claims(self) -> list[ClaimRecord]:
-        """The claims it holds; none once it has exited."""
+        """Returns the claims it holds; none once it has exited."""
         return [] if self.phase is ChildPhase.EXITED else self.claim_table.claims()
 
     def tick_age_s(self) -> float:
-        """For how many seconds its event loop has not run; 0 while it has not begun to."""
-        last = self.claim_table.get(CounterField.TICK)
-        return clock.monotonic() - last / 1e9 if last else 0.0
+        """Returns the seconds since the child's event loop last ran, or 0 before it has begun."""
+        last_tick_ns = self.claim_table.get(CounterField.TICK)
+        return clock.monotonic() - last_tick_ns / 1e9 if last_tick_ns else 0.0
 
     def signal(self, number: int) -> None:
-        """Send it a signal, unless it has exited."""
+        """Sends it a signal, unless it has exited."""
         if self.phase is not ChildPhase.EXITED:
             self._process.send_signal(number)
 
     def kill(self, blamed: frozenset[str] | None = None) -> None:
-        """Kill it. blamed: the claims that caused this; None: decide by the claim table."""
+        """Kills the child.
+
+        Args:
+            blamed: The keys of the claims that count a crash. With None, the claim table decides.
+        """
         self.blamed = blamed
         self.signal(signal.SIGKILL)
 
     def crash_suspects(self, claims: list[ClaimRecord], exit_code: int) -> set[str]:
-        """The claims that count a crash, of those that it held when it exited.
+        """Returns the claims that count a crash, of those that it held when it exited.
 
         A claim that was suspected already is blamed alone; without one, all that were running are.
         """
@@ -165,15 +169,15 @@ class ChildProcess:
             return set()
         if self.claim_table.get(CounterField.SUSPECT_MESSAGE):
             return set()
-        suspects = {one.member for one in claims if one.phase is ClaimPhase.SUSPECT}
-        return suspects or {one.member for one in claims if one.phase is ClaimPhase.RUNNING}
+        suspects = {claim.member for claim in claims if claim.phase is ClaimPhase.SUSPECT}
+        return suspects or {claim.member for claim in claims if claim.phase is ClaimPhase.RUNNING}
 
     async def wait(self) -> int:
-        """Wait until it has exited; returns the exit code, negative for a signal."""
+        """Waits until it has exited; returns the exit code, negative for a signal."""
         return await wait_for_exit(self._process)
 
     def close(self) -> None:
-        """Release what a child that has exited leaves: a process group, a socket, its table."""
+        """Frees the process group, socket and claim table of a child that has exited."""
         self.phase = ChildPhase.EXITED
         if group := self.claim_table.get(CounterField.PROCESS_GROUP):
             kill_group(group)
@@ -182,27 +186,28 @@ class ChildProcess:
         self.claim_table.close()
 
     def status(self) -> dict[str, Any]:
-        """Its status for lists and health checks."""
-        running = (
-            0 if self.phase is ChildPhase.EXITED else self.claim_table.get(CounterField.RUNNING)
-        )
-        return {
+        """Returns the child's status, for lists and health checks."""
+        has_exited = self.phase is ChildPhase.EXITED
+        running = 0 if has_exited else self.claim_table.get(CounterField.RUNNING)
+        status = {
             "index": self.index,
             "generation": self.generation,
             "pid": self.pid,
             "state": "stalled" if self.stalled else str(self.phase),
             "running": running,
-            **({"stuck": self.slots_report["stuck"]} if self.slots_report else {}),
         }
+        if self.slots_report:
+            status["stuck"] = self.slots_report["stuck"]
+        return status
 
 
 def _start(command: list[str], inherited: tuple[int, ...]) -> subprocess.Popen[bytes]:
-    """Not by asyncio, whose child watchers differ by version and loop: no pipes are needed here."""
+    """Starts a process without asyncio, whose child watchers differ by version and loop."""
     return subprocess.Popen(command, pass_fds=inherited, env=settings.environment())
 
 
 async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
-    """Wait until a process has exited; returns the exit code, negative for a signal."""
+    """Waits until a process has exited; returns the exit code, negative for a signal."""
     awaited_pids.add(process.pid)
     try:
         await _wait_readable(os.pidfd_open(process.pid))
@@ -237,7 +242,7 @@ async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
 
 
 def describe_exit(exit_code: int) -> str:
-    """How a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
+    """Returns how a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
     if exit_code < 0:
         return f"was killed by {signal.Signals(-exit_code).name}"
     return f"exited with {exit_code}"

@@ -1,4 +1,4 @@
-"""The first steps of every child process of a worker."""
+"""Sets up a new child process of a worker, before it loads the application."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable
 
 ORPHAN_EXIT_S: Final = 5.0
-"""So long after its parent's death a child exits, whatever it does."""
+"""How long a child may outlive its parent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,14 +28,15 @@ class ChildStart:
 
 
 def start_child(argv: list[str]) -> ChildStart | None:
-    """Read the settings, and set up signals and the log; None if the parent is gone already.
+    """Reads the settings, and sets up signals and the log. Returns None if the parent is gone.
 
-    argv: the program, the child's name, and the descriptors of its socket and its claim table.
+    Args:
+        argv: The program, the child's name, and the descriptors of its socket and its claim table.
     """
     name = argv[1]
     socket_fd = int(argv[2])
     table_fd = int(argv[3])
-    signal.signal(signal.SIGINT, lambda *_: None)
+    signal.signal(signal.SIGINT, lambda *_: None)  # the parent decides what Ctrl-C means
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     sock = socket.socket(fileno=socket_fd)
     sock.set_inheritable(False)

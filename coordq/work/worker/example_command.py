@@ -19,21 +19,25 @@ def example_command(agents: Iterable[Agent], queues: Sequence[str]) -> str:
 
     It prefers `echo`, which does no harm, and then tasks whose arguments are easy to make up.
     """
-    commands = [
-        (name != "echo", _command(handler, queues))
-        for agent in agents
-        for name, handler in agent.handlers.items()
-    ]
-    commands.sort(key=lambda one: (one[0], one[1].count(_PLACEHOLDER)))
-    return commands[0][1] if commands else ""
+    handlers = [handler for agent in agents for handler in agent.handlers.values()]
+    echoes = [handler for handler in handlers if handler.name == "echo"]
+    commands = [_command(handler, queues) for handler in echoes or handlers]
+    return min(commands, key=lambda command: command.count(_PLACEHOLDER), default="")
+
+
+def _example_value(hint: object) -> str:
+    hinted_type = get_origin(hint) or hint
+    for value_type, text in _VALUES:
+        if value_type is hinted_type:
+            return text
+    return _PLACEHOLDER
 
 
 def _command(handler: Handler, queues: Sequence[str]) -> str:
     words = ["coordq", "enqueue", handler.name]
     for name, hint in handler.signature.parameters.items():
         if name in handler.signature.required:
-            values = (text for kind, text in _VALUES if kind is (get_origin(hint) or hint))
-            words.append(f"{name}={next(values, _PLACEHOLDER)}")
+            words.append(f"{name}={_example_value(hint)}")
     queue = handler.options.queue if handler.options.queue in queues else queues[0]
     if queue != "default":
         words += ["--queue", queue]

@@ -17,19 +17,22 @@ _log = logging.getLogger("coordq.worker")
 
 
 async def run(engine: AsyncEngine) -> None:
-    """Delete expired flows once a minute, until cancelled."""
+    """Deletes expired flows once a minute, until cancelled."""
     while True:
         await asyncio.sleep(EVERY_S)
         await delete_expired(engine)
 
 
 async def delete_expired(engine: AsyncEngine) -> None:
-    """Delete all flows whose `ttl` is over, a page at a time."""
+    """Deletes all flows whose `ttl` is over, a page at a time."""
     from coordq.work.flows.status.calls import cleanup  # not needed for a worker to start
 
     for shard in range(engine.shards):
         try:
-            while (await engine.run(cleanup(shard))).due_in_ms == 0:  # noqa: ASYNC110 - pages
+            while True:
+                page = await engine.run(cleanup(shard))
+                if page.due_in_ms != 0:  # no further flow has expired
+                    break
                 await asyncio.sleep(PAGE_PAUSE_S)
         except CoordqError as error:  # the heartbeat reports an outage of Redis
             _log.debug("expired flows are deleted later: %s", error)

@@ -22,6 +22,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Final
 
@@ -50,6 +51,7 @@ from coordq.work.worker.shared_claim_table import ClaimRecord
 CHUNK: Final = 500
 """Claims in one call."""
 RECLAIMS_MAX: Final = 125
+"""How many pages of expired claims one beat takes back."""
 RETRY_S: Final = 0.3
 COUNTERS: Final = frozenset(
     ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")
@@ -67,8 +69,34 @@ Info = Callable[[], dict[str, Any]]
 Claims = Sequence[tuple[ChildProcess, ClaimRecord]]
 
 
+@dataclass(slots=True)
+class _ShardState:
+    """What the worker has told one shard, and heard from it."""
+
+    schedule: HeartbeatSchedule
+    outage: OutageLog
+    beat_requested: asyncio.Event = field(default_factory=asyncio.Event)
+    sent_info: bytes | None = None
+    """The worker's info as Redis has it."""
+    sent_status: dict[str, Any] | None = None
+    """The same without its counters."""
+    sent_busy: bool = False
+    """Whether that info shows running tasks."""
+    joined_as: int | None = None
+    """The incarnation as which the shard knows the worker."""
+    confirmed_ns: int = 0
+    """When the last answered beat was sent, on the monotonic clock."""
+    has_expired_leases: bool = False
+    lost_claims: set[str] = field(default_factory=set)
+    """The claims that the last full beat reported as lost."""
+
+
 class Heartbeat:
-    """Sends the heartbeats of one worker."""
+    """Sends the heartbeats of one worker.
+
+    Args:
+        info: Returns the worker's *info*, which is its entry in the list of workers.
+    """
 
     def __init__(
         self,
@@ -88,37 +116,27 @@ class Heartbeat:
         """How often the worker has joined the fleet: once more each time it was declared dead."""
         self.lost = 0
         """How many claims were taken from it."""
-        self._found_expired = [False] * engine.shards
-        """By shard: whether the last full beat found an expired lease."""
-        self._sent_info: dict[int, bytes] = {}
-        """By shard, like the next five: the info that Redis has."""
-        self._status: dict[int, dict[str, Any]] = {}
-        self._joined_as: dict[int, int] = {}
-        self._lost_claims: dict[int, set[str]] = {}
-        self._sent_busy = [False] * engine.shards
-        self._confirmed_ns = [0] * engine.shards
-        self._outages = [
-            OutageLog(_log, where=f" (shard {shard})", meanwhile="running tasks go on")
+        self._shards = [
+            _ShardState(
+                HeartbeatSchedule(beat_s=settings.beat_s, lease_s=settings.lease_s),
+                OutageLog(_log, where=f" (shard {shard})", meanwhile="running tasks go on"),
+            )
             for shard in range(engine.shards)
         ]
-        self._schedules = [
-            HeartbeatSchedule(beat_s=settings.beat_s, lease_s=settings.lease_s)
-            for _ in range(engine.shards)
-        ]
-        self._requested = [asyncio.Event() for _ in range(engine.shards)]
         self._timeout_s = max(1.0, settings.lease_s / 3)
 
     @property
     def has_expired_leases(self) -> bool:
         """Whether the last full beat on any shard found an expired lease."""
-        return any(self._found_expired)
+        return any(state.has_expired_leases for state in self._shards)
 
     def silent_s(self) -> float:
-        """For how long the shard that is silent longest has been so; infinite before `join`."""
-        return clock.monotonic() - min(self._confirmed_ns) / 1e9
+        """Returns the longest time for which a shard has not answered. Call `join` first."""
+        oldest_ns = min(state.confirmed_ns for state in self._shards)
+        return clock.monotonic() - oldest_ns / 1e9
 
     async def join(self) -> None:
-        """Register the worker on every shard, before the first child claims."""
+        """Registers the worker on every shard, before the first child claims."""
         for shard in range(self._engine.shards):
             moment_ns = int(clock.monotonic() * 1e9)
             async with await self._engine.dedicated(shard) as connection:
@@ -126,28 +144,33 @@ class Heartbeat:
             self._confirm(shard, moment_ns)
 
     async def run(self, shard: int) -> None:
-        """Send the heartbeats of one shard, for ever."""
-        schedule = self._schedules[shard]
+        """Sends the heartbeats of one shard, for ever."""
+        schedule = self._shards[shard].schedule
         async with await self._engine.dedicated(shard) as connection:
             while True:
                 began = clock.monotonic()
-                pause_s = self._settings.beat_s if await self._beat(connection, shard) else RETRY_S
+                is_answered = await self._beat(connection, shard)
+                pause_s = self._settings.beat_s if is_answered else RETRY_S
                 now = clock.monotonic()
                 left_s = (pause_s + began - now) * random.uniform(0.98, 1.02)
                 # a beat that comes early takes back the claims whose lease expires before the next
-                await self._pause(shard, max(0.01, min(left_s, schedule.expiry_s - now)))
+                left_s = min(left_s, schedule.expiry_s - now)
+                await self._pause(shard, max(0.01, left_s))
 
-    async def _pause(self, shard: int, most_s: float) -> None:
-        if await wait_for_event(self._requested[shard], most_s):
-            self._requested[shard].clear()
-            self._schedules[shard].interrupt()
+    async def _pause(self, shard: int, timeout_s: float) -> None:
+        state = self._shards[shard]
+        if await wait_for_event(state.beat_requested, timeout_s):
+            state.beat_requested.clear()
+            state.schedule.interrupt()
 
     def beat_now(self) -> None:
-        """Send a full beat now: there is news that others wait for."""
-        for soon in self._requested:
-            soon.set()
+        """Sends a full beat now: there is news that others wait for."""
+        for state in self._shards:
+            state.beat_requested.set()
 
     async def _beat(self, connection: DedicatedConnection, shard: int) -> bool:
+        """Sends one heartbeat, and returns whether Redis has answered it."""
+        state = self._shards[shard]
         claims = [
             (child, claim)
             for child in self._child_pool.children
@@ -161,31 +184,32 @@ class Heartbeat:
         except SchemaMismatch:
             raise  # nobody would enqueue to the shards that this worker reads
         except (CoordqError, TimeoutError) as error:
-            self._schedules[shard].interrupt()
-            self._outages[shard].failed(error)
+            state.schedule.interrupt()
+            state.outage.failed(error)
             return False
-        self._outages[shard].answered()
+        state.outage.answered()
         return True
 
     async def _send_brief_beat(
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> bool:
-        """Beat by plain commands if that will do; false if a full beat must be sent instead."""
-        schedule = self._schedules[shard]
+        """Tries a beat by plain commands. Returns False if a full beat must be sent instead."""
+        state = self._shards[shard]
+        schedule = state.schedule
         began = clock.monotonic()
         kind = schedule.next(began)
         if kind is BeatKind.FULL or len(claims) > CHUNK:
             return False
-        facts = self._info()
-        if _status_in(facts) != self._status.get(shard):
+        info = self._info()
+        if _status_in(info) != state.sent_status:
             return False
         # A change between idle and busy is sent at once, or `coordq top` is wrong for three beats.
-        is_busy = bool(facts.get("running"))
-        detailed = kind is BeatKind.CHECK or is_busy != self._sent_busy[shard]
-        info = _encoded(facts) if detailed else b""
-        news = info if info != self._sent_info.get(shard) else b""
+        is_busy = bool(info.get("running"))
+        detailed = kind is BeatKind.CHECK or is_busy != state.sent_busy
+        encoded_info = _encoded(info) if detailed else b""
+        changed_info = encoded_info if encoded_info != state.sent_info else b""
         members = tuple(claim.member for _, claim in claims)
-        request = HeartbeatRequest(self._worker, members, news, self._settings.lease_ms)
+        request = HeartbeatRequest(self._worker, members, changed_info, self._settings.lease_ms)
         root = keys.root(self._engine.namespace, shard)
         now_ms = schedule.redis_ms(began)
         lag_s = schedule.lag_s
@@ -197,26 +221,28 @@ class Heartbeat:
         if not reply.ok:
             return False
         if reply.detailed:
-            self._sent_info[shard], schedule.expiry_s = info, _expiry(reply.lease_expires_in_ms)
-            self._sent_busy[shard] = is_busy
+            state.sent_info = encoded_info
+            state.sent_busy = is_busy
+            schedule.expiry_s = _expiry(reply.lease_expires_in_ms)
             schedule.record_check(sent_s=began, received_s=replied_s, now_ms=reply.now_ms)
         else:
             schedule.record_keep_alive(sent_s=began)
         if reply.claims_missing:
             schedule.interrupt()
-        # the leases count from the moment that was sent, which may be behind by so much
+        # The leases count from `now_ms`, which may be behind the clock of Redis by `lag_s`.
         self._confirm(shard, int((began - lag_s) * 1e9))
         return True
 
     async def _send_full_beat(
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> None:
-        """Report all claims, in as many calls as needed. The first one's start is confirmed."""
-        schedule = self._schedules[shard]
+        """Reports all claims, in as many calls as needed. The first one's start is confirmed."""
+        schedule = self._shards[shard].schedule
         began = clock.monotonic()
         schedule.expiry_s = math.inf
         lost: set[str] = set()
-        for chunk in list(chunks(claims, CHUNK)) or [[]]:
+        pages = list(chunks(claims, CHUNK)) or [[]]  # an idle worker sends one call too
+        for chunk in pages:
             sent_s = clock.monotonic()
             reply = await self._call(connection, shard, tuple(claim.member for _, claim in chunk))
             replied_s = clock.monotonic()
@@ -232,44 +258,49 @@ class Heartbeat:
     async def _call(
         self, connection: DedicatedConnection, shard: int, members: tuple[str, ...]
     ) -> HeartbeatReply:
-        facts = self._info()
-        info = _encoded(facts)
-        news = b"" if self._sent_info.get(shard) == info else info
+        """Runs the heartbeat script for some claims. The info is sent only if it has changed."""
+        state = self._shards[shard]
+        info = self._info()
+        encoded_info = _encoded(info)
+        changed_info = encoded_info if encoded_info != state.sent_info else b""
         incarnation = self.incarnation
-        joins = self._joined_as.get(shard) != incarnation
+        may_join = state.joined_as != incarnation
         request = HeartbeatRequest(
-            self._worker, members, news, self._settings.lease_ms, may_join=joins
+            self._worker, members, changed_info, self._settings.lease_ms, may_join=may_join
         )
         reply = await connection.run(heartbeat(shard, request))
-        self._found_expired[shard] = reply.has_expired_leases
+        state.has_expired_leases = reply.has_expired_leases
         if reply.known:
-            self._sent_info[shard] = info
-            self._joined_as[shard] = incarnation
-            self._status[shard] = _status_in(facts)
-            self._sent_busy[shard] = bool(facts.get("running"))
+            state.sent_info = encoded_info
+            state.joined_as = incarnation
+            state.sent_status = _status_in(info)
+            state.sent_busy = bool(info.get("running"))
         else:
             self._rejoin_fleet(shard)
         return reply
 
     def _rejoin_fleet(self, shard: int) -> None:
-        """Join anew, as a new incarnation: Redis does not know the worker, it was declared dead.
+        """Joins anew, as a new incarnation: Redis does not know the worker, it was declared dead.
 
         The incarnation grows once, however many shards have removed the worker.
         """
-        if self._joined_as.get(shard) == self.incarnation:
+        state = self._shards[shard]
+        if state.joined_as == self.incarnation:
             self.incarnation += 1
             _log.warning("was declared dead: goes on as incarnation %d", self.incarnation)
-        for known in (self._sent_info, self._status, self._joined_as):
-            known.pop(shard, None)
-        self._requested[shard].set()
+        state.sent_info = None
+        state.sent_status = None
+        state.joined_as = None
+        state.beat_requested.set()
 
     def _count_lost_claims(self, shard: int, lost: set[str]) -> None:
-        """Count each lost claim once, though Redis reports it until its handler has stopped."""
-        self.lost += len(lost - self._lost_claims.get(shard, set()))
-        self._lost_claims[shard] = lost
+        """Counts each lost claim once, though Redis reports it until its handler has stopped."""
+        state = self._shards[shard]
+        self.lost += len(lost - state.lost_claims)
+        state.lost_claims = lost
 
     def _confirm(self, shard: int, moment_ns: int) -> None:
-        self._confirmed_ns[shard] = moment_ns
+        self._shards[shard].confirmed_ns = moment_ns
         self._child_pool.confirm(shard, moment_ns)
 
     async def _reclaim_expired(self, connection: DedicatedConnection, shard: int) -> None:
@@ -277,12 +308,12 @@ class Heartbeat:
             reclaimed = await connection.run(reclaim_expired(shard))
             if reclaimed.count:
                 _log.warning("took back %d claims whose lease had expired", reclaimed.count)
-            self._schedules[shard].expiry_s = _expiry(reclaimed.lease_expires_in_ms)
+            self._shards[shard].schedule.expiry_s = _expiry(reclaimed.lease_expires_in_ms)
             if reclaimed.count < SMALL_PAGE:
                 return
 
     async def leave(self) -> None:
-        """Tell Redis that the worker ends, if it answers."""
+        """Tells Redis that the worker ends, if it answers."""
 
         async def leave_all() -> None:
             for shard in range(self._engine.shards):
@@ -292,7 +323,7 @@ class Heartbeat:
 
 
 def _expiry(expires_in_ms: int | None) -> float:
-    """When to take back a claim whose lease expires: a little late, at random between workers."""
+    """Returns when to take back an expiring claim. Jitter keeps workers from all trying at once."""
     if expires_in_ms is None:
         return math.inf
     return clock.monotonic() + max(0, expires_in_ms) / 1000 + random.uniform(0.02, 0.2)
@@ -303,14 +334,14 @@ def _encoded(info: dict[str, Any]) -> bytes:
 
 
 def _status_in(info: dict[str, Any]) -> dict[str, Any]:
-    """The info without counters: what others act on."""
+    """Returns the info without counters: what others act on."""
     status = {name: fact for name, fact in info.items() if name not in COUNTERS}
     status["children"] = [{**child, "running": 0} for child in info["children"]]
     return status
 
 
 def _stop_handlers(claims: Claims, reply: HeartbeatReply) -> None:
-    """Tell the children to stop the handlers of claims that are lost or cancelled."""
+    """Tells the children to stop the handlers of claims that are lost or cancelled."""
     if not reply.lost and not reply.cancelled:
         return
     by_member = {claim.member: (child, claim) for child, claim in claims}
@@ -336,7 +367,12 @@ class HeartbeatSchedule:
         self._lease_is_long = lease_s >= beat_s * LEASE_BEATS
         self._must_be_full = True
         self._brief = 0
-        self._sent_s = self._received_s = self._last_s = 0.0
+        """How many brief beats were sent since the last full one."""
+        self._last_s = 0.0
+        """When the last accepted beat was sent."""
+        # The last call that returned the time of Redis, and that time.
+        self._sent_s = 0.0
+        self._received_s = 0.0
         self._now_ms = 0
         self.expiry_s = math.inf
         """When the next lease on the shard expires, of whichever worker."""
@@ -347,43 +383,45 @@ class HeartbeatSchedule:
         return self._received_s - self._sent_s
 
     def next(self, now_s: float) -> BeatKind:
-        """The kind of the beat that is sent now."""
+        """Returns the kind of the beat that is sent now."""
         if not self._may_be_brief(now_s):
             return BeatKind.FULL
-        soon = self.expiry_s - now_s <= self._beat_s
-        return (
-            BeatKind.CHECK if soon or (self._brief + 1) % CHECK_EVERY == 0 else BeatKind.KEEP_ALIVE
-        )
+        lease_expires_soon = self.expiry_s - now_s <= self._beat_s
+        is_check_due = (self._brief + 1) % CHECK_EVERY == 0
+        if lease_expires_soon or is_check_due:
+            return BeatKind.CHECK
+        return BeatKind.KEEP_ALIVE
 
     def _may_be_brief(self, now_s: float) -> bool:
-        """Whether nothing that a full beat would learn is urgent."""
+        """Returns whether nothing that a full beat would learn is urgent."""
         slack_s = self._beat_s * SLACK_BEATS
+        late_s = now_s - self._last_s - self._beat_s
         return (
             self._lease_is_long
             and not self._must_be_full
             and self.lag_s <= slack_s
-            and now_s - self._last_s - self._beat_s <= slack_s
+            and late_s <= slack_s
             and self.expiry_s > now_s
         )
 
     def redis_ms(self, now_s: float) -> int:
-        """The time of Redis in ms, estimated from the last answer; never ahead of it."""
+        """Returns the time of Redis in ms, estimated from the last answer; never ahead of it."""
         return self._now_ms + math.floor((now_s - self._received_s) * 1000)
 
     def record_full(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
-        """Note that a full beat was answered. now_ms: the time of Redis."""
+        """Notes that a full beat was answered, when the clock of Redis showed `now_ms`."""
         self._brief = 0
         self._must_be_full = False
         self._last_s = sent_s
         self._set_clock(sent_s, received_s, now_ms)
 
     def record_check(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
-        """Note that a checking beat was accepted."""
+        """Notes that a checking beat was accepted."""
         self.record_keep_alive(sent_s=sent_s)
         self._set_clock(sent_s, received_s, now_ms)
 
     def record_keep_alive(self, *, sent_s: float) -> None:
-        """Note that a brief beat was accepted."""
+        """Notes that a brief beat was accepted."""
         self._last_s = sent_s
         self._brief += 1
 
@@ -393,5 +431,5 @@ class HeartbeatSchedule:
         self._now_ms = now_ms
 
     def interrupt(self) -> None:
-        """Make the next beat full: the last one failed or was not enough, or there is news."""
+        """Makes the next beat full: the last one failed or was not enough, or there is news."""
         self._must_be_full = True

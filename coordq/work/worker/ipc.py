@@ -10,6 +10,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "drain"}` | claim nothing more, finish what runs, exit |
 | `{"do": "stop"}` | cancel what runs, give it back, exit |
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
+| `{"do": "dump"}` | log where the async handlers wait |
 | `{"do": "reserve", "tasks": n, "listeners": {...}}` | its predecessors use these slots |
 | `{"do": "check", "round": n}` | burst: report when you are idle |
 
@@ -48,7 +49,7 @@ Message = dict[str, Any]
 
 
 def parse(line: bytes) -> Message | None:
-    """The message in a line; None if it is no JSON object."""
+    """Returns the message in a line; None if it is no JSON object."""
     try:
         message = read_json(line)
     except ValueError:
@@ -57,25 +58,25 @@ def parse(line: bytes) -> Message | None:
 
 
 def encode(message: Message) -> bytes:
-    """A message as a line."""
+    """Returns a message as a line."""
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
 
 
 def dump_call(call: Call[Any]) -> Message:
-    """A call of a script as JSON, for the other process to make."""
+    """Returns a call of a script as JSON, for the other process to make."""
     args = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in call.args]
     encoded = [b64encode(arg).decode() for arg in args]
     return {"script": call.script, "shard": call.shard, "args": encoded, "paged": call.paged}
 
 
 def load_call(dumped: Message) -> Call[None]:
-    """The inverse of `dump_call`. The reply of the call is ignored."""
+    """Rebuilds a call from the result of `dump_call`. Its reply will be ignored."""
     args = tuple(b64decode(arg) for arg in dumped["args"])
     return Call(dumped["script"], dumped["shard"], args, lambda _: None, paged=dumped["paged"])
 
 
 def receive(sock: socket.socket) -> Message | None:
-    """Read one message without an event loop; None at the end. For a child's first message."""
+    """Reads one message without an event loop; None at the end. For a child's first message."""
     line = bytearray()
     while not line.endswith(b"\n"):
         # one byte at a time: what follows the line must be left to the event loop's reader
@@ -87,7 +88,7 @@ def receive(sock: socket.socket) -> Message | None:
 
 
 def send(sock: socket.socket, message: Message) -> None:
-    """Send a message without an event loop. Does nothing if the other end is closed."""
+    """Sends a message without an event loop. Does nothing if the other end is closed."""
     with suppress(OSError):
         sock.sendall(encode(message))
 
@@ -182,7 +183,7 @@ class IPCConnection:
                 yield message
 
     async def flush(self, timeout_s: float = 1.0) -> None:
-        """Wait until all messages are sent, at most `timeout_s`."""
+        """Waits until all messages are sent, at most `timeout_s`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._all_sent.wait()

@@ -10,16 +10,18 @@ from pathlib import Path
 from typing import Final
 
 _STATM: Final = Path("/proc/self/statm")
+_MIB: Final = 1024 * 1024
 
 
 def rss_mb() -> float:
-    """The resident memory of this process in MiB; where the system does not tell, its peak."""
+    """Returns the resident memory of this process in MiB, or its peak where there is no /proc."""
     try:
-        pages = int(_STATM.read_bytes().split()[1])
-    except (OSError, ValueError, IndexError):
+        _total_pages, resident_pages, *_ = map(int, _STATM.read_bytes().split())
+    except (OSError, ValueError):
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak / (1024 * 1024 if sys.platform == "darwin" else 1024)
-    return pages * os.sysconf("SC_PAGE_SIZE") / (1024 * 1024)
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        return peak * unit_bytes / _MIB
+    return resident_pages * os.sysconf("SC_PAGE_SIZE") / _MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,15 +32,18 @@ class RecyclingLimits:
     max_rss_mb: float = 0.0
 
     def remaining(self, wanted: int, *, started: int) -> int:
-        """How many of `wanted` tasks may still be started after `started` others."""
+        """Returns how many of `wanted` tasks may still be started after `started` others."""
         return min(wanted, self.max_tasks - started) if self.max_tasks else wanted
 
     def reached(self, started: int) -> bool:
-        """Whether a child that has started so many tasks must start no more."""
+        """Returns whether a child that has started so many tasks must start no more."""
         return bool(self.max_tasks) and started >= self.max_tasks
 
     def memory_excess(self) -> str | None:
-        """Why a child should be replaced for the memory it uses; None if it may go on."""
-        if self.max_rss_mb and (used := rss_mb()) > self.max_rss_mb:
-            return f"it uses {used:.0f} MiB of memory"
+        """Returns why a child should be replaced for the memory it uses; None if it may go on."""
+        if not self.max_rss_mb:
+            return None
+        used_mb = rss_mb()
+        if used_mb > self.max_rss_mb:
+            return f"it uses {used_mb:.0f} MiB of memory"
         return None

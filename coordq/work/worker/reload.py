@@ -12,33 +12,33 @@ Snapshot = dict[str, tuple[int, int]]
 
 
 def snapshot(targets: Sequence[str]) -> Snapshot:
-    """Modification time and size of every source file."""
+    """Returns the modification time and size of every source file, by path."""
     from coordq.work.worker.executor.loader import application_folders, source_files
 
-    seen: Snapshot = {}
+    files: Snapshot = {}
     for file in source_files([*targets, *application_folders(targets)]):
         try:
-            facts = file.stat()
+            stat = file.stat()
         except OSError:
             continue
-        seen[str(file)] = (facts.st_mtime_ns, facts.st_size)
-    return seen
+        files[str(file)] = (stat.st_mtime_ns, stat.st_size)
+    return files
 
 
 async def watch(
     targets: Sequence[str], known: Snapshot, on_change: Callable[[list[str]], Awaitable[None]]
 ) -> None:
-    """Call `on_change` with the files that differ from `known`, once they have stopped changing.
+    """Calls `on_change` with the files that differ from `known`, once they have stopped changing.
 
     Runs for ever. Take the first snapshot before anything is loaded, or a change in between is
     missed.
     """
-    latest = known
+    previous = known
     while True:
         await asyncio.sleep(POLL_S)
-        now = await asyncio.to_thread(snapshot, targets)
-        if now == latest and now != known:
-            changed = sorted({name for name, _ in now.items() ^ known.items()})
-            known = now
+        current = await asyncio.to_thread(snapshot, targets)
+        if current == previous and current != known:
+            changed = sorted({name for name, _ in current.items() ^ known.items()})
+            known = current
             await on_change(changed)
-        latest = now
+        previous = current

@@ -1,7 +1,7 @@
 """Receives a worker's commands through Redis: cancel a task, drain, stop, dump the stacks.
 
-They arrive at once, but may be lost. A cancel that is lost comes late, not never: the next full
-heartbeat tells of it as well.
+Commands arrive at once, but may be lost. A lost cancellation is only delayed, since the next full
+heartbeat reports it as well.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = logging.getLogger("coordq.worker")
 async def listen(
     engine: AsyncEngine, shard: int, *, worker: str, handle: Callable[[Message], None]
 ) -> None:
-    """Pass the commands that arrive on one shard to `handle`, for ever."""
+    """Passes the commands that arrive on one shard to `handle`, for ever."""
     key = keys.inbox(keys.root(engine.namespace, shard), worker)
     async with await engine.dedicated(shard) as connection:
         while True:
@@ -42,22 +42,23 @@ async def listen(
                 continue
             if reply is None:
                 continue
-            message = parse(reply[1])
+            _key, command = reply
+            message = parse(command)
             if message is None:
-                _log.warning("ignored a command that is not a JSON object: %.80r", reply[1])
+                _log.warning("ignored a command that is not a JSON object: %.80r", command)
                 continue
             try:
                 handle(message)
             except Exception:  # noqa: BLE001 - one bad command must not end the process
-                _log.exception("ignored a command that failed: %.80r", reply[1])
+                _log.exception("ignored a command that failed: %.80r", command)
 
 
 def reply_inbox_name(command_id: str) -> str:
-    """Name of the inbox in which the sender of a command waits for replies."""
+    """Returns the name of the inbox in which the sender of a command waits for replies."""
     return f"order.{command_id}"
 
 
 def reply_to_command(command_id: str, message: Message) -> Call[int]:
-    """Reply to a command; returns how many replies the sender has not fetched yet."""
+    """Returns the call that replies to a command. Its result is the number of unread replies."""
     text = json.dumps(message, separators=(",", ":"))
     return Call("spawner/reply_to_command", 0, (command_id, text, COMMAND_TTL_MS), int)

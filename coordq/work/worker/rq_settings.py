@@ -38,7 +38,7 @@ class RQSettings:
     """A Flask application, as for `flask --app`."""
 
     def check(self) -> None:
-        """Raise InvalidOption for invalid settings."""
+        """Raises InvalidOption for invalid settings."""
         if not self.queues or not all(self.queues):
             raise InvalidOption(
                 "--rq needs names of queues, such as --rq high,default.", option="rq"
@@ -49,7 +49,7 @@ class RQSettings:
         check_range("--rq-result-ttl", self.result_ttl_s, -1, 2**31)
 
     @classmethod
-    def from_dict(cls, facts: dict[str, Any]) -> RQSettings:
-        """The inverse of `dataclasses.asdict`, also after a passage through JSON."""
-        lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
-        return cls(**{**facts, **lists})
+    def from_dict(cls, fields: dict[str, Any]) -> RQSettings:
+        """Rebuilds settings from `dataclasses.asdict`, even if JSON has made lists of tuples."""
+        tuples = {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
+        return cls(**{**fields, **tuples})

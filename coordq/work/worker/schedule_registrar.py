@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordq.base import features
 from coordq.base.background_tasks import wait_for_event
@@ -23,19 +23,30 @@ CHECK_S: Final = 2.0
 """How often it checks whether the worker has rejoined the fleet. A supervisor that starts together
 with the worker has this time before it is reported as missing."""
 
-Declarations = tuple[dict[str, str], dict[str, list[str]]]
-"""The texts of schedules by name, and the task names by agent."""
-
 _log = logging.getLogger("coordq.worker")
 
 
+class Declarations(NamedTuple):
+    """What a child has loaded."""
+
+    schedules: dict[str, str]
+    """The text of each schedule, by its name."""
+    tasks: dict[str, list[str]]
+    """The task names of each agent."""
+
+
 class ScheduleRegistrar:
-    """Keeps the declared schedules in Redis up to date for one worker."""
+    """Keeps the declared schedules in Redis up to date for one worker.
+
+    Args:
+        incarnation: Returns how often the worker has joined the fleet. It joins again when Redis no
+            longer knows it.
+    """
 
     def __init__(self, engine: AsyncEngine, *, incarnation: Callable[[], int]) -> None:
         self._engine = engine
         self._incarnation = incarnation
-        self._loaded: Declarations = ({}, {})
+        self._loaded = Declarations(schedules={}, tasks={})
         self._stored = self._loaded
         self._stored_incarnation = 0
         self._leader_checked = False
@@ -43,7 +54,8 @@ class ScheduleRegistrar:
 
     def update(self, declared: Mapping[str, str], agents: Iterable[Mapping[str, Any]]) -> None:
         """Takes over the schedules and agents that a child has loaded."""
-        self._loaded = (dict(declared), {agent["name"]: agent["tasks"] for agent in agents})
+        tasks = {agent["name"]: agent["tasks"] for agent in agents}
+        self._loaded = Declarations(dict(declared), tasks)
         if self._loaded != self._stored:
             self._changed.set()
 
@@ -55,7 +67,7 @@ class ScheduleRegistrar:
             self._changed.clear()
             try:
                 await self.store()
-                backoff.logged = False
+                backoff.reset()
             except CoordqError as error:
                 await backoff.pause("updating the schedules", error)
 
@@ -63,7 +75,9 @@ class ScheduleRegistrar:
         """Stores what has changed. Raises the errors of the engine."""
         loaded = self._loaded
         incarnation = self._incarnation()
-        if loaded[0] or (loaded != self._stored and await self._any_in_redis()):
+        has_changed = loaded != self._stored
+        # A worker without schedules may still have to delete those that its old code declared.
+        if loaded.schedules or (has_changed and await self._any_in_redis()):
             await self._store(loaded, incarnation)
         self._stored = loaded
         self._stored_incarnation = incarnation
@@ -94,7 +108,7 @@ class ScheduleRegistrar:
 
     async def flush(self) -> None:
         """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
-        if self._loaded[0] != self._stored[0]:
+        if self._loaded.schedules != self._stored.schedules:
             await last_call(self.store(), "the schedules could not be stored", log=_log)
 
     async def _add(self, declared: dict[str, str], *, may_replace: bool) -> None:
@@ -117,6 +131,7 @@ class ScheduleRegistrar:
     async def _delete_undeclared(
         self, declared: dict[str, str], tasks: dict[str, list[str]]
     ) -> None:
+        """Deletes the schedules that tasks of this worker have stopped declaring."""
         from coordq.work.schedules import operations
 
         for view in await operations.list_schedules(self._engine):

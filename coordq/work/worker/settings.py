@@ -93,7 +93,7 @@ class WorkerSettings:
             object.__setattr__(self, "lease_s", self.beat_s * LEASE_BEATS)
 
     def check(self, *, needs_targets: bool = True) -> None:
-        """Raise InvalidOption or InvalidInput (invalid-name) for invalid settings."""
+        """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
         if self.rq is not None:
             self.rq.check()
         elif needs_targets and not self.targets:
@@ -136,32 +136,34 @@ class WorkerSettings:
         return min(0.5, self.beat_s)
 
     def to_dict(self) -> dict[str, Any]:
-        """The settings as plain JSON, for a child process."""
+        """Returns the settings as plain JSON, for a child process."""
         return dataclasses.asdict(self)
 
     @classmethod
-    def from_dict(cls, facts: dict[str, Any]) -> WorkerSettings:
-        """The inverse of `to_dict`, also after a passage through JSON."""
-        queues = tuple((name, weight) for name, weight in facts["queues"])
-        lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
-        rq = RQSettings.from_dict(facts["rq"]) if facts.get("rq") else None
-        return cls(**{**facts, **lists, "queues": queues, "rq": rq})
+    def from_dict(cls, fields: dict[str, Any]) -> WorkerSettings:
+        """Rebuilds settings from `to_dict`, even if JSON has made lists of tuples."""
+        queues = tuple((name, weight) for name, weight in fields["queues"])
+        tuples = {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
+        rq = RQSettings.from_dict(fields["rq"]) if fields.get("rq") else None
+        return cls(**{**fields, **tuples, "queues": queues, "rq": rq})
 
 
 def format_queues(queues: WeightedQueues) -> str:
-    """The value of `--queues` for these queues, such as "mail:3,default"."""
+    """Returns the value of `--queues` for these queues, such as "mail:3,default"."""
     return ",".join(name if weight is None else f"{name}:{weight}" for name, weight in queues)
 
 
 def claimant_names(child: str) -> list[str]:
-    """The names under which a child claims."""
+    """Returns the names under which a child claims."""
     return [f"{child}:{suffix}" for suffix in CLAIMANTS]
 
 
 def unique_name(name: str, *, default: str) -> str:
-    """`name`, else the host's, else `default`, with a suffix that no other process has.
+    """Returns `name`, or else the host's name or `default`, with a suffix unique to this process.
 
     Not even the former process of a restarted container has it, whose host and pid are the same.
     """
-    host = name or re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:60] or default
-    return f"{host.lstrip('.-') or default}.{os.getpid()}-{os.urandom(2).hex()}"
+    if not name:
+        name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:60]
+    prefix = name.lstrip(".-") or default
+    return f"{prefix}.{os.getpid()}-{os.urandom(2).hex()}"

@@ -17,6 +17,7 @@ in the middle it counts as empty: the handler had not started, or its outcome wa
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import re
@@ -43,6 +44,7 @@ ROW_WORDS: Final = 4
 """Counters in a row: succeeded, failed, milliseconds of these runs, running."""
 
 _MAGIC: Final = 0xC0_04_D9_01
+_WORD_BYTES: Final = 8
 _COUNTERS: Final = 16
 _AGENT_ROWS_AT: Final = _COUNTERS + 2 * BUCKETS
 _HEAD_WORDS: Final = _AGENT_ROWS_AT + AGENT_ROWS * ROW_WORDS
@@ -53,7 +55,10 @@ _EMPTY: Final = bytes(SLOT_SIZE)
 
 
 class CounterField(IntEnum):
-    """The words of the header. The child writes all but the first three, CONSUMER and the last."""
+    """The words of the header.
+
+    The parent writes MAGIC, SLOTS, SHARDS, CONSUMER and SUSPECT_LOCK, and the child the others.
+    """
 
     MAGIC = 0
     SLOTS = 1
@@ -106,11 +111,20 @@ class ClaimRecord:
     deadline_ns: int
     """When the parent may kill the child for this handler, on the monotonic clock; 0 for never."""
 
+    @property
+    def task_id(self) -> str:
+        task_id, _, _fence = self.member.partition("|")
+        return task_id
+
 
 class SharedClaimTable:
     """The claims and counters of one child. `create` makes one.
 
-    fd: the descriptor that the child has inherited. Raises ValueError if it is another file.
+    Args:
+        fd: The descriptor that the child has inherited.
+
+    Raises:
+        ValueError: If the file is not a claim table.
     """
 
     __slots__ = ("_map", "_slots_at", "_words", "fd", "shards", "slots")
@@ -127,7 +141,7 @@ class SharedClaimTable:
 
     @classmethod
     def create(cls, *, slots: int, shards: int) -> SharedClaimTable:
-        """Create a table. The child opens it by its `fd`."""
+        """Creates a table. The child opens it by its `fd`."""
         fd = anonymous_file()
         os.ftruncate(fd, _slots_at(shards) + slots * SLOT_SIZE)
         os.pwrite(fd, struct.pack("=QQQ", _MAGIC, slots, shards), 0)
@@ -136,54 +150,54 @@ class SharedClaimTable:
     # -- words ---------------------------------------------------------------------------------
 
     def get(self, word: CounterField) -> int:
-        """Read a word of the header."""
+        """Reads a word of the header."""
         return self._words[word]
 
     def put(self, word: CounterField, number: int) -> None:
-        """Write a word of the header."""
+        """Writes a word of the header."""
         self._words[word] = number
 
     def histogram(self, which: Histogram) -> list[int]:
-        """The counts of all buckets."""
+        """Returns the counts of all buckets."""
         return self._words[which : which + BUCKETS].tolist()
 
     def put_histogram(self, which: Histogram, counts: list[int]) -> None:
-        """Write all buckets of a histogram."""
+        """Writes all buckets of a histogram."""
         self._words[which : which + BUCKETS] = memoryview(array("Q", counts))
 
     def agent_row(self, row: int) -> list[int]:
-        """The counters of one agent."""
-        at = _AGENT_ROWS_AT + row * ROW_WORDS
-        return self._words[at : at + ROW_WORDS].tolist()
+        """Returns the counters of one agent."""
+        offset = _AGENT_ROWS_AT + row * ROW_WORDS
+        return self._words[offset : offset + ROW_WORDS].tolist()
 
     def put_agent_row(self, row: int, counts: list[int]) -> None:
-        """Write the counters of one agent."""
-        at = _AGENT_ROWS_AT + row * ROW_WORDS
-        self._words[at : at + ROW_WORDS] = memoryview(array("Q", counts))
+        """Writes the counters of one agent."""
+        offset = _AGENT_ROWS_AT + row * ROW_WORDS
+        self._words[offset : offset + ROW_WORDS] = memoryview(array("Q", counts))
 
     def confirmed_ns(self, shard: int) -> int:
-        """When the parent sent the last heartbeat that a shard answered; 0 for never."""
+        """Returns when the parent sent the last heartbeat that a shard answered; 0 for never."""
         return self._words[_HEAD_WORDS + shard]
 
     def unconfirmed_s(self, shard: int) -> float:
-        """For how many seconds the parent has had no answer from a shard."""
+        """Returns for how many seconds the parent has had no answer from a shard."""
         return clock.monotonic() - self.confirmed_ns(shard) / 1e9
 
     def confirm(self, shard: int, moment_ns: int) -> None:
-        """Called by the parent: a shard answered the heartbeat that was sent at `moment_ns`."""
+        """Records that a shard has answered the parent's heartbeat, sent at `moment_ns`."""
         self._words[_HEAD_WORDS + shard] = moment_ns
 
     def extended_s(self, shard: int) -> float:
-        """When the child's messages on a shard were last extended, in monotonic seconds."""
+        """Returns when the child's messages on a shard were last extended, in monotonic seconds."""
         return self._words[_HEAD_WORDS + self.shards + shard] / 1e9
 
     def mark_extended(self, shard: int, moment_s: float) -> None:
-        """Called by both: a shard answered the extension that was sent at `moment_s`."""
+        """Records that a shard has answered an extension, sent by either process at `moment_s`."""
         latest_s = max(moment_s, self.extended_s(shard))
         self._words[_HEAD_WORDS + self.shards + shard] = int(latest_s * 1e9)
 
     def consumer_name(self, process: str) -> str:
-        """The child's name as a consumer of messages. process: `<worker>/<index>`."""
+        """Returns the child's name as a consumer of messages, given its `<worker>/<index>`."""
         number = self.get(CounterField.CONSUMER)
         return f"{process}-{number}" if number else process
 
@@ -197,47 +211,49 @@ class SharedClaimTable:
         phase: ClaimPhase = ClaimPhase.RUNNING,
         deadline_ns: int = 0,
     ) -> None:
-        """Write a claim into a slot. `member` has at most MEMBER_MAX bytes."""
+        """Writes a claim into a slot. `member` has at most MEMBER_MAX bytes."""
         if len(member) > MEMBER_MAX:
             raise ValueError(f"{member!r} does not fit into a slot")
         body = _BODY.pack(deadline_ns, phase, len(member), member)
-        at = self._slots_at + slot * SLOT_SIZE
-        self._map[at : at + SLOT_SIZE] = _CHECK.pack(crc32(body)) + body
+        offset = self._slots_at + slot * SLOT_SIZE
+        self._map[offset : offset + SLOT_SIZE] = _CHECK.pack(crc32(body)) + body
 
     def clear(self, slot: int) -> None:
         """Empty a slot, after Redis has acknowledged the outcome."""
-        at = self._slots_at + slot * SLOT_SIZE
-        self._map[at : at + SLOT_SIZE] = _EMPTY
+        offset = self._slots_at + slot * SLOT_SIZE
+        self._map[offset : offset + SLOT_SIZE] = _EMPTY
 
     def read(self, slot: int) -> ClaimRecord | None:
-        """The claim in a slot; None if the slot is empty or half-written."""
-        at = self._slots_at + slot * SLOT_SIZE
+        """Returns the claim in a slot; None if the slot is empty or half-written."""
+        offset = self._slots_at + slot * SLOT_SIZE
         for _ in range(READ_TRIES):
-            raw = self._map[at : at + SLOT_SIZE]
+            raw = self._map[offset : offset + SLOT_SIZE]
             if raw == _EMPTY:
                 return None
-            if _CHECK.unpack_from(raw)[0] == crc32(raw[4:]):
+            (checksum,) = _CHECK.unpack_from(raw)
+            if checksum == crc32(raw[_CHECK.size :]):
                 return _decode(slot, raw)
         return None
 
     def claims(self) -> list[ClaimRecord]:
-        """All claims that the child holds."""
-        return [claim for slot in range(self.slots) if (claim := self.read(slot)) is not None]
+        """Returns all claims that the child holds."""
+        records = map(self.read, range(self.slots))
+        return [record for record in records if record is not None]
 
     def contains(self, claim: ClaimRecord) -> bool:
-        """Whether the slot of a record still has the same claim."""
-        now = self.read(claim.slot)
-        return now is not None and now.member == claim.member
+        """Returns whether the slot of a record still has the same claim."""
+        current = self.read(claim.slot)
+        return current is not None and current.member == claim.member
 
     def close(self) -> None:
-        """Release the memory and the file. The table cannot be used any more."""
+        """Releases the memory and the file. The table cannot be used any more."""
         self._words.release()
         self._map.close()
         os.close(self.fd)
 
 
 def _decode(slot: int, raw: bytes) -> ClaimRecord | None:
-    deadline_ns, phase, length, text = _BODY.unpack_from(raw, 4)
+    deadline_ns, phase, length, text = _BODY.unpack_from(raw, _CHECK.size)
     member = text[:length]
     if _MEMBER.match(member) is None or phase not in ClaimPhase.__members__.values():
         return None
@@ -245,12 +261,13 @@ def _decode(slot: int, raw: bytes) -> ClaimRecord | None:
 
 
 def _slots_at(shards: int) -> int:
-    """The offset of the first slot: after the words, at a multiple of the slot size."""
-    return -(-(_HEAD_WORDS + 2 * shards) * 8 // SLOT_SIZE) * SLOT_SIZE
+    """Returns the offset of the first slot: after the words, at a multiple of the slot size."""
+    words = _HEAD_WORDS + 2 * shards
+    return math.ceil(words * _WORD_BYTES / SLOT_SIZE) * SLOT_SIZE
 
 
 def anonymous_file() -> int:
-    """Create a file that exists only as a descriptor."""
+    """Creates a file that exists only as a descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("coordq-claims")
     with tempfile.TemporaryFile() as file:

@@ -1,7 +1,8 @@
 """Notices children whose event loop is blocked.
 
 The parent's heartbeat keeps the leases of such a child, so that its tasks are not started twice.
-The child's missing tick marks it as `stalled`: this is reported, and by policy the child is killed.
+A child's loop regularly writes the time, its *tick*, into the claim table. An old tick marks the
+child as `stalled`. This is reported, and with `stall_policy="kill"` the child is killed.
 A handler with a timeout that blocks the loop for longer gets its child killed in any case, because
 nothing else can stop it.
 """
@@ -43,7 +44,7 @@ class StallDetector:
         self._period_s = min(CHECK_MAX_S, max(CHECK_MIN_S, settings.stall_after_s / 4))
 
     async def run(self) -> None:
-        """Check all children, for ever."""
+        """Checks all children, for ever."""
         last = clock.monotonic()
         while True:
             await asyncio.sleep(self._period_s)
@@ -71,7 +72,7 @@ class StallDetector:
             self._kill_if_overdue(child)
 
     def _report(self, child: ChildProcess, age_s: float) -> None:
-        tasks = [one.member.partition("|")[0] for one in child.claims()]
+        tasks = [claim.task_id for claim in child.claims()]
         _log.warning(
             "child %d (pid %d) is stalled: its loop has been blocked for %s; it holds %s",
             child.index,
@@ -82,6 +83,7 @@ class StallDetector:
         self._on_stall(child, age_s)
 
     def _kill_if_overdue(self, child: ChildProcess) -> None:
+        """Kills a blocked child if one of its tasks or listeners is past its timeout."""
         now_ns = clock.monotonic() * 1e9
         # The loop has dealt with the timeouts before its last tick. Such a task may still wait for
         # its thread, and is not to blame when another one blocks the loop for a moment.
@@ -92,13 +94,13 @@ class StallDetector:
                 "child %d (pid %d) is killed: task %s is past its timeout and blocks the loop",
                 child.index,
                 child.pid,
-                overdue[0].member.partition("|")[0],
+                overdue[0].task_id,
             )
-            child.kill(frozenset(one.member for one in overdue))
+            child.kill(blamed=frozenset(claim.member for claim in overdue))
         elif since_ns < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
             _log.error(
                 "child %d (pid %d) is killed: a listener is past its timeout, the loop is blocked",
                 child.index,
                 child.pid,
             )
-            child.kill(frozenset())
+            child.kill(blamed=frozenset())

@@ -26,7 +26,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 class TotalsReporter:
-    """Runs in the parent, on the counters that children keep anyway: no task waits for it."""
+    """Sends the children's counters from the parent process, so that no task waits for it."""
 
     def __init__(self, engine: AsyncEngine, counters: Callable[[], AgentSums]) -> None:
         self._engine = engine
@@ -35,7 +35,7 @@ class TotalsReporter:
         self._saved: dict[str, AgentTotals] = {}
 
     async def run(self, interval_s: float) -> None:
-        """Flush at intervals, for ever."""
+        """Flushes at intervals, for ever."""
         while True:
             await asyncio.sleep(interval_s)
             try:
@@ -44,9 +44,12 @@ class TotalsReporter:
                 _log.debug("the totals of agents are sent again later: %s", error)
 
     async def flush(self) -> None:
-        """Send the counters that have changed. An idle worker sends nothing."""
-        counts = [(name, AgentTotals(*row[:3])) for name, row in self._counters().items()]
-        changed = [(name, one) for name, one in counts if one != self._saved.get(name, NO_RUNS)]
+        """Sends the counters that have changed. An idle worker sends nothing."""
+        changed = []
+        for name, (succeeded, failed, worked_ms, _running) in self._counters().items():
+            totals = AgentTotals(succeeded, failed, worked_ms)
+            if totals != self._saved.get(name, NO_RUNS):
+                changed.append((name, totals))
         for page in chunks(changed, AGENTS_PER_CALL):
             call = add_agent_totals(self._source, dict(page), self._saved, keep_ms=KEEP_MS)
             await self._engine.run(call)

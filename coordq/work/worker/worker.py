@@ -56,7 +56,10 @@ if TYPE_CHECKING:
 REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
 LAST_CALLS_S: Final = 3.0
+"""How long an exiting worker waits for the claims of dead children to be released."""
 SWEEP_S: Final = 5.0
+"""How often unused large values are deleted from the blob store."""
+CHANGED_FILES_SHOWN: Final = 3
 TYPO_SIMILARITY: Final = 0.8
 CUT_OFF_BEATS: Final = 2
 """After so many intervals without an answer of Redis it says so by gossip."""
@@ -97,7 +100,7 @@ class Worker:
         self._schedules: ScheduleRegistrar
 
     async def run(self) -> int:
-        """Work until told to stop, or until a burst is done; returns the exit code."""
+        """Works until told to stop, or until a burst is done. Returns the exit code."""
         settings = self._settings
         connect = partial(
             open_async_engine,
@@ -110,7 +113,9 @@ class Worker:
 
             self._health = HealthServer()
             await self._health.start(settings.health_host, settings.health_port, log=_log)
-        self._engine = await (self._health.connect(connect) if self._health else connect())
+            self._engine = await self._health.connect(connect)
+        else:
+            self._engine = await connect()
         async with self._engine, self._gossip.running(self._engine):
             return await self._run()
 
@@ -172,7 +177,8 @@ class Worker:
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
-        if store_url := settings.consensus or get_setting("CONSENSUS"):
+        store_url = settings.consensus or get_setting("CONSENSUS")
+        if store_url:
             with features.loading:
                 from coordq.coordination.consensus.majority_guard import MajorityGuard
             guard = MajorityGuard(self._engine, store_url, name=self._name)
@@ -196,7 +202,7 @@ class Worker:
         )
 
     async def _sweep_blobs(self) -> None:
-        """Delete the large values of tasks that are gone."""
+        """Deletes the large values of tasks that are gone."""
         while True:
             for shard in range(self._engine.shards):
                 try:
@@ -209,18 +215,19 @@ class Worker:
             await asyncio.sleep(SWEEP_S)
 
     def _on_failure(self, error: BaseException) -> None:
-        """Stop the worker when one of its loops fails, rather than go on without it."""
+        """Stops the worker when one of its loops fails, rather than go on without it."""
         is_expected = isinstance(error, SchemaMismatch)
         _log.critical("the parent failed: %s", error, exc_info=None if is_expected else error)
         self._failed = True
         self._shutdown.advance(ShutdownStage.STOPPING, "the parent failed")
 
     async def _close(self) -> int:
-        away = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
-        await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
+        """Makes the worker's last calls to Redis, and returns the exit code."""
+        is_cut_off = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
+        await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if is_cut_off else LAST_CALLS_S)
         await self._loops.close()
         await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
-        if not away:
+        if not is_cut_off:
             await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
         if self._health is not None:
             await self._health.close()
@@ -229,10 +236,11 @@ class Worker:
         if self._listeners is not None:
             await self._listeners.leave()
         await self._heartbeat.leave()
-        failed = self._child_pool.failure and not self._child_pool.ever_served
-        code = 1 if failed or self._failed or self._shutdown.stage is ShutdownStage.KILLED else 0
-        done = self._child_pool.totals()
-        _log.info("ended: %d succeeded, %d failed", done.succeeded, done.failed)
+        never_started = self._child_pool.failure and not self._child_pool.ever_served
+        was_killed = self._shutdown.stage is ShutdownStage.KILLED
+        code = 1 if never_started or was_killed or self._failed else 0
+        totals = self._child_pool.totals()
+        _log.info("ended: %d succeeded, %d failed", totals.succeeded, totals.failed)
         return code
 
     # -- events --------------------------------------------------------------------------------
@@ -249,7 +257,7 @@ class Worker:
         self._on_change()
 
     def _end_burst(self) -> None:
-        """Drain, unless the tasks of a dead worker are about to become ready again.
+        """Drains, unless the tasks of a dead worker are about to become ready again.
 
         If no other worker is alive, expired leases are taken back only one lease after the start.
         """
@@ -267,10 +275,10 @@ class Worker:
         self._shutdown.advance(ShutdownStage.DRAINING, "the spawner that started it has died")
 
     def _on_change(self) -> None:
-        """Children have started or exited, or the worker shuts down."""
+        """Decides whether the worker ends, after a child's exit or a new stage of the shutdown."""
         pool = self._child_pool
         if self._shutdown.stage is ShutdownStage.RUNNING and not pool.ever_served and pool.failure:
-            if not self._settings.reload:
+            if not self._settings.reload:  # with reload, the next edit may repair the code
                 self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
             return
         if self._shutdown.stage is not ShutdownStage.RUNNING and not pool.children:
@@ -278,22 +286,10 @@ class Worker:
         elif self._settings.burst:
             self._burst.restart(pool.children)
 
-    def _on_message(self, child: ChildProcess, message: Message) -> None:  # noqa: C901 - one case for each event
+    def _on_message(self, child: ChildProcess, message: Message) -> None:
         match message.get("event"):
             case "ready":
-                self._log_agents(child)
-                if child.index == 0:
-                    _warn_of_typos(child.queues, message.get("named_queues", []))
-                self._watch_listeners(child, message)
-                if message["example"] not in ("", self._example):
-                    self._example = message["example"]
-                    _log.info("Try: %s", self._example)
-                both = zip(message["agents"], message["profiles"], strict=True)
-                self._registrar.update(agent | profile for agent, profile in both)
-                self._schedules.update(message["schedules"], message["agents"])
-                self._heartbeat.beat_now()
-                if self._settings.burst:
-                    self._burst.restart(self._child_pool.children)
+                self._on_ready(child, message)
             case "metrics":
                 metrics.add_changes(message["changes"])
                 child.memory_mb = message["memory_mb"]
@@ -310,7 +306,24 @@ class Worker:
                     child, message["round"], message["started"], self._child_pool.children
                 )
 
+    def _on_ready(self, child: ChildProcess, ready: Message) -> None:
+        """Publishes the agents, listeners and schedules that a child has loaded."""
+        self._log_agents(child)
+        if child.index == 0:
+            _warn_of_typos(child.queues, ready.get("named_queues", []))
+        self._watch_listeners(child, ready)
+        if ready["example"] not in ("", self._example):
+            self._example = ready["example"]
+            _log.info("Try: %s", self._example)
+        agents_with_profiles = zip(ready["agents"], ready["profiles"], strict=True)
+        self._registrar.update(agent | profile for agent, profile in agents_with_profiles)
+        self._schedules.update(ready["schedules"], ready["agents"])
+        self._heartbeat.beat_now()
+        if self._settings.burst:
+            self._burst.restart(self._child_pool.children)
+
     def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
+        """Starts the heartbeats for the consumer groups of a child's listeners, if it has any."""
         shards = range(self._engine.shards)
         if self._listeners is None:
             if not ready["groups"]:
@@ -326,7 +339,9 @@ class Worker:
             for shard in shards:
                 self._loops.start(self._listeners.renew(shard))
         self._listeners.add_child(child, ready)
-        for shard in shards if ready["groups"] else ():
+        if not ready["groups"]:
+            return
+        for shard in shards:
             self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
 
     def _log_agents(self, child: ChildProcess) -> None:
@@ -342,7 +357,7 @@ class Worker:
         )
 
     def _handle(self, message: Message) -> None:
-        """Carry out a command that came through Redis."""
+        """Carries out a command that came through Redis."""
         match message.get("do"):
             case "cancel":
                 self._cancel(str(message.get("member")), str(message.get("reason", "cancelled")))
@@ -362,12 +377,13 @@ class Worker:
                     child.cancel(claim, reason)
 
     async def _on_reload(self, changed: list[str]) -> None:
-        shown = ", ".join(os.path.basename(name) for name in changed[:3])  # noqa: PTH119 - plain text
-        _log.info("reload: %s%s changed", shown, " and others" if len(changed) > 3 else "")  # noqa: PLR2004
+        shown = ", ".join(map(os.path.basename, changed[:CHANGED_FILES_SHOWN]))
+        others = " and others" if len(changed) > CHANGED_FILES_SHOWN else ""
+        _log.info("reload: %s%s changed", shown, others)
         await self._child_pool.replace_all()
 
     def _ping_children(self, ping_id: str) -> None:
-        """Pass a ping on to the children, and reply to whom it was passed on."""
+        """Passes a ping on to the serving children, and tells its sender which will answer."""
         serving = [
             child for child in self._child_pool.children if child.phase is ChildPhase.SERVING
         ]
@@ -395,10 +411,11 @@ class Worker:
         return "running"
 
     def _info(self) -> dict[str, Any]:
-        """The worker's entry in the registry. It stays the same while the worker is idle."""
-        done = self._child_pool.totals()
+        """Returns the worker's entry in the registry, which does not change while it is idle."""
+        totals = self._child_pool.totals()
         settings = self._settings
-        serving = [child for child in self._child_pool.children if child.agents]
+        loaded = [child for child in self._child_pool.children if child.agents]
+        newest = loaded[-1] if loaded else None  # after a reload, it has the current code
         return {
             "worker": self._name,
             "host": self._host,
@@ -417,17 +434,17 @@ class Worker:
             "concurrency": settings.concurrency,
             "slots": settings.concurrency * settings.processes,
             "processes": settings.processes,
-            "queues": serving[-1].queues if serving else [name for name, _ in settings.queues],
-            "agents": serving[-1].agents if serving else [],
-            "code_version": serving[-1].code_version if serving else "",
+            "queues": newest.queues if newest else [name for name, _ in settings.queues],
+            "agents": newest.agents if newest else [],
+            "code_version": newest.code_version if newest else "",
             "running": self._child_pool.running(),
-            "succeeded": done.succeeded,
-            "failed": done.failed,
-            "held_ms": done.held_ms,
-            "worked_ms": done.worked_ms,
-            "waits": trimmed(done.waits),
-            "runs": trimmed(done.runs),
-            "by_agent": agent_counters.to_json(done.by_agent),
+            "succeeded": totals.succeeded,
+            "failed": totals.failed,
+            "held_ms": totals.held_ms,
+            "worked_ms": totals.worked_ms,
+            "waits": trimmed(totals.waits),
+            "runs": trimmed(totals.runs),
+            "by_agent": agent_counters.to_json(totals.by_agent),
             "children": [child.status() for child in self._child_pool.children],
         }
 
@@ -442,44 +459,56 @@ class Worker:
         )
 
     def _health_status(self) -> dict[str, Any]:
-        """The answer to health checks."""
+        """Returns the answer to health checks."""
         silent_s = self._heartbeat.silent_s()
         children = self._child_pool.children
-        alive = sum(child.alive for child in children)
-        serving = sum(child.phase is ChildPhase.SERVING for child in children)
-        stalled = sum(child.stalled for child in children)
-        running = self._shutdown.stage is ShutdownStage.RUNNING
+        alive = [child for child in children if child.alive]
+        is_serving = any(child.phase is ChildPhase.SERVING for child in children)
+        is_stalled = any(child.stalled for child in children)
+        is_running = self._shutdown.stage is ShutdownStage.RUNNING
         waits_for_redis = silent_s > 2 * self._settings.beat_s  # no child can be replaced then
-        is_complete = alive >= self._settings.processes or not running or waits_for_redis
-        healthy = is_complete and not stalled
+        is_complete = len(alive) >= self._settings.processes or not is_running or waits_for_redis
+        is_healthy = is_complete and not is_stalled
+        has_lease = silent_s <= self._settings.lease_s
+        times = os.times()
+        memory_mb = rss_mb() + sum(child.memory_mb for child in children)
         return {
-            "healthy": healthy,
-            "ready": healthy and running and serving > 0 and silent_s <= self._settings.lease_s,
+            "healthy": is_healthy,
+            "ready": is_healthy and is_running and is_serving and has_lease,
             "worker": self._name,
             "state": self._state(),
             "redis_silent_s": round(silent_s, 3),
             "slots": self._settings.concurrency * self._settings.processes,
             "running": self._child_pool.running(),
             "worked_s": self._child_pool.totals().worked_ms / 1000,
-            "cpu_s": round(sum(os.times()[:2]) + self._children_cpu_s, 3),
-            "memory_bytes": round((rss_mb() + sum(one.memory_mb for one in children)) * 2**20),
+            "cpu_s": round(times.user + times.system + self._children_cpu_s, 3),
+            "memory_bytes": round(memory_mb * 2**20),
             "children": [child.status() for child in children],
         }
 
 
 def _warn_of_typos(served: list[str], named: list[str]) -> None:
-    """Producers may use any queue, so only a name like that of an unserved queue is suspicious."""
+    """Warns of a served queue that no task names, if tasks name a similar, unserved one.
+
+    Producers may use any queue, so a name that no task has is not suspicious by itself.
+    """
     for queue in sorted(set(served) - set(named)):
         if similar := closest(queue, set(named) - set(served), cutoff=TYPO_SIMILARITY):
             _log.warning("no task names the queue %r; did you mean %r?", queue, similar)
 
 
 def run_worker(settings: WorkerSettings) -> int:
-    """Run a worker until it is told to stop; returns the process's exit code.
+    """Runs a worker until it is told to stop.
 
-    0: it ended in good order. 1: its targets cannot be loaded, or it had to be killed.
-    Raises InvalidOption, InvalidInput (invalid-name), and the errors of `open_engine`.
-    Must be called from the main thread: it handles the signals TERM, INT, QUIT and USR1.
+    Call it from the main thread, since it handles the signals TERM, INT, QUIT and USR1.
+
+    Returns:
+        The exit code: 0 after an orderly end, 1 if the targets cannot be loaded, the parent has
+            failed, or the children had to be killed.
+
+    Raises:
+        InvalidInput: If a setting is invalid.
+        CoordqError: If it cannot connect to Redis.
     """
     settings.check()
     if settings.rq is not None:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from coordq.base import clock
 from coordq.base.ids import new_id
 from coordq.work.worker.child_process import ChildProcess
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
 
-@pytest.mark.integration
 def test_cancelling_a_claim_of_a_dead_child_does_nothing() -> None:
     """The reply to a heartbeat may arrive after the child has died."""
     table = SharedClaimTable.create(slots=2, shards=1)
@@ -25,7 +22,6 @@ def test_cancelling_a_claim_of_a_dead_child_does_nothing() -> None:
     assert child.cancels_sent == set()
 
 
-@pytest.mark.integration
 def test_child_that_has_not_ticked_yet_is_not_stalled() -> None:
     """Its last tick is 0, which must not be read as the time when the machine booted."""
     table = SharedClaimTable.create(slots=1, shards=1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 import subprocess
 import sys
@@ -11,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from coordq import Client
+from coordq.base.blocking_waits import current_claims
+from coordq.work.process.logs import JSONFormatter, TextFormatter
+from tests.claims import claim_of
 from tests.fixtures.processes import NewWorker
 from tests.pages import read_example
 
@@ -194,3 +198,22 @@ def test_a_filter_that_drops_repeats_sees_each_error_as_new() -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
 
     assert done.stderr.count("own failed") == 3
+
+
+def test_formats_name_the_tasks_of_a_batch_and_protect_their_own_fields() -> None:
+    """Neither a line break in the message nor a field of `extra=` can forge an entry."""
+    first = claim_of("embed")
+    second = claim_of("embed")
+    record = logging.makeLogRecord(
+        {"name": "app", "levelname": "WARNING", "msg": "a\nb", "worker": "forged"}
+    )
+    token = current_claims.set((first, second))
+    try:
+        (line,) = TextFormatter("w1").format(record).splitlines()
+        entry = json.loads(JSONFormatter("w1").format(record))
+    finally:
+        current_claims.reset(token)
+
+    assert f" worker w1 [app] warning: task {first.id} and 1 more (embed): a" in line
+    assert (entry["task_id"], entry["task_ids"]) == (first.id, [first.id, second.id])
+    assert (entry["worker"], entry["extra_worker"]) == ("w1", "forged")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import pytest
 
 from coordq import Client, connect
 from coordq.engine.scripts import load
+from coordq.errors import RedisFull, RedisUnreachable
+from coordq.work.process import redis_outages
 from tests.fixtures.processes import NewWorker
 from tests.proxy import LossyProxy
 from tests.servers import Server
@@ -155,3 +158,24 @@ def test_worker_repeats_its_first_heartbeat(
     with connect(proxy.url, namespace=namespace) as client:
         assert client.tasks.run("echo", {"text": "hi"}, wait_timeout=60) == "hi"
     assert proxy.dropped == 10
+
+
+async def test_refusal_after_an_outage_is_logged_once(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the log would say that the worker waits for a Redis that is back, but full."""
+    monkeypatch.setattr(redis_outages, "REFUSAL_PAUSE_S", 0)
+    backoff = redis_outages.RefusalBackoff(logging.getLogger("backoff"))
+    outage = RedisUnreachable("gone")
+    refusal = RedisFull("full")
+
+    for error in (outage, outage, refusal, outage, refusal):
+        await backoff.pause("claiming", error)
+    backoff.reset()
+    await backoff.pause("claiming", outage)
+
+    assert caplog.messages == [
+        "claiming waits for Redis: gone",
+        "claiming is refused: full",
+        "claiming waits for Redis: gone",
+    ]

@@ -234,7 +234,7 @@ class ShardConsumer:
                 self._fetch_wanted = True
                 await self._pause(error)
                 continue
-            self._refusals.logged = False
+            self._refusals.reset()
             for _ in range(completed_flushes):
                 self._flushes.pop(0).set()
 

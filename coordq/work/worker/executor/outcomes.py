@@ -199,13 +199,14 @@ def _final_reason(error: BaseException) -> str:
     return error.code if is_final else ""
 
 
-def result_too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
-    """Returns the error for a result of `size` bytes where `most` are allowed."""
+def result_too_large(handler: Handler, size: int, max_bytes: int) -> PayloadTooLarge:
+    """Returns the error for a result of `size` bytes where `max_bytes` are allowed."""
     advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
-    if handler.handles_messages or most == VALUE_MAX:
+    if handler.handles_messages or max_bytes == VALUE_MAX:
         advice = "Store the data elsewhere and return where it is"
     return PayloadTooLarge(
-        f"task {handler.name!r} returned {size:,} bytes of JSON; {most:,} are allowed. {advice}.",
+        f"task {handler.name!r} returned {size:,} bytes of JSON; "
+        f"{max_bytes:,} are allowed. {advice}.",
         code="result-too-large",
         size=size,
     )

@@ -109,9 +109,9 @@ class Slots:
         """Whether a claim is held, or may be granted at this moment."""
         return bool(self.active) or self._reserved > 0
 
-    def reserve(self, most: int) -> int:
-        """Reserves up to `most` free slots for a claim call; returns how many."""
-        amount = max(0, min(most, self.free))
+    def reserve(self, wanted: int) -> int:
+        """Reserves up to `wanted` free slots for a claim call; returns how many."""
+        amount = max(0, min(wanted, self.free))
         self._reserved += amount
         self.update_waiters()
         return amount

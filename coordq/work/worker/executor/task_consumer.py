@@ -204,7 +204,7 @@ class TaskConsumer:
             try:
                 if not await self._claim(connection, wanted):
                     await self._block(connection)
-                self._refusals.logged = False
+                self._refusals.reset()
             except CoordqError as error:
                 await self._refusals.pause("claiming", error)
 
@@ -454,7 +454,7 @@ class TaskConsumer:
             await self._refusals.pause("finishing", error)
         for outcome in outcomes:
             await self._commit_alone(connection, outcome)
-        self._refusals.logged = False
+        self._refusals.reset()
         return None
 
     async def _commit_alone(self, connection: DedicatedConnection, outcome: TaskOutcome) -> None:

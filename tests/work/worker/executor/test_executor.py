@@ -237,19 +237,6 @@ def test_control_exceptions_decide_the_outcome(
         assert reason is None or error_of(end)["reason"] == reason
 
 
-def test_retry_on_the_last_attempt_ends_as_a_dead_letter() -> None:
-    """Retry does not extend the number of attempts; Snooze costs none."""
-
-    async def again() -> None:
-        raise Retry(1)
-
-    async def later() -> None:
-        raise Snooze(1)
-
-    assert end_of(again, attempt=9).kind == "failed"
-    assert end_of(later, attempt=99).kind == "snooze"
-
-
 @pytest.mark.parametrize("args", [b"{}", b'{"n":"x"}', b'{"n":1,"m":2}', b"[]", b"", b"\xff"])
 def test_invalid_arguments_end_as_a_dead_letter_at_once(args: bytes) -> None:
     """No other attempt could succeed."""

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
-
-import pytest
 
 from coordq import Client, connect
 from coordq.base.ids import new_id
@@ -21,19 +19,6 @@ from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from tests.claims import claim_of
 from tests.lua_keys import lua_key
 from tests.servers import Server
-
-
-@pytest.fixture
-def server(new_server: Callable[..., Server]) -> Server:
-    """A server that no other test uses."""
-    return new_server()
-
-
-@pytest.fixture
-def client(server: Server, namespace: str) -> Iterator[Client]:
-    """A client of that server."""
-    with connect(server.url, namespace=namespace) as client:
-        yield client
 
 
 def succeeded(client: Client, amount: int) -> list[str]:
@@ -84,15 +69,18 @@ def calls(client: Client, command: str) -> int:
     return int(lines[0].split("calls=")[1].split(",")[0]) if lines else 0
 
 
-def test_inputs_of_many_claims_are_loaded_with_one_request(client: Client) -> None:
+def test_inputs_of_many_claims_are_loaded_with_one_request(
+    new_server: Callable[..., Server],
+) -> None:
     """Each of the hundred claims needs the same hundred results."""
-    parents = succeeded(client, 100)
-    claims = [claim_with_inputs({"parts": parents}, me=me) for me in range(100)]
-    before = calls(client, "mget")
+    with connect(new_server().url) as client:
+        parents = succeeded(client, 100)
+        claims = [claim_with_inputs({"parts": parents}, me=me) for me in range(100)]
+        before = calls(client, "mget")
 
-    found = loaded(client, claims)
+        found = loaded(client, claims)
 
-    assert calls(client, "mget") - before == 1
+        assert calls(client, "mget") - before == 1
     assert {one.args for one in found} == {
         b'{"me":%d,"parts":[%s]}' % (me, b",".join(b"%d" % n for n in range(100)))
         for me in range(100)
@@ -127,3 +115,11 @@ def test_plain_task_needs_no_inputs() -> None:
     assert not needs_inputs(claim_of("n", text="from"))
     assert needs_inputs(claim_with_inputs({"page": "a" * 22}))
     assert needs_inputs(replace(claim_of("n"), has_checkpoint=True))
+
+
+def test_large_saved_states_are_read_completely(client: Client) -> None:
+    """A wait whose result was on a missed page would be repeated."""
+    fields = {f"w_{number}": json.dumps({"value": "x" * 1000}) for number in range(2000)}
+    claims = [claim_with_state(client, **fields) for _ in range(2)]
+
+    assert [len(claim.saved_state.results) for claim in loaded(client, claims)] == [2000, 2000]

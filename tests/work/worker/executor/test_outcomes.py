@@ -9,7 +9,7 @@ import pytest
 
 import coordq
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.control_exceptions import RateLimited, Reject, Retry, Snooze
+from coordq.work.tasks.control_exceptions import RateLimited, Reject, Retry, Snooze, Suspended
 from coordq.work.tasks.stored_error import TotalTimeoutExceeded
 from coordq.work.worker.executor import outcomes
 from tests.work.worker.executor.test_slots import a_claim
@@ -48,7 +48,8 @@ def test_retry_without_a_delay_gets_the_growing_backoff() -> None:
 )
 def test_last_attempt_fails_the_task(attempt: int, max_attempts: int, kind: str) -> None:
     """The number that was given at the enqueue overrides that of the definition."""
-    assert outcome_of(ValueError(), attempt=attempt, max_attempts=max_attempts).kind == kind
+    for error in (ValueError(), Retry(1)):
+        assert outcome_of(error, attempt=attempt, max_attempts=max_attempts).kind == kind
 
 
 @pytest.mark.parametrize("error", [Snooze(2), RateLimited(2)])
@@ -65,6 +66,7 @@ def test_last_attempt_can_be_postponed(error: BaseException) -> None:
         (Reject("spam"), "rejected: spam"),
         (outcomes.BatchResultCountMismatch(), "result-count"),
         (BaseExceptionGroup("", [ValueError(), Reject("")]), "rejected"),
+        (BaseExceptionGroup("", [Reject("first"), Reject("second")]), "rejected: first"),
         (BaseExceptionGroup("", [Snooze(1), TotalTimeoutExceeded("late")]), "deadline"),
     ],
 )
@@ -73,3 +75,23 @@ def test_final_error_is_not_retried(error: BaseException, reason: str) -> None:
     outcome = outcome_of(error)
 
     assert (outcome.kind, json.loads(outcome.body)["reason"]) == ("failed", reason)
+
+
+@pytest.mark.parametrize(("timeout", "limit_ms"), [(None, 0), (0, 1), (2.5, 2500)])
+def test_only_a_wait_without_a_timeout_is_endless(timeout: float | None, limit_ms: int) -> None:
+    """Redis reads 0 as no limit, so a timeout of zero must not be sent as that."""
+    wait = Suspended("signal", "go", timeout=timeout)
+
+    assert outcomes.suspended(a_claim(), wait).delay_ms == limit_ms
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "text"),
+    [(0, "exit code 0", "exited with code 0"), (-1, "signal 1", "killed by signal 1")],
+)
+def test_crash_tells_an_exit_from_a_signal(code: int, reason: str, text: str) -> None:
+    """Users look for the cause in different places."""
+    crash = outcomes.Crashed(code)
+
+    assert crash.reason == f"crashed: {reason}"
+    assert text in str(crash)

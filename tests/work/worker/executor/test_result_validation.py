@@ -12,8 +12,11 @@ import pytest
 
 from coordq import Client
 from coordq.errors import TaskFailed
+from coordq.testing import run_burst
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
+from coordq.work.handlers.context import Context
+from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.model import TaskState
 from coordq.work.worker.executor.result_validation import _read_answer
 from tests.fixtures.processes import NewWorker
@@ -156,7 +159,7 @@ def test_result_survives_a_crash_during_its_validation(
         ([True], False),
     ],
 )
-def test_verdict_is_true_or_an_object_with_ok(answer: object, good: bool) -> None:  # noqa: FBT001 - a table
+def test_answer_is_true_or_an_object_with_ok(answer: object, good: bool) -> None:  # noqa: FBT001 - a table
     """Everything else rejects the result."""
     assert _read_answer(json.loads(json.dumps(answer)))[0] is good
 
@@ -181,3 +184,25 @@ def test_invalid_validation_is_refused(options: dict[str, Any], words: str) -> N
 
     with raises_code("invalid-agent", match=words):
         agent.task(**options)(write_lines)
+
+
+def test_handler_runs_again_only_after_a_rejection(client: Client) -> None:
+    """It then starts without its checkpoint. An accepted result is the one that was saved."""
+    writer = Agent("writer")
+    critic = Agent("critic", role="critic")
+    states = []
+
+    @writer.task(validate_by="critic", backoff=Backoff.fixed(0))
+    async def write(ctx: Context) -> int:
+        states.append(ctx.state)
+        await ctx.checkpoint("drafted")
+        return len(states)
+
+    @critic.task
+    async def validate(task: str, args: dict[str, Any], result: int) -> bool:
+        return (task, args, result) == ("write", {}, 2)
+
+    handle = write.enqueue(client)
+    run_burst(client, writer, critic)
+
+    assert (handle.get().result, states) == (2, [None, None])

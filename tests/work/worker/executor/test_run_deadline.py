@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+
+import pytest
 
 from coordq import Agent
 from coordq.base import clock, ids
@@ -46,3 +49,16 @@ def test_wrong_clock_does_not_shorten_the_total_timeout() -> None:
         return deadline - clock.monotonic()
 
     assert 20 < asyncio.run(left_s()) <= 50
+
+
+@pytest.mark.parametrize(("timeout_s", "total_s"), [(5, 0), (5, 60), (60, 5)])
+async def test_the_earlier_timeout_is_the_deadline(timeout_s: int, total_s: int) -> None:
+    """Handlers pass `ctx.remaining()` on to their own calls."""
+    granted = claim(age_ms=0, total_ms=total_s * 1000)
+    granted = replace(granted, spec=replace(granted.spec, timeout_ms=timeout_s * 1000))
+
+    before = clock.monotonic()
+    deadline = Execution(granted, agent.handlers["job"], grace_s=1).deadline()
+
+    assert deadline is not None
+    assert before + 5 <= deadline <= clock.monotonic() + 5

@@ -59,6 +59,9 @@ def test_waiting_claim_is_marked_until_it_starts(table: SharedClaimTable) -> Non
     (found,) = table.claims()
     assert (found.phase, found.deadline_ns) == (ClaimPhase.SUSPECT, 5)
 
+    slots.set_phase(active, ClaimPhase.WAITING)
+    assert table.claims()[0].deadline_ns == 0
+
 
 def test_wait_until_empty_includes_reserved_slots(table: SharedClaimTable) -> None:
     """A child that ended while a claim is in transit would lose the task."""
@@ -74,3 +77,51 @@ def test_wait_until_empty_includes_reserved_slots(table: SharedClaimTable) -> No
         return early
 
     assert asyncio.run(leave()) is False
+
+
+def test_slots_of_claims_and_predecessors_are_not_free(table: SharedClaimTable) -> None:
+    """The table has spare rows, which must not raise the concurrency."""
+    slots = Slots(table, 2)
+    slots.add(a_claim(), phase=ClaimPhase.RUNNING)
+    assert slots.free == 1
+
+    slots.held_by_predecessors = 2
+    assert (slots.free, slots.reserve(1)) == (-1, 0)
+
+
+def test_waiting_handler_frees_its_slot_until_its_last_wait_ends(table: SharedClaimTable) -> None:
+    """The task that it waits for may need that slot."""
+    slots = Slots(table, 1)
+    claim = slots.add(a_claim(), phase=ClaimPhase.RUNNING).claim
+
+    for change, free in [(1, 1), (1, 1), (-1, 1), (-1, 0)]:
+        slots.count_wait(claim, change, "")
+        assert slots.free == free
+    slots.count_wait(a_claim(), 1, "")
+    assert slots.free == 0
+
+
+@pytest.mark.parametrize(("full_queue", "saturated"), [("", {"echo"}), ("default", set())])
+def test_waiting_handlers_of_one_name_are_limited(
+    table: SharedClaimTable, full_queue: str, saturated: set[str]
+) -> None:
+    """They would fill the table. But only claiming can make room in their own queue."""
+    slots = Slots(table, 1)
+
+    for _ in range(table.slots):
+        slots.count_wait(slots.add(a_claim(), phase=ClaimPhase.RUNNING).claim, 1, full_queue)
+        assert set(slots.saturated_names()) == saturated
+    assert slots.free == 0
+
+
+async def test_one_free_slot_wakes_the_claim_loop(table: SharedClaimTable) -> None:
+    """A child with a concurrency of 1 never has more."""
+    slots = Slots(table, 1)
+    slots.reserve(1)
+    waiting = asyncio.create_task(slots.wait_for_room())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+
+    slots.release(1)
+    await asyncio.sleep(0)
+    assert waiting.done()

@@ -49,3 +49,19 @@ def test_thread_that_is_about_to_be_idle_is_counted_once() -> None:
         threads.close()
 
     asyncio.run(play())
+
+
+async def test_abandoned_call_gives_its_place_to_a_queued_one() -> None:
+    """Calls that have timed out must not use up the pool."""
+    threads = ThreadPool(1)
+    gate = threading.Event()
+    hanging = threads.submit(gate.wait)
+    queued = threads.submit(int)
+    await wait_until_async(lambda: hanging.started, what="the first call")
+    assert not queued.started
+
+    threads.abandon(hanging)
+
+    await asyncio.wait_for(queued.future, 60)
+    gate.set()
+    threads.close()

@@ -1,0 +1,107 @@
+"""Tests of what a worker's parent decides about its children, without running handlers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from coordq.base.ids import new_id
+from coordq.work.process.shutdown import Shutdown, ShutdownStage
+from coordq.work.worker.burst import Burst
+from coordq.work.worker.child_process import ChildPhase, ChildProcess
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
+
+
+@pytest.fixture
+def children() -> Iterator[list[ChildProcess]]:
+    """Two serving children as their parent sees them, without processes."""
+    children = []
+    for index in range(2):
+        table = SharedClaimTable.create(slots=3, shards=1)
+        child = ChildProcess(worker="w", index=index, generation=index, claim_table=table)
+        child.phase = ChildPhase.SERVING
+        children.append(child)
+    yield children
+    for child in children:
+        child.close()
+
+
+def hold(child: ChildProcess, phase: ClaimPhase) -> str:
+    """Writes a new claim into the child's table, and returns its key."""
+    key = f"{new_id()}|1"
+    child.claim_table.write(len(child.claims()), key.encode(), phase=phase)
+    return key
+
+
+def test_crash_is_blamed_on_the_narrowest_cause(children: list[ChildProcess]) -> None:
+    """An innocent task must not become a dead letter because of its neighbour."""
+    child = children[0]
+    hold(child, ClaimPhase.WAITING)
+    running = hold(child, ClaimPhase.RUNNING)
+    assert child.crash_suspects(child.claims(), 1) == {running}
+
+    suspect = hold(child, ClaimPhase.SUSPECT)
+    assert child.crash_suspects(child.claims(), 1) == {suspect}
+
+    child.blamed = frozenset()
+    assert child.crash_suspects(child.claims(), 1) == set()
+
+    child.blamed = None
+    child.claim_table.put(CounterField.SUSPECT_MESSAGE, 1)
+    assert child.crash_suspects(child.claims(), 1) == set()
+
+
+def test_only_an_announced_exit_with_code_0_is_no_crash(children: list[ChildProcess]) -> None:
+    """A handler that calls `os._exit(0)` would otherwise be started again for ever."""
+    child = children[0]
+    running = hold(child, ClaimPhase.RUNNING)
+    assert child.crash_suspects(child.claims(), 0) == {running}
+
+    child.exit_announced = True
+    assert child.crash_suspects(child.claims(), 0) == set()
+    assert child.crash_suspects(child.claims(), 1) == {running}
+
+
+def test_burst_ends_after_two_complete_rounds_without_a_start(children: list[ChildProcess]) -> None:
+    """A child that was idle may since have claimed a task that the other one has enqueued."""
+    first, second = children
+    done = asyncio.Event()
+    burst = Burst(done=done.set)
+    burst.restart(children)
+
+    for round_number, started in [(1, 5), (2, 6), (2, 6)]:  # the repeated answers are outdated
+        burst.on_idle(first, round_number, started, children)
+        burst.on_idle(second, round_number, 0, children)
+    burst.on_idle(first, 3, 6, children)
+    assert not done.is_set()
+
+    burst.on_idle(second, 3, 0, children)
+    assert done.is_set()
+
+
+async def test_shutdown_only_goes_forward() -> None:
+    """The drain timeout cancels the handlers, and a late command to drain does not undo that."""
+    stages: asyncio.Queue[ShutdownStage] = asyncio.Queue()
+    shutdown = Shutdown(drain_timeout_s=0, on_stage=stages.put_nowait)
+
+    shutdown.advance(ShutdownStage.DRAINING, "asked")
+    shutdown.advance(ShutdownStage.DRAINING, "asked again")
+    assert stages.get_nowait() is ShutdownStage.DRAINING
+    assert await asyncio.wait_for(stages.get(), 60) is ShutdownStage.STOPPING
+
+    shutdown.advance(ShutdownStage.DRAINING, "too late")
+    assert shutdown.stage >= ShutdownStage.STOPPING
+
+
+def test_child_is_recycled_exactly_at_its_limits() -> None:
+    """With `max_tasks=1`, users rely on a new process for each task."""
+    limits = RecyclingLimits(max_tasks=3)
+
+    assert [limits.remaining(2, started=started) for started in (0, 2, 3)] == [2, 1, 0]
+    assert [limits.reached(started) for started in (2, 3)] == [False, True]
+    assert limits.memory_excess() is None
+    assert RecyclingLimits(max_rss_mb=10).memory_excess()
+    assert RecyclingLimits(max_rss_mb=10_000).memory_excess() is None
