@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from coordq.base import settings
 from coordq.base.ids import SHARDS_MAX
@@ -216,8 +216,17 @@ def _with_objects(address: RedisURL, arguments: dict[str, object]) -> RedisURL:
     return replace(address, options=options | objects)
 
 
+def split_url(url: str) -> SplitResult:
+    """Splits a URL like `urlsplit`, which in newer Pythons refuses IPv6 among several hosts."""
+    hosts = re.match(r"[^:]*://(?:[^/?#]*@)?([^/?#]*)", url)
+    if hosts is None or "," not in hosts[1]:
+        return urlsplit(url)
+    parts = urlsplit(url[: hosts.start(1)] + url[hosts.end(1) :])
+    return parts._replace(netloc=parts.netloc + hosts[1])
+
+
 def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
-    parts = urlsplit(url)
+    parts = split_url(url)
     _, _, host = parts.netloc.rpartition("@")
     is_path = scheme in {"embedded", "fake"} or (scheme == "unix" and not host)
     # After an unencoded # / or ? in a password, what stands before it would be taken for the host.
@@ -366,7 +375,7 @@ def _parse_hosts(
 ) -> RedisURL:
     """Parses the URL of Sentinels or of a Cluster, which may name several hosts."""
     port, tls = _SEVERAL_HOSTS[scheme]
-    parts = urlsplit(url)
+    parts = split_url(url)
     credentials, _, netloc = parts.netloc.rpartition("@")
     hosts = tuple(_host(text, port) for text in netloc.split(",") if text)
     if not hosts:
@@ -414,7 +423,9 @@ def _options(url: str, query: dict[str, str], credentials: str, *, tls: bool) ->
 def _host(text: str, port: int) -> tuple[str, int]:
     """Parses `host[:port]` or `[IPv6][:port]`, with `port` as the default."""
     if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket:
+            raise ValueError("an IPv6 address lacks its closing bracket")
         separator = rest[:1]
         number = rest[1:]
     else:

@@ -7,12 +7,11 @@ change of the key space needs a new namespace.
 from __future__ import annotations
 
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from coordq.base import clock
 from coordq.base.ids import SHARDS_MAX, allow_earlier_ids
 from coordq.engine.call import Call
-from coordq.engine.redis_url import RedisURL, wrong_url
+from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
 SCHEMA: Final = 2
@@ -50,7 +49,7 @@ def check_mode(fields: dict[str, str], address: RedisURL) -> None:
     is_expected_single_server = mode == "standalone" and not address.hosts
     if not mode or mode == address.kind or is_expected_single_server:
         return
-    shown = urlsplit(address.shown)
+    shown = split_url(address.shown)
     scheme = shown.scheme.partition("+")[0]
     hosts = shown.netloc
     if mode == "sentinel":
