@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections.abc import Iterator
 
 import pytest
 
+from coordq.base import clock
 from coordq.base.ids import new_id
+from coordq.engine.async_engine import open_async_engine
 from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
+from coordq.work.worker.stall_detector import StallDetector
+from tests.work.worker.child_pools import child_pool_of
 
 
 @pytest.fixture
@@ -105,3 +111,37 @@ def test_child_is_recycled_exactly_at_its_limits() -> None:
     assert limits.memory_excess() is None
     assert RecyclingLimits(max_rss_mb=10).memory_excess()
     assert RecyclingLimits(max_rss_mb=10_000).memory_excess() is None
+
+
+@pytest.mark.parametrize(
+    ("stall_after_s", "deadline_in_s", "is_killed"),
+    [(3600, -1, True), (3600, 3600, False), (3600, -3, False), (1, -3, True), (1, 3600, False)],
+)
+async def test_blocked_child_is_killed_for_a_timeout_that_it_cannot_enforce(
+    children: list[ChildProcess],
+    redis_url: str,
+    namespace: str,
+    *,
+    stall_after_s: int,
+    deadline_in_s: int,
+    is_killed: bool,
+) -> None:
+    """Its last tick is 2 s old. An earlier timeout was handled, and counts only in a stall."""
+    child = children[0]
+    now = clock.monotonic()
+    timed = f"{new_id()}|1"
+    child.claim_table.put(CounterField.TICK, int((now - 2) * 1e9))
+    child.claim_table.write(0, timed.encode(), deadline_ns=int((now + deadline_in_s) * 1e9))
+    hold(child, ClaimPhase.RUNNING)
+    settings = WorkerSettings(("x",), stall_after_s=stall_after_s)
+
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        pool = child_pool_of(engine, settings)
+        detector = StallDetector(settings, child_pool=pool, on_stall=lambda *_: None)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:  # noqa: ASYNC220 - instant
+            child._process = process
+            detector._check(child)
+
+    assert child.stalled is (stall_after_s == 1)
+    assert child.blamed == ({timed} if is_killed else None)
+    assert (process.returncode != 0) is is_killed

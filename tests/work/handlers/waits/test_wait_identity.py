@@ -5,13 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Backoff, Client, Context
-from coordq.errors import Conflict, TaskFailed, WaitExpired
+from coordq.errors import Conflict, InvalidInput, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
@@ -140,3 +141,26 @@ def test_an_approval_can_name_its_occurrence(client: Client) -> None:
 def test_a_timeout_belongs_to_the_tasks_that_were_waited_for(client: Client) -> None:
     """The next wait has the same key, and other tasks."""
     assert two_children.enqueue(client).result(60) == []
+
+
+def test_only_a_signal_with_a_ttl_answers_a_later_wait(client: Client) -> None:
+    """A ttl of whole days must not be read as zero seconds."""
+    deployed.append(("go", "start"))
+    client.tasks.signal("go", "lost")
+    client.tasks.signal("go", "kept", ttl=timedelta(days=1))
+
+    assert ask.enqueue(client).result(30) == ["kept"]
+
+
+def test_an_approval_may_have_the_longest_key_and_texts(client: Client) -> None:
+    """With its occurrence, the key of an answer is longer than that of a wait may be."""
+    key = "k" * 100
+    deployed.append(("", key))
+    handle = ask.enqueue(client)
+    reach(client, handle.id)
+
+    with pytest.raises(InvalidInput):
+        client.tasks.approve(handle.id, by="b" * 101)
+    client.tasks.approve(handle.id, key=f"{key}#1", by="b" * 100, note="n" * 1000, value=7)
+
+    assert handle.result(30) == [7]

@@ -53,6 +53,7 @@ def test_waiting_claim_is_marked_until_it_starts(table: SharedClaimTable) -> Non
     slots = Slots(table, 3)
     active = slots.add(a_claim(), phase=ClaimPhase.WAITING)
     assert table.claims()[0].phase is ClaimPhase.WAITING
+    assert (active.waiting, active.started_at, active.ended) == (True, 0, False)
 
     slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=5)
 
