@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 import hiredis
 
 from coordq.errors import InvalidInput
+
+_INFO_REPLY: Final = b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
+"""The reply to INFO, a command that fakeredis does not have."""
 
 
 @cache
@@ -38,6 +41,7 @@ class FakeServerConnection:
         import fakeredis
 
         self._client = fakeredis.FakeRedis(server=fake_server, protocol=2)
+        # The engine reads raw replies, which these callbacks would convert.
         self._client.response_callbacks.clear()
         self._sent: list[list[bytes]] = []
 
@@ -52,7 +56,7 @@ class FakeServerConnection:
         """Runs the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
-            return b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
+            return _INFO_REPLY
         return self._client.execute_command(name.decode(), *args)
 
     def close(self) -> None:
@@ -69,6 +73,7 @@ class AsyncFakeServerConnection:
 
         # With a timeout redis-py uses asyncio.wait_for, which loses a cancel on Python 3.11.
         self._client = fakeredis.FakeAsyncRedis(server=fake_server, protocol=2, socket_timeout=None)
+        # The engine reads raw replies, which these callbacks would convert.
         self._client.response_callbacks.clear()
         self._sent: list[list[bytes]] = []
 
@@ -80,7 +85,7 @@ class AsyncFakeServerConnection:
         """Runs the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
-            return b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
+            return _INFO_REPLY
         return await self._client.execute_command(name.decode(), *args)
 
     async def close(self) -> None:

@@ -37,7 +37,9 @@ local function check_workers(from)
 end
 
 local function check_external(name)
-  if is_external(name) or redis.call('HDEL', KEYS[1] .. 'external-agents', name) == 0 then
+  if
+    has_external_heartbeat(name) or redis.call('HDEL', KEYS[1] .. 'external-agents', name) == 0
+  then
     return
   end
   note_offline(name, 'its heartbeats stopped')

@@ -21,7 +21,7 @@ if agent.kind == AGENT_KIND.HOSTED then return -1 end
 local known = redis.call('HGET', KEYS[1] .. 'external-agents', name)
 local last_ttl_ms = known and string.match(known, '^%d+ (%d+)')
 local ttl_ms = tonumber(last_ttl_ms or cjson.decode(agent.profile).ttl_ms or 30000)
-local was_online = is_external(name)
+local was_online = has_external_heartbeat(name)
 redis.call(
   'HSET',
   KEYS[1] .. 'external-agents',

@@ -33,7 +33,7 @@ if expected ~= '' and not same and tonumber(expected) ~= (agent and agent.versio
   return { 'conflict', agent and agent.version or 0 }
 end
 if not has_room_for({ name }) then return { 'full', 0 } end
-local was_online = is_external(name)
+local was_online = has_external_heartbeat(name)
 local known = agent ~= nil
 redis.call(
   'HSET',

@@ -35,8 +35,8 @@ local failures = tonumber(ARG.failures)
 local function open_if_failing()
   if breaker.forced or breaker.state ~= 'closed' or failures == 0 then return end
   local window_calls, window_failures = breaker.window_totals()
-  if window_calls < breaker.least then return end
-  local threshold = math.max(breaker.need_failures, breaker.share * window_calls)
+  if window_calls < breaker.min_calls then return end
+  local threshold = math.max(breaker.min_failures, breaker.failure_rate * window_calls)
   if window_failures > 0 and window_failures >= threshold then
     breaker.change_state(
       'open',

@@ -10,6 +10,8 @@ ARGV[3...] batches  entries of one group and stream each:
          amount    how many ids follow, 1 to 500
 
 Returns  how many were extended; the others were delivered to another consumer, or are settled
+
+Each call is also a heartbeat of the consumer. An idle listener calls it without batches for that.
 ]]
 -- A full Redis allows this first write, and then all others.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -20,9 +22,9 @@ local consumer = ARG.consumer
 local extended = 0
 local at = ARG_INDEX.batches
 
-local function extend(group, stream, id, moment)
+local function extend(group, stream, id, visible_at)
   if find_holder(stream_key(stream), group, id) ~= consumer then return 0 end
-  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment, stream .. ' ' .. id)
+  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', visible_at, stream .. ' ' .. id)
   return 1
 end
 
@@ -34,9 +36,10 @@ while at <= #ARGV do
   local settings = get_group_settings(group)
   local ids_at = at + 3
   if settings then
-    local moment = string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
+    local visible_at =
+      string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
     for i = ids_at, ids_at + amount - 1 do
-      extended = extended + extend(group, stream, ARGV[i], moment)
+      extended = extended + extend(group, stream, ARGV[i], visible_at)
     end
   end
   at = ids_at + amount

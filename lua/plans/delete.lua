@@ -4,7 +4,8 @@ plans/delete: deletes a plan with all that is stored about it.
 KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan
-ARGV[2]  id         its id
+ARGV[2]  id         its id as the caller has read it, so that a newer plan of that name stays;
+                    "" if it had none, which deletes the keys that are left of it
 
 Returns  nothing
 

@@ -24,7 +24,8 @@ local function delete_session(id)
     ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id))
   do
     if work_left <= 0 then return end -- it stays due
-    remove_from_session(id, string.sub(group, 2))
+    local participant = string.sub(group, #CHANNEL.MAILBOX + 1)
+    remove_from_session(id, participant)
     spend_work(6)
   end
   redis.call(

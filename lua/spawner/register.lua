@@ -18,6 +18,7 @@ local key = KEYS[1] .. 'spawner:' .. ARG.name
 redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARG.ttl_ms))
 local current = redis.call('GET', key)
 
+-- Whether the stored info has this instance as one of its JSON strings.
 local function belongs_to(instance)
   return instance ~= '' and string.find(current, '"' .. instance .. '"', 1, true)
 end

@@ -116,9 +116,9 @@ BUGS: Final = {
     ),
     "extension-counts": PlantedBug(
         "lua/bus/extend_visibility.lua",
-        "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment,",
+        "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', visible_at,",
         "  redis.call('XCLAIM', stream_key(stream), group, consumer, 0, id)\n"
-        "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment,",
+        "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', visible_at,",
         frozenset({"group-counters"}),
     ),
     "early-group-cleanup": PlantedBug(

@@ -1,4 +1,9 @@
-"""Reads a plan, to keep its state as an entry of the memory, and forgets the oldest of those."""
+"""Makes entries of the memory from plans, and forgets the oldest of those entries.
+
+Here a *snapshot* is such an entry: a summary of a plan's items at one time. It is not the snapshot
+from which replicas load a plan. The leader takes them regularly, and `memory.snapshot_plan` on
+request. Both call `read_plan_entry`, store the entry, and then call `prune_plan_entries`.
+"""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -30,7 +35,10 @@ _ENTRY_BYTES: Final = 1500
 
 
 async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], MemoryEntry]:
-    """Reads a plan. Returns a function that makes its entry, which may take a second."""
+    """Reads a plan, and returns a function that makes its entry.
+
+    Call that function in a thread, since merging the plan's edits may take a second.
+    """
     stored = await storage.load(engine, first_cursor(name, engine.shards))
 
     def make_entry() -> MemoryEntry:
@@ -71,12 +79,16 @@ async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
     The latest snapshot of each plan is forgotten last. Several callers may do this at once.
     """
     status = await engine.run(tier_status())
-    room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
-    new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
+    share_bytes = int(MEMORY_SHARE * status.limit_bytes)
+    room = min(KEPT_BYTES, share_bytes) if share_bytes else KEPT_BYTES
+    entry_bytes = len(json.dumps(entry.data)) + _ENTRY_BYTES
+    new_row = f"{entry.id} {entry.data['plan']} {entry_bytes}"
+    # The script keeps a surplus row until the next call confirms that its entry is forgotten.
+    # So if this process dies, another caller completes the work.
     surplus = list[bytes]()
     while True:
         args: NamedArguments = {
-            "row": new,
+            "row": new_row,
             "per_plan": KEPT_PER_PLAN,
             "kept_max": KEPT_MAX,
             "room": room,
@@ -86,5 +98,6 @@ async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
         if not surplus:
             return
         for row in surplus:
-            await engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))
-        new = ""
+            entry_id, _, _ = row.partition(b" ")
+            await engine.run(forget(entry_id.decode(errors="replace")))
+        new_row = ""

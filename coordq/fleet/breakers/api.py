@@ -197,7 +197,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """Counts a call that has ended.
 
         Args:
-            failed: None if that says nothing about the subject.
+            failed: Whether the call failed; None if its end says nothing about the subject.
+            token: What `begin_call` or `refresh` has returned for this call.
         """
         state = self.cache.state(subject)
         with self.cache.lock:

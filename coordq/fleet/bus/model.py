@@ -233,6 +233,7 @@ def _encode_fields(fields: dict[str, object]) -> bytes:
     if not encoded:
         return b""
     try:
+        # bus/lib/acknowledge searches this text for `,"r":"`, so the separators must stay.
         text = json.dumps(encoded, separators=(",", ":"), ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
         raise invalid_message("The envelope holds half a surrogate pair: use Unicode.") from error

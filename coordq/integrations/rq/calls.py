@@ -46,7 +46,7 @@ class RQJobArgs(NamedTuple):
 
 
 class RQQueueKeys(NamedTuple):
-    """One of RQ's queues, as rq/claim takes it."""
+    """One of RQ's queues, with the fields in the order in which rq/claim reads them."""
 
     spec: str
     """The spec line of its tasks: see `task_spec`."""

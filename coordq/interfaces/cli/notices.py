@@ -80,7 +80,8 @@ def why_flow_waits(client: Client, flow_id: str) -> str:
 
 def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> None:
     """Warns if a decimal number, such as 0.50, was sent as text. `key` names the argument."""
-    if cli.json or key.endswith(":"):
+    is_json_argument = key.endswith(":")  # it was written as key:=value
+    if cli.json or is_json_argument:
         return
     if text and _DECIMAL.fullmatch(text) and parse_value(text) == text:
         unless = ", unless the handler's type hint asks for a number" if key else ""

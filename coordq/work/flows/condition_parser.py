@@ -170,9 +170,9 @@ class _ConditionParser:
                 warnings.simplefilter("ignore")  # unknown escapes in a text are allowed
                 return ast.parse(self.text, mode="eval").body
         except SyntaxError as error:
-            offset = (
-                len(self.text) if error.offset == 0 else (error.offset or 1) - 1
-            )  # 0: at the end
+            # Python counts columns from 1, and reports 0 for the end of the text.
+            column = 1 if error.offset is None else error.offset
+            offset = len(self.text) if column == 0 else column - 1
             _refuse(self.text, offset, self._hint(error.msg))
         except (ValueError, MemoryError):
             _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")

@@ -115,6 +115,7 @@ def encode_need(node: CompiledNode) -> list[Argument]:
 
 def encode_graph(nodes: Sequence[CompiledNode], edges: Sequence[tuple[str, Edge]]) -> str:
     """Returns the JSON from which a flow is shown. Each edge is paired with its child's id."""
+    # flows/get_graph_page decodes only the text before `,"edges":`, so the nodes must come first.
     return json.dumps(
         {
             "nodes": [

@@ -1,4 +1,13 @@
-"""Turns an exception into the bounded JSON that a task's record holds."""
+"""Turns an exception into the bounded JSON that a task's record holds.
+
+Scripts search this JSON as text instead of decoding it, so its layout is part of the format:
+
+- No space follows a comma or a colon.
+- "reason" comes directly after "traceback". tasks/lib/finalize_task finds the end of a large
+  traceback that way, to keep it out of the record.
+- What a list of tasks shows comes before "traceback", where tasks/list_tasks cuts the error off.
+- "code" and "reason" contain no escapes. tasks/finish reads a reason up to the next quote.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +24,7 @@ MESSAGE_MAX: Final = 2_000
 TRACEBACK_MAX: Final = 8_192
 REASON_MAX: Final = 200
 FRAMES_MAX: Final = 60
-_OURS: Final = str(Path(__file__).parents[2])
+_PACKAGE_FOLDER: Final = str(Path(__file__).parents[2])
 
 
 class TimedOut(Exception):
@@ -37,10 +46,10 @@ def error_body(error: BaseException, reason: str) -> bytes:
     """
     body = {
         "type": type(error).__name__,
-        **({"code": _plain(str(error.code))} if isinstance(error, CoordqError) else {}),
-        "message": _clean(_message(error))[:MESSAGE_MAX],
-        "traceback": _clean(_trace(error)),
-        "reason": _plain(reason),
+        **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
+        "message": _valid_unicode(_message(error))[:MESSAGE_MAX],
+        "traceback": _valid_unicode(_trace(error)),
+        "reason": _without_escapes(reason),
     }
     return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -52,14 +61,14 @@ def _message(error: BaseException) -> str:
         return "<its message cannot be shown>"
 
 
-def _clean(text: str) -> str:
-    """Valid Unicode: halves of surrogate pairs become question marks."""
+def _valid_unicode(text: str) -> str:
+    """Returns the text with question marks in place of halves of surrogate pairs."""
     return text.encode(errors="replace").decode()
 
 
-def _plain(reason: str) -> str:
+def _without_escapes(reason: str) -> str:
     """Returns a reason on one line, without the characters that JSON would escape."""
-    text = _clean(reason)[:REASON_MAX].translate({ord('"'): "'", ord("\\"): "/"})
+    text = _valid_unicode(reason)[:REASON_MAX].translate({ord('"'): "'", ord("\\"): "/"})
     return "".join(letter if letter.isprintable() else " " for letter in text)
 
 
@@ -67,22 +76,22 @@ def _trace(error: BaseException) -> str:
     """Returns the last frames of the user's code, at most 8 KiB; empty for a control exception."""
     if isinstance(error, ControlException) or error.__traceback__ is None:
         return ""
-    own = own_frames(error.__traceback__)
+    user_frames = own_frames(error.__traceback__)
     try:
-        lines = traceback.format_exception(type(error), error, own, limit=-FRAMES_MAX)
+        lines = traceback.format_exception(type(error), error, user_frames, limit=-FRAMES_MAX)
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
-        lines = traceback.format_tb(own, limit=-FRAMES_MAX)
+        lines = traceback.format_tb(user_frames, limit=-FRAMES_MAX)
     text = "".join(lines)
     return text if len(text) <= TRACEBACK_MAX else _tail(text)
 
 
 def is_own_frame(frame: FrameType) -> bool:
     """Returns whether a frame runs coordq's code."""
-    return frame.f_code.co_filename.startswith(_OURS)
+    return frame.f_code.co_filename.startswith(_PACKAGE_FOLDER)
 
 
 def own_frames(trace: TracebackType) -> TracebackType | None:
-    """Returns the traceback without coordq's own frames, which lead to the handler."""
+    """Returns the traceback from its first frame outside coordq, or None if it has none."""
     frame_link: TracebackType | None = trace
     while frame_link is not None and is_own_frame(frame_link.tb_frame):
         frame_link = frame_link.tb_next

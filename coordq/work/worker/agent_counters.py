@@ -22,7 +22,10 @@ BUILTIN: Final = "coordq"
 OTHERS: Final = "*"
 """Stands for the agents without a row; no agent can have this name."""
 FIELDS: Final = ("succeeded", "failed", "worked_ms", "running")
-"""The counters of a row: runs by outcome, how long they took, and claims held now."""
+"""The counters of a row: runs by outcome, how long they took, and claims held now.
+
+Another one needs a larger `shared_claim_table.ROW_WORDS`.
+"""
 
 AgentSums = dict[str, list[int]]
 """Agent -> its counters, in the order of FIELDS."""

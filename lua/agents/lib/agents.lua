@@ -26,6 +26,7 @@ HASH stand-ins         replaced agent -> "<stand-in> <who> <since_ms>"
 local AGENTS_MAX = 10000
 local new_revision = nil
 
+-- Returns the revision of this call. All changes of one call share it.
 local function next_revision()
   local key = KEYS[1] .. 'agents:revision'
   if not new_revision then
@@ -40,6 +41,8 @@ end
 local function note_changed(name)
   local key = KEYS[1] .. 'agents:moved'
   redis.call('ZADD', key, next_revision(), name)
+  -- The names of deleted agents would pile up. Dropping the oldest changes is safe: agents/get
+  -- sends the whole registry to a client whose revision is older than those that are left.
   if redis.call('ZCARD', key) > AGENTS_MAX * 1.2 then
     redis.call('ZREMRANGEBYRANK', key, 0, AGENTS_MAX * 0.1)
   end
@@ -142,15 +145,16 @@ local function count_hosts(name)
   return alive
 end
 
-local function is_external(name)
+-- Whether an agent outside workers has a registration that has not expired.
+local function has_external_heartbeat(name)
   local text = redis.call('HGET', KEYS[1] .. 'external-agents', name)
   return text and tonumber(string.match(text, '^%d+') or 0) > now
 end
 
 local function is_online(name)
   local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1] -- mostly that one is alive
-  if not first then return is_external(name) end
-  return is_alive(first) or is_external(name) or count_hosts(name) > 0
+  if not first then return has_external_heartbeat(name) end
+  return is_alive(first) or has_external_heartbeat(name) or count_hosts(name) > 0
 end
 
 local function end_stand_in(name, why)

@@ -44,7 +44,7 @@ local function load_breaker(subject, read_only)
   for word in string.gmatch(breaker.set or THRESHOLDS, '%S+') do
     thresholds[#thresholds + 1] = tonumber(word) or 0
   end
-  breaker.need_failures, breaker.share, breaker.least = unpack(thresholds, 1, 3)
+  breaker.min_failures, breaker.failure_rate, breaker.min_calls = unpack(thresholds, 1, 3)
   breaker.window_ms, breaker.recovery_ms, breaker.probes = unpack(thresholds, 4, 6)
   local tenth = math.floor(now / (math.max(1, breaker.window_ms) / TENTHS))
 

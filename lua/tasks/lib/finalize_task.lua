@@ -3,7 +3,7 @@ tasks/lib/finalize_task: ends a task, and cleans up what belongs to it.
 
 end_task is the entry point. It frees the task's limit slots, unique key and timers, stores the
 record, and tells waiting clients, the schedule and the plan. Children and flows are only noted:
-the script must end with flush_changes() of flows/lib/propagate_completion, which tells them.
+the script must end with flush_changes(), which tells them through flows/lib/propagate_completion.
 
 The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it
 is requeued, purged, or pushed out by DEAD_MAX younger ones. Both stay longer while other tasks need
@@ -39,6 +39,7 @@ local function store_outcome(task, outcome)
     if task.state == STATE.SUCCEEDED then
       summary = ''
     else
+      -- coordq/work/tasks/stored_error.py writes the reason directly after the traceback.
       local _, opening_quote = string.find(outcome, ',"traceback":"', 1, true)
       local closing_quote = opening_quote
         and string.find(outcome, '","reason":"', opening_quote + 1, true)

@@ -12,6 +12,7 @@ local function push_plain(queue, list, name, id)
 
   -- The list is new, so claims must find it in the index, and a worker must wake up.
   local created_ms = tonumber(string.sub(id, 1, LENGTH.TIME), 32) or 0
+  -- The default priority has no head start; see ready_rank in tasks/lib/ready_lists.
   local rank = string.format('%d', created_ms)
   local indexed = redis.pcall('ZADD', KEYS[1] .. 'ready-index:' .. queue, rank, list)
   if type(indexed) ~= 'number' then return false end
@@ -35,6 +36,7 @@ end
 local function enqueue_plain(values, first)
   local VALUES_OF_ONE_TASK = 12
   if #values - first + 1 ~= VALUES_OF_ONE_TASK then return false end
+  -- The two unused values are unique_ms, and the amount of tasks, which is 1.
   local spec, queue, list, delay, expires_ms, total_ms, unique, _, mailbox, _, id, args =
     unpack(values, first)
 

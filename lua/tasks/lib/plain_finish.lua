@@ -6,6 +6,8 @@ This is the short path of tasks/finish, see "Plain tasks" in lua/README.md.
 The record of such a task is "r2 <fence>", its head, and the rest of its arguments. The head reaches
 from the attempt to the "{" of the arguments, see tasks/lib/record. Tasks that were claimed together
 mostly have the same head. Neighbours with the same head form a group, which is parsed only once.
+
+The digit after the state is the version: 1 when enqueued, 2 when claimed, and 3 when finished.
 ]]
 --- @include tasks/lib/plain_spec
 --- @include tasks/lib/ended
@@ -70,6 +72,7 @@ end
 local function group_plain_claims(members, texts)
   local sub = string.sub
   local FIRST_RUN = STATE.RUNNING .. '2 '
+  -- A member contains its fence, so this also finds the claims that another worker has taken over.
   local leased = redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(members))
   local groups, head_ends = {}, {}
   local group

@@ -1,5 +1,10 @@
 # Generated from ../memory_entry.py by scripts/generate_sync_client.py: do not edit.
-"""Reads a plan, to keep its state as an entry of the memory, and forgets the oldest of those."""
+"""Makes entries of the memory from plans, and forgets the oldest of those entries.
+
+Here a *snapshot* is such an entry: a summary of a plan's items at one time. It is not the snapshot
+from which replicas load a plan. The leader takes them regularly, and `memory.snapshot_plan` on
+request. Both call `read_plan_entry`, store the entry, and then call `prune_plan_entries`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,10 @@ _ENTRY_BYTES: Final = 1500
 
 
 def read_plan_entry(engine: Engine, name: str) -> Callable[[], MemoryEntry]:
-    """Reads a plan. Returns a function that makes its entry, which may take a second."""
+    """Reads a plan, and returns a function that makes its entry.
+
+    Call that function in a thread, since merging the plan's edits may take a second.
+    """
     stored = storage.load(engine, first_cursor(name, engine.shards))
 
     def make_entry() -> MemoryEntry:
@@ -70,12 +78,16 @@ def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
     The latest snapshot of each plan is forgotten last. Several callers may do this at once.
     """
     status = engine.run(tier_status())
-    room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
-    new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
+    share_bytes = int(MEMORY_SHARE * status.limit_bytes)
+    room = min(KEPT_BYTES, share_bytes) if share_bytes else KEPT_BYTES
+    entry_bytes = len(json.dumps(entry.data)) + _ENTRY_BYTES
+    new_row = f"{entry.id} {entry.data['plan']} {entry_bytes}"
+    # The script keeps a surplus row until the next call confirms that its entry is forgotten.
+    # So if this process dies, another caller completes the work.
     surplus = list[bytes]()
     while True:
         args: NamedArguments = {
-            "row": new,
+            "row": new_row,
             "per_plan": KEPT_PER_PLAN,
             "kept_max": KEPT_MAX,
             "room": room,
@@ -85,5 +97,6 @@ def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
         if not surplus:
             return
         for row in surplus:
-            engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))
-        new = ""
+            entry_id, _, _ = row.partition(b" ")
+            engine.run(forget(entry_id.decode(errors="replace")))
+        new_row = ""

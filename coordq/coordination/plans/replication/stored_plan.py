@@ -64,6 +64,7 @@ def write_conflict(conflict: PlanConflict) -> tuple[str, str]:
     fields = conflict.to_json()
     fields |= {name: _cut(fields[name]) for name in ("kept", "lost")}
     short_id = blake2b(conflict.id.encode(), digest_size=7).hexdigest()
+    # plans/add_conflicts searches this text for `"kind":"`, so no space may follow a colon.
     return short_id, json.dumps(fields, separators=(",", ":"))
 
 

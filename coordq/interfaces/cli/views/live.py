@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from math import ceil
-from threading import Event as Pause
+from threading import Event
 from typing import TYPE_CHECKING, Final
 
 from rich.console import Group, RenderableType
@@ -106,7 +106,7 @@ def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
 def keys_pressed() -> Iterator[Callable[[float], str]]:
     """A function that waits some seconds for a key and returns it; "" when none was pressed."""
     if not sys.stdin.isatty():
-        pause = Pause()
+        pause = Event()
         yield lambda seconds: "q" if pause.wait(seconds) else ""
         return
     descriptor = sys.stdin.fileno()

@@ -61,6 +61,8 @@ def summarize(
         field = f"{agent or '-'} {event.name} {event.kind}" + (f"@{tenant}" if tenant else "")
         unchanged = task if task and task.version == event.version else None
         text = describe(event.name, event.kind, unchanged, payloads=False)
+        # work_history/record and work_history/forget match this JSON as text: the id must be
+        # first, and the version last, after a space.
         lines[field] = (
             f"{field} {event.ms} {json.dumps([event.subject, event.queue, text, event.version])}"
         )

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial
-from threading import Event as Pause
+from threading import Event
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -98,7 +98,7 @@ def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
-    """Filters that leave out the tasks that arrive while a question is open."""
+    """Returns filters that leave out tasks that arrive while the user is asked to confirm."""
     return read_filters(cli, filters | {"older_than": timedelta()})
 
 
@@ -213,7 +213,7 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
         printed = lines
         if ended:
             return
-        Pause().wait(FOLLOW_INTERVAL_S)
+        Event().wait(FOLLOW_INTERVAL_S)
 
 
 def _has_ended(client: Client, task_id: str) -> bool:
