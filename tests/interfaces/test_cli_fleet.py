@@ -142,6 +142,16 @@ def test_commands_need_a_name_for_several_fleets(shell: Shell, client: Client) -
     assert "No fleet 'mail' runs; there are: blog, shop." in other.stderr
 
 
+def test_scale_reads_all_digits(shell: Shell, client: Client) -> None:
+    """Cutting digits off would stop all workers of the group."""
+    register_fleets(client, "shop")
+    shell("fleet", "scale", "mail=0000000004", "--timeout", "100ms")
+
+    inbox = keys.inbox(keys.root(client.namespace, 0), inbox_name("shop"))
+    assert json.loads(client.engine.execute(0, "LPOP", inbox))["sizes"] == {"mail": 4}
+    assert "too many digits" in shell("fleet", "scale", "mail=" + "9" * 5000).stderr
+
+
 def test_timeout_of_a_command(shell: Shell, client: Client) -> None:
     """The exit code is 1; the fleet continues."""
     register_fleets(client, "shop")

@@ -93,8 +93,15 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
     parts = list(conditions)
     if len(parts) == 1:
         return parts[0]
-    texts = (part.text if part.text.startswith("not (") else f"({part.text})" for part in parts)
+    texts = map(_as_operand, parts)
     return _check_size(Condition(" and ".join(texts), ("and", *(part.tree for part in parts))))
+
+
+def _as_operand(condition: Condition) -> str:
+    """Returns the text for one side of `and`: in parentheses, unless it is `not (...)`."""
+    # The text alone does not tell: "not (a) or b" begins in the same way.
+    is_negation = condition.text.startswith("not (") and condition.tree[0] == "not"
+    return condition.text if is_negation else f"({condition.text})"
 
 
 def parse(text: object) -> Condition:
@@ -178,9 +185,8 @@ class _ConditionParser:
             _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")
 
     def _hint(self, message: str) -> str:
-        bare = self.text
-        for operator in ("!=", "<=", ">=", " == "):
-            bare = bare.replace(operator, " ")
+        # Valid comparisons contain "=" and "!" too. "===" must stay, to get its own hint.
+        bare = re.sub(r"!=|<=|>=|(?<!=)==(?!=)", " ", self.text)
         for operator, better in _OTHER_OPERATORS.items():
             if operator in bare:
                 return f"there is no {operator!r} here: write `{better}`"
@@ -237,7 +243,8 @@ class _ConditionParser:
             return self._text(node, value)
         if not isinstance(value, int | float):
             self._refuse_node(node, "is not a text, a number, true, false or null")
-        if not math.isfinite(value) or (isinstance(value, int) and value > EXACT_MAX):
+        fits_double = value <= EXACT_MAX if isinstance(value, int) else math.isfinite(value)
+        if not fits_double:
             self._refuse_node(node, "is too large a number to be compared exactly")
         return value
 

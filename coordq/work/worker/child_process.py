@@ -243,6 +243,9 @@ async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
 
 def describe_exit(exit_code: int) -> str:
     """Returns how a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
-    if exit_code < 0:
+    if exit_code >= 0:
+        return f"exited with {exit_code}"
+    try:
         return f"was killed by {signal.Signals(-exit_code).name}"
-    return f"exited with {exit_code}"
+    except ValueError:  # most real-time signals have no name
+        return f"was killed by signal {-exit_code}"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidFlow, InvalidInput
-from coordq.work.flows.condition_parser import parse
+from coordq.work.flows.condition_parser import all_of, parse
 from coordq.work.flows.file.parser import parse_file
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.model import EDGES_INTO_MAX
@@ -292,6 +292,9 @@ BAD_CONDITIONS: list[tuple[Any, int, str]] = [
     ("a || b", 3, "write `or`"),
     ("!a", 0, "write `not`"),
     ("score >", 7, "cannot be read"),
+    ("a==1 and", 8, "cannot be read"),
+    ("a===1", 3, "there is no '===' here"),
+    ("a > 1" + "0" * 400, 4, "too large a number"),
     ("1 > 0", 0, "does not use the result"),
     ("'score' == 'x'", 0, "does not use the result"),
     ("a + b > 2", 0, "'a + b' cannot be used in a condition"),
@@ -331,6 +334,13 @@ def test_invalid_conditions_are_refused(text: Any, at: int, words: str) -> None:
 
     assert (caught.value.code, caught.value.facts["at"]) == ("invalid-condition", at)
     assert words in str(caught.value)
+
+
+def test_joined_conditions_are_shown_as_they_are_evaluated() -> None:
+    """A text that begins with `not (` need not be a negation as a whole."""
+    joined = all_of([parse("not (a) or b"), parse("c")])
+
+    assert joined.text == "(not (a) or b) and (c)"
 
 
 HEAD = "name: f\ntasks:\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordq.base import clock
 from coordq.base.ids import new_id
-from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.child_process import ChildProcess, describe_exit
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
 
@@ -32,3 +32,9 @@ def test_child_that_has_not_ticked_yet_is_not_stalled() -> None:
     table.put(CounterField.TICK, int((clock.monotonic() - 5) * 1e9))
     assert 5 <= child.tick_age_s() < 5 + 60
     table.close()
+
+
+def test_exit_by_a_signal_without_a_name_is_described() -> None:
+    """Python has no names for most real-time signals."""
+    assert describe_exit(-9) == "was killed by SIGKILL"
+    assert describe_exit(-35) == "was killed by signal 35"

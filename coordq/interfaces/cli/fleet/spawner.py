@@ -132,7 +132,10 @@ def scale_command(cli: GlobalOptions, *, sizes: tuple[str, ...], **fleet: Any) -
             raise click.UsageError(f"{pair!r} is not of the form group=number, such as mail=4.")
         if group in wanted:
             raise click.UsageError(f"The size of {group!r} is given twice.")
-        wanted[group] = int(number[:9])
+        try:
+            wanted[group] = int(number)
+        except ValueError:  # Python refuses thousands of digits
+            raise click.UsageError(f"The size of {group!r} has too many digits.") from None
     _send(cli, {"do": "scale", "sizes": wanted}, **fleet)
 
 

@@ -73,6 +73,10 @@ class ProgressReporter:
 
     def _flush_all(self) -> None:
         self._timer = None
+        if self._pending:
+            # Output may be left: of a task whose last send still runs, or added before the sends
+            # begin. `_output_of` starts no timer while there is any.
+            self._start_timer()
         for member in list(self._pending):
             if member not in self._sending:
                 task = self._sending[member] = self._tasks.start(self._send(member))
