@@ -32,14 +32,16 @@ local function done_reply()
   return { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }
 end
 
+-- A full retry replaces a partial one that is still in its first pass.
 local can_begin = state == 'failed' or state == 'cancelled' or (state == 'retrying' and is_partial)
 if can_begin and last_nonce ~= nonce then
   retry.begin(nonce)
 elseif not at or is_partial then
+  -- No full retry is under way. With the caller's nonce, its retry is complete already.
   if last_nonce ~= nonce then return { 'state', state } end
   return done_reply()
 elseif last_nonce ~= nonce then
-  redis.call('HSET', key, 'retried', nonce)
+  redis.call('HSET', key, 'retried', nonce) -- takes over the retry of another caller
 end
 local more = retry.next_page(limit)
 if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, DUE.FLOW_RETRY .. flow) end

@@ -9,7 +9,8 @@ ARGV[3]  action      'archive': the store has the entry now; for the store 'redi
                      'drop': a cold entry that Redis has no room for, or one that the store knows as
                      forgotten
                      'purge': the store has the tombstone now
-                     'review': a cold entry leaves memory:review
+                     'review': the leader has looked at a cold entry that was used or superseded,
+                     so it leaves ZSET memory:review
 ARGV[4...] entries   id, version and uses of each; at most 50
 
 Returns  how many were changed
@@ -36,7 +37,7 @@ local function move(id, version, uses)
   if state and state.version ~= version then return false end
   if action == 'review' then return redis.call('ZREM', root .. 'review', id) == 1 end
   if not state or state.uses ~= uses then return false end
-  if action ~= 'archive' then return memory.retire(id) end
+  if action ~= 'archive' then return memory.retire(id) end -- 'drop'
   memory.unload(id, in_redis)
   return true
 end

@@ -4,6 +4,8 @@ tasks/count_tasks: returns the numbers of tasks that the shard keeps in one inde
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {running, due, dead, ended}
+
+`due` counts timers, not tasks: beside scheduled tasks, ZSET due has timeouts and other DUE members.
 ]]
 return {
   redis.call('ZCARD', KEYS[1] .. 'lease'),

@@ -142,7 +142,9 @@ class OpenRuns:
             return event.detail
         if event.kind in {"crashed", "lease-expired", "released"}:
             self._runs.pop(event.subject, None)
-            return event.detail.partition(" ")[2]
+            # The detail is empty if the worker gave the task back as the outcome of its run.
+            _fence, _, worker = event.detail.partition(" ")
+            return worker
         if event.kind in {*OUTCOMES, "cancelled", "snoozed", "suspended", "rerouted"}:
             return self._runs.pop(event.subject, "")
         return ""

@@ -1,4 +1,8 @@
-"""Questions and answers over the bus."""
+"""Addresses a question on the bus, and collects its answer. `api.py` sends and receives.
+
+An *answer* is a series of replies, its *parts*, which ends with one of the kind "last" or "error".
+A question may be delivered again, so several *attempts* may answer it.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ from coordq.work.tasks.options import to_seconds
 
 TOPIC: Final = "topic:"
 PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")
-"""Codes of errors that an asker raises as they are, so that no handler on the way is retried."""
+"""Codes of errors that an asker raises as they are, so that no handler on the way is retried.
+
+Each must also be in `FINAL_CODES` of `work/worker/executor/outcomes.py`, which prevents the retry.
+"""
 
 
 def channel_of(to: str) -> str:

@@ -2,6 +2,10 @@
 
 `<queue> <name>`, then one `<letter>=<value>` for each option that is not the default.
 `coordq.engine.codes.OPTION` names and explains the letters.
+
+`write_spec` is not the only writer: flows (`work/flows/encoding.py`), plans and Lua scripts append
+options to its line. `TaskSpec` has no field for some of them, such as `OPTION.CALLBACK` and
+`OPTION.PLAN`. So a line that was read and written again must never replace the stored one.
 """
 
 from __future__ import annotations

@@ -1,5 +1,15 @@
 --[[
 tasks/lib/repair_waits: repairs tasks that wait for something that cannot come any more.
+
+A waiting task has not started, and waits for its parents. A suspended task waits for a time, a
+signal, an approval or other tasks; see tasks/lib/suspend. An orphan is a waiting task that nothing
+will start. Missing timers, edges and index entries of a suspended task are restored, or the task
+is resumed. An orphan becomes a dead letter.
+
+tasks/lib/repair_task calls repair_waiting and repair_suspended with a record.
+tasks/repair_inconsistency calls repair_orphan and the functions below it with what an audit
+suspects, including keys that a missing task has left. They check again, since the audit's reads
+are not atomic. Every change goes through report_problem, because an audit may only be looking.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/repair
@@ -33,8 +43,8 @@ local function will_propagate(id)
 end
 
 -- Gives each unfinished task of a wait its edge to the waiting task. Returns how many are
--- unfinished, and how many have ended but may not have told it yet. Returns nil if there are too
--- many.
+-- unfinished, and how many have ended but may not have told it yet. Returns nil if it stopped early,
+-- after more than 100 unfinished ones.
 local function repair_wait_edges(task, wait)
   local edge = task.id .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME
   local open, propagating = 0, 0
@@ -79,6 +89,7 @@ local function repair_wait_for_tasks(task, wait)
   end
   local stored = tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'open') or '')
     or 0
+  -- A task that is still propagating its end may or may not have been subtracted.
   if stored >= open and stored <= open + propagating then return end
   local what = 'it waited for ' .. stored .. ' tasks instead of ' .. open
   report_problem(task.id, task, what, 'recounted', function()
@@ -86,6 +97,7 @@ local function repair_wait_for_tasks(task, wait)
   end)
 end
 
+-- Restores what lists and wakes a suspended task: its index entries, its timer and its edges.
 local function repair_suspended(task)
   local wait = get_waits().get(task)
   if not wait then return resume_task(task, 'it was suspended without a wait record') end
@@ -127,7 +139,8 @@ local function fail_orphan(task, what)
   end)
 end
 
--- Checks its record and indexes only; repair_orphan checks whether its parents continue.
+-- Fails a waiting task that has lost its flow, its index entry or its count of parents.
+-- repair_orphan checks the parents themselves.
 local function repair_waiting(task)
   local flow = option(task, OPTION.FLOW)
   if flow and redis.call('EXISTS', KEYS[1] .. 'flow:' .. flow) == 0 then
@@ -165,6 +178,7 @@ local function is_being_retried(flow)
   return state == 'retrying' or firing
 end
 
+-- Fails a waiting task if none of its parents will propagate an end any more.
 -- subject: "<id> <edges into it> <parent>,...", as a search through all edges has found them.
 local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
@@ -180,6 +194,7 @@ local function repair_orphan(subject)
   if callback and callback ~= CALLBACK.SPAWNED then return end -- a callback waits for its flow
   local flow = option(task, OPTION.FLOW)
   if flow and (is_being_retried(flow) or has_staged_tasks(flow)) then return end
+  -- With another number of edges, the audit's list of parents cannot be trusted.
   if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end
   for parent in string.gmatch(parents, '[^,]+') do
     if will_propagate(parent) then return end
@@ -187,7 +202,7 @@ local function repair_orphan(subject)
   fail_orphan(task, 'it was waiting, but had no unfinished parent')
 end
 
--- For an entry of ZSET waiting.
+-- Removes an id from ZSET waiting if its task is neither waiting nor suspended.
 local function repair_waiting_entry(id)
   local task = load_record(id)
   if
@@ -201,7 +216,7 @@ local function repair_waiting_entry(id)
   end)
 end
 
--- Edges that are still to be fired need a due member.
+-- Restores the timer that fires the next page of edges of a task or flow.
 local function repair_edge_progress(id)
   if
     redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 0
@@ -227,6 +242,7 @@ local function repair_leftover(kind, what)
   end
 end
 
+-- Releases the records that were kept for a task that is gone; see tasks/lib/retention.
 local function repair_needs(id)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', DUE.RETENTION .. id) then
     return
@@ -237,7 +253,7 @@ local function repair_needs(id)
   end)
 end
 
--- subject: "<id> <signal>".
+-- Removes a task from the waiters of a signal that it does not wait for. subject: "<id> <signal>".
 local function repair_signal_waiter(subject)
   local id, name = string.match(subject, '^([^ ]+) (.*)$')
   local task = load_record(id)

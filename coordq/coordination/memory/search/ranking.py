@@ -53,6 +53,7 @@ def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> l
         (row for row, _ in chain(*by_words, by_meaning)), key=lambda row: row.version
     )
     rows = {row.id: row for row in candidates}
+    # A version is a time in microseconds, so it also orders different rows.
     newest_first = sorted(rows.values(), key=lambda row: -row.version)
     if not text.strip():
         return newest_first

@@ -357,21 +357,23 @@ class TaskConsumer:
         batch = self._next_batch()
         probes = self._probes
         self._probes = []
-        is_full = consumer_rules.fills_call(batch)
+        batch_fills_call = consumer_rules.fills_call(batch)
 
         # A probe or `request_claim` also asks for tasks for the slots that are free already.
         reserved = 0
-        if probes or (self._claim_requested and not is_full):
+        if probes or (self._claim_requested and not batch_fills_call):
             self._claim_requested = False
             reserved = self._slots.reserve(self._context.chunk)
 
         is_sharded = self._context.engine.shards > 1
-        is_idle = consumer_rules.expects_no_tasks(
+        expects_no_tasks = consumer_rules.expects_no_tasks(
             batch, is_blocked=self._blocked, free_slots=self._slots.free
         )
-        refill = 0 if is_idle or is_full else len(batch)
-        if refill and is_sharded and self._end_turn():
+        refill = 0 if expects_no_tasks or batch_fills_call else len(batch)
+        if refill and is_sharded and self._is_turn_over():
+            # Leave these slots to a waiting shard. The next turn of this one begins now.
             refill = 0
+            self._turn_ends = clock.monotonic() + TURN_S
         wanted = self._claims_wanted(refill, reserved)
 
         request = None
@@ -391,8 +393,8 @@ class TaskConsumer:
         self._slots.update_waiters()
         _answer_probes(probes, tasks_seen)
 
-        may_have_left_tasks = not wanted and not is_idle
-        if may_have_left_tasks and (is_sharded or is_full):
+        may_have_left_tasks = not wanted and not expects_no_tasks
+        if may_have_left_tasks and (is_sharded or batch_fills_call):
             await self._wake_claim_loop(connection)
 
     async def _follow_up(
@@ -413,16 +415,12 @@ class TaskConsumer:
             tasks_seen += 1
         return tasks_seen
 
-    def _end_turn(self) -> bool:
-        """Whether the next free slots go to other shards, which a busy one would starve."""
-        now = clock.monotonic()
-        if now < self._turn_ends:
+    def _is_turn_over(self) -> bool:
+        """Returns whether this shard has had its `TURN_S`, and another one waits for a slot."""
+        if clock.monotonic() < self._turn_ends:
             return False
         other_waiting_shards = self._context.waiting_shards - {self.shard}
-        if not other_waiting_shards:
-            return False
-        self._turn_ends = now + TURN_S
-        return True
+        return bool(other_waiting_shards)
 
     async def _wake_claim_loop(self, connection: DedicatedConnection) -> None:
         """Make up for a claim that was left out: no commit on this shard may follow to do so."""
