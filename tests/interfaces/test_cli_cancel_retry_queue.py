@@ -200,6 +200,27 @@ def test_cancel_by_filter_counts_first(shell: Shell, client: Client) -> None:
     assert shell.json("cancel", "--tenant", "acme", "--yes") == {"cancelled": 3}
 
 
+@pytest.mark.parametrize("selected_by", ["id", "filter"])
+def test_cancel_stores_its_reason(shell: Shell, client: Client, selected_by: str) -> None:
+    """Whoever looks at the task later learns why it did not run."""
+    handle = client.tasks.enqueue("echo", queue="mail")
+    selection = [handle.id] if selected_by == "id" else ["--queue", "mail", "--yes"]
+
+    shell.line("cancel", *selection, "--reason", "wrong address")
+
+    assert "wrong address" in shell("show", handle.id).stdout
+
+
+def test_cancel_by_state_leaves_the_other_states(shell: Shell, client: Client) -> None:
+    """The count that is confirmed is the number that is cancelled."""
+    client.tasks.enqueue("echo", delay=3600)
+    ready = client.tasks.enqueue("echo")
+
+    assert shell.line("cancel", "--state", "scheduled", "--dry-run") == "would cancel 1 task"
+    assert shell.json("cancel", "--state", "scheduled", "--yes") == {"cancelled": 1}
+    assert ready.get().state == "ready"
+
+
 def test_dead_letters_are_selected_by_group(shell: Shell, dead_letter: DeadLetter) -> None:
     """The list of groups has the key that the other commands take."""
     dead_letter(), dead_letter()

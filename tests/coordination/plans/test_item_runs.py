@@ -156,6 +156,22 @@ def test_an_item_that_has_ended_needs_again(
     assert begin("a", again=True).id == settle(ada, begin.__self__)["a"].run
 
 
+@pytest.mark.parametrize("status", ["failed", "cancelled"])
+@pytest.mark.parametrize(("method", "task"), [("start", "t"), ("claim", None)])
+def test_an_item_waits_for_an_earlier_one_that_has_ended_undone(
+    fleet: PlanFleet, method: str, task: str | None, status: str
+) -> None:
+    """A deployment must not follow tests that have failed."""
+    ada = fleet.open("ada")
+    ada.add("build", status="done")
+    ada.add("test", status=status)
+    ada.add("deploy", task=task, after=["build", "test"])
+
+    with pytest.raises(Conflict, match=rf"comes after test \({status}\):"):
+        getattr(ada, method)("deploy")
+    assert not fleet.client.tasks.list()
+
+
 def test_a_start_names_the_cycle_that_prevents_it(fleet: PlanFleet) -> None:
     """Waiting would not help, so it is no Conflict."""
     ada = fleet.open("ada")

@@ -129,6 +129,18 @@ def test_the_client_names_the_full_channel(bus: BusShard) -> None:
     assert client_bus.publish("t.x", 3, on_full="shed").shed
 
 
+def test_only_the_messages_without_room_are_reported_as_shed(bus: BusShard) -> None:
+    """A caller that publishes the shed ones again must not repeat the others."""
+    bus.set_capacity("t.*", 1)
+    bus.new_group("g", "t.*")
+    messages = [("t.x", 1), ("t.x", 2), ("t.y", 3)]
+
+    results = Client(bus.engine).bus.publish_many(messages, on_full="shed")
+
+    assert [result.shed for result in results] == [False, True, False]
+    assert [result.receivers for result in results] == [1, 0, 1]
+
+
 def test_a_publisher_waits_until_there_is_room(bus: BusShard, redis_url: str) -> None:
     """It waits in one blocking command until an acknowledgement notifies it."""
     bus.set_capacity("t.*", 2)

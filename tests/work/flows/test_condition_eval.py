@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import product
 from typing import Any
 
 import pytest
@@ -101,6 +102,8 @@ def test_both_agree(ask_redis: Ask, tree: Any, result: Any) -> None:
         ("error is None", {}, True),
         ("error is not None", {"error": {"type": "Boom"}}, True),
         ("kind not in ['a', 'b']", {"kind": "c"}, True),
+        ("tags == ['x']", {"tags": ["x"]}, True),
+        ("tags == ['x']", {"tags": ["x", "y"]}, False),
         ("1 < n < 3", {"n": 2}, True),
     ],
 )
@@ -112,6 +115,19 @@ def test_written_conditions_agree(
 
     assert evaluate(condition.tree, result) is expected
     assert ask_redis(condition.encode(), json.dumps(result)) is expected
+
+
+@pytest.mark.parametrize("sign", ["==", "!=", "<", "<=", ">", ">=", "in", "and", "or"])
+def test_both_agree_on_each_pair_of_similar_values(ask_redis: Ask, sign: str) -> None:
+    """Random values are seldom almost equal, such as a list and its beginning."""
+    scalars = [None, False, True, 0, 1, 1.5, 2**53, 2**53 + 1, "", "1", "a", "ab"]
+    lists = [[], [1], [True], [1, 2], [2, 1], [1, 3], [[1]]]
+    objects = [{}, {"a": 1}, {"a": True}, {"b": 1}, {"a": 1, "b": 1}, {"a": 1, "b": 2}]
+    tree = [sign, ["get", "left"], ["get", "right"]]
+
+    for left, right in product([*scalars, *lists, *objects], repeat=2):
+        result = {"left": left, "right": right}
+        assert ask_redis(json.dumps(tree), json.dumps(result)) is evaluate(tree, result), result
 
 
 def test_the_largest_condition_is_evaluated(ask_redis: Ask) -> None:

@@ -12,6 +12,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context
 from coordq.base.ids import shard_of
 from coordq.engine import keys
+from coordq.engine.call import Call
 from coordq.errors import BudgetExceeded, InvalidOption, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.budgets import spend, update_budget
@@ -212,6 +213,27 @@ def test_a_budget_lives_until_its_last_descendant_has_ended(client: Client) -> N
 
     assert client.tasks.result(child_id, timeout=30) == 3
     wait_until(lambda: min(ttls()) > 0, what="the expiry of the budget")
+
+
+@pytest.mark.parametrize("booked_against", ["budget", "limits"])
+def test_an_ended_task_still_expires_after_late_spending(
+    client: Client, booked_against: str
+) -> None:
+    """The first report rewrites the record, which would else stay in Redis for ever."""
+    handle = client.tasks.enqueue("work", {"steps": 0}, tenant="acme", budget=500)
+    handle.result(30)
+    lost = f"{handle.id}|7"
+    reports: dict[str, Call[Any]] = {
+        "budget": update_budget(handle.id, lost, 10),
+        "limits": spend(lost, 10),
+    }
+
+    client.engine.run(reports[booked_against])
+
+    shard = shard_of(handle.id)
+    root = keys.root(client.engine.namespace, shard)
+    for kind in ("t", "budget"):
+        assert client.engine.execute(shard, "PTTL", f"{root}{kind}:{handle.id}") > 0, kind
 
 
 def test_a_purge_deletes_a_stopped_tree_and_its_budget(client: Client) -> None:

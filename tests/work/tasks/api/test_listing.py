@@ -221,16 +221,33 @@ def test_a_group_is_requeued_by_its_key(client: Client) -> None:
     assert client.dead_letters.groups() == [timeout]
 
 
+def backdate(client: Client, task_id: str, failed_ms: int) -> None:
+    """Changes the time at which a dead letter has failed."""
+    shard = ShardClient(client.engine)
+    key = shard.key(f"t:{task_id}")
+    since_ms = client.tasks.get(task_id).since_ms
+    record = shard.execute("GET", key)
+    shard.execute("SET", key, record.replace(b" %d " % since_ms, b" %d " % failed_ms))
+    shard.execute("ZADD", shard.key("dead"), failed_ms, task_id)
+
+
 def test_the_limit_of_a_purge_applies_after_the_age(client: Client) -> None:
     """Young dead letters must not use it up."""
     end_all(client, 3)
-    old, shard = client.dead_letters.list()[-1], ShardClient(client.engine)
-    record = shard.execute("GET", shard.key(f"t:{old.id}"))
-    shard.execute("SET", shard.key(f"t:{old.id}"), record.replace(b" %d " % old.since_ms, b" 9 "))
-    shard.execute("ZADD", shard.key("dead"), 9, old.id)
+    backdate(client, client.dead_letters.list()[-1].id, 9)
 
     assert client.dead_letters.purge(older_than=3600, limit=1) == 1
     assert client.dead_letters.count() == 2
+
+
+def test_the_age_of_a_purge_is_in_seconds(client: Client) -> None:
+    """A dead letter of two hours is older than one hour, and younger than three."""
+    end_all(client, 1)
+    (letter,) = client.dead_letters.list()
+    backdate(client, letter.id, letter.since_ms - 2 * 3_600_000)
+
+    assert client.dead_letters.purge(older_than=3 * 3600) == 0
+    assert client.dead_letters.purge(older_than=3600) == 1
 
 
 def test_the_history_counts_the_outcomes_of_all_shards(any_client: Client) -> None:
