@@ -307,6 +307,8 @@ class Installer:
         (self._wheel,) = folder.glob("*.whl")
         run(sys.executable, "-m", "venv", folder / "pip")
         self._pip = (folder / "pip/bin/python", "-m", "pip", "--disable-pip-version-check")
+        # The pip that comes with an early Python 3.11 cannot run on newer Pythons.
+        run(*self._pip, "install", "--quiet", "pip>=25.1")
 
     def _install(
         self, python: str, extras: str = "", *packages: str, constraints: Path | None = None
