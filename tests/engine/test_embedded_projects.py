@@ -43,6 +43,7 @@ def url_in(folder: Path) -> str:
         return parse().url
 
 
+@pytest.mark.quick
 def test_projects_share_a_server_only_on_request(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,6 +55,7 @@ def test_projects_share_a_server_only_on_request(
     assert url_in(home / "two/shop") == one
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("file", settings.PROJECT_FILES)
 def test_subfolders_belong_to_their_project(home: Path, file: str) -> None:
     """A `cd src` must not hide the tasks, and a `git init` must not lose them."""

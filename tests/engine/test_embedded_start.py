@@ -98,6 +98,7 @@ def test_a_read_only_directory_is_named_in_the_error() -> None:
     assert f"cannot use {path}: Permission denied" in output
 
 
+@pytest.mark.quick
 def test_a_file_where_the_directory_should_be_is_named_in_the_error(tmp_path: Path) -> None:
     """`embedded:///path/to/dump.rdb` is an easy mistake."""
     (tmp_path / "file").touch()
@@ -145,6 +146,7 @@ def test_any_directory_name_works(data_dir: Path, name: str) -> None:
         assert connection.ping()
 
 
+@pytest.mark.quick
 def test_the_default_directory_is_the_users_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +159,7 @@ def test_the_default_directory_is_the_users_data_directory(
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
 
 
+@pytest.mark.quick
 def test_a_relative_data_directory_is_ignored_as_its_standard_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,7 +102,6 @@ def test_a_sentinel_address_names_hosts_and_service() -> None:
     }
 
 
-@pytest.mark.integration
 def test_a_cluster_address_names_hosts() -> None:
     """Any node will do; one is enough."""
     assert parse("redis+cluster://h1,h2:7000").hosts == (("h1", 6379), ("h2", 7000))

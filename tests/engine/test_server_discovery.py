@@ -26,6 +26,7 @@ pytestmark = pytest.mark.integration
 SHARDS = 4
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("url", "kind"),
     [
@@ -71,6 +72,7 @@ def test_one_host_is_enough_to_find_the_others(cluster: Cluster, namespace: str)
         assert [engine.execute(shard, "PING") for shard in range(SHARDS)] == [b"PONG"] * SHARDS
 
 
+@pytest.mark.quick
 def test_a_cluster_that_is_not_there_is_unreachable(namespace: str) -> None:
     """The message names the hosts that were tried."""
     with pytest.raises(RedisUnreachable, match=r"127\.0\.0\.1:1"):
@@ -179,6 +181,7 @@ def test_a_new_master_replaces_all_idle_connections(
         sentinel_group.master.resume()
 
 
+@pytest.mark.quick
 def test_a_sentinel_that_was_cut_off_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """redis-py would retry it for half a minute before it asks the next Sentinel."""
     monkeypatch.setattr("coordq.engine.server_discovery.CONNECT_TIMEOUT_S", 0.1)

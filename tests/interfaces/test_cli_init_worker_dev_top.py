@@ -135,6 +135,7 @@ def running(words: list[str], shell: Shell, folder: Path) -> Iterator[subprocess
         process.communicate(timeout=60)
 
 
+@pytest.mark.quick
 def test_init_creates_workers_and_readme(shell: Shell, tmp_path: Path) -> None:
     """The README and the output say how to start."""
     result = shell("fleet", "init", str(tmp_path / "shop"))
@@ -145,6 +146,7 @@ def test_init_creates_workers_and_readme(shell: Shell, tmp_path: Path) -> None:
     assert "coordq dev" in result.stdout
 
 
+@pytest.mark.quick
 def test_init_creates_a_valid_fleet_file(shell: Shell, tmp_path: Path) -> None:
     """For any name of the folder."""
     shell("fleet", "init", str(tmp_path / "my shop: new"))
@@ -154,6 +156,7 @@ def test_init_creates_a_valid_fleet_file(shell: Shell, tmp_path: Path) -> None:
     assert [group["name"] for group in seen["groups"]] == ["default", "supervisor"]
 
 
+@pytest.mark.quick
 def test_init_overwrites_nothing(shell: Shell, tmp_path: Path) -> None:
     """It refuses before it writes any file."""
     (tmp_path / "README.md").write_text("mine")
@@ -165,6 +168,7 @@ def test_init_overwrites_nothing(shell: Shell, tmp_path: Path) -> None:
     assert not (tmp_path / "workers").exists()
 
 
+@pytest.mark.quick
 def test_init_needs_a_writable_folder(shell: Shell, tmp_path: Path) -> None:
     """The exit code is 2."""
     (tmp_path / "file").write_text("")
@@ -191,6 +195,7 @@ def test_worker_runs_a_task(shell: Shell, tmp_path: Path) -> None:
     assert shell.line("result", task_id) == "hi"
 
 
+@pytest.mark.quick
 def test_worker_needs_targets(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,6 +277,7 @@ def test_dev_reloads_after_an_error(shell: Shell, client: Client, tmp_path: Path
     assert client.workers.list() == []
 
 
+@pytest.mark.quick
 def test_dev_refuses_missing_targets(shell: Shell) -> None:
     """A reload cannot help."""
     result = shell("dev", "no_such.py")
@@ -361,6 +367,7 @@ def test_json_on_a_terminal(screen: Callable[..., Screen], client: Client) -> No
     assert json.loads(view.shown)[0]["args"] == {"text": "\x9b31m"}
 
 
+@pytest.mark.quick
 def test_demo_gets_its_options(shell: Shell, tmp_path: Path) -> None:
     """The error is from the demo."""
     result = shell("demo", "--path", str(tmp_path))

@@ -128,7 +128,6 @@ def test_follow_until_the_session_is_closed(session: Session, shell: Shell) -> N
         assert process.wait(60) == 0
 
 
-@pytest.mark.integration
 def test_follow_as_json(session: Session, shell: Shell) -> None:
     """Each turn is one line."""
     for number in range(3):

@@ -41,6 +41,7 @@ def history_of(*stories: list[tuple[str, int]], lost: int = 0) -> tuple[TaskHist
     return history, created_ms(ids[0])
 
 
+@pytest.mark.quick
 def test_events_that_are_read_twice_count_once() -> None:
     """At the end, the demo reads all events again."""
     history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9)])
@@ -50,6 +51,7 @@ def test_events_that_are_read_twice_count_once() -> None:
     assert (report["succeeded"], report["restarted"], report["executed_twice"]) == (1, 0, 0)
 
 
+@pytest.mark.quick
 def test_task_of_a_killed_process() -> None:
     """It starts twice, but has one outcome."""
     story = [("ready", 0), ("running", 5), ("crashed", 130), ("running", 150), ("succeeded", 600)]
@@ -62,6 +64,7 @@ def test_task_of_a_killed_process() -> None:
     assert (report["lost"], report["executed_twice"]) == (0, 0)
 
 
+@pytest.mark.quick
 def test_claimed_task_of_a_killed_process() -> None:
     """It had not started, so its event is another one."""
     story = [("ready", 0), ("running", 5), ("released", 130), ("running", 150), ("failed", 600)]
@@ -72,6 +75,7 @@ def test_claimed_task_of_a_killed_process() -> None:
     assert (report["recovered"], report["dead_letters"]) == (1, 1)
 
 
+@pytest.mark.quick
 def test_two_committed_outcomes_are_found() -> None:
     """The demo would show this error."""
     history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9), ("succeeded", 12)])
@@ -79,6 +83,7 @@ def test_two_committed_outcomes_are_found() -> None:
     assert history.report()["executed_twice"] == 1
 
 
+@pytest.mark.quick
 def test_a_task_that_did_not_end_is_lost() -> None:
     """The report counts it."""
     history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9)], lost=2)
@@ -88,6 +93,7 @@ def test_a_task_that_did_not_end_is_lost() -> None:
     assert (report["tasks"], report["succeeded"], report["lost"]) == (3, 1, 2)
 
 
+@pytest.mark.quick
 def test_report_without_ended_tasks() -> None:
     """There is no latency, and no error."""
     history, _ = history_of(lost=3)
@@ -97,6 +103,7 @@ def test_report_without_ended_tasks() -> None:
     assert (report["lost"], report["latency_p50_s"], report["recovered_s"]) == (3, None, None)
 
 
+@pytest.mark.quick
 def test_skipped_tasks_are_not_lost() -> None:
     """They have no latency."""
     history, _ = history_of([("waiting", 0), ("skipped", 50)], [("running", 5), ("succeeded", 9)])
@@ -107,6 +114,7 @@ def test_skipped_tasks_are_not_lost() -> None:
     assert report["latency_p99_s"] == 0.009
 
 
+@pytest.mark.quick
 def test_latency_is_from_enqueue_to_end() -> None:
     """In seconds."""
     history, _ = history_of(*([("running", 1), ("succeeded", 1000 + 10 * n)] for n in range(100)))
@@ -120,6 +128,7 @@ def test_latency_is_from_enqueue_to_end() -> None:
 # The tree
 
 
+@pytest.mark.quick
 def test_the_standard_library_is_the_default() -> None:
     """Without installed packages."""
     found = find_sources(None)
@@ -129,6 +138,7 @@ def test_the_standard_library_is_the_default() -> None:
     assert Path(os.__file__).resolve() in found
 
 
+@pytest.mark.quick
 def test_other_folders_are_skipped(tmp_path: Path) -> None:
     """Such as virtual environments."""
     kept = [tmp_path / "a.py", tmp_path / "pkg" / "b.py"]
@@ -142,6 +152,7 @@ def test_other_folders_are_skipped(tmp_path: Path) -> None:
     assert find_sources(kept[0]) == kept[:1]
 
 
+@pytest.mark.quick
 def test_folder_without_python_files_is_refused(tmp_path: Path) -> None:
     """No process is started."""
     for place in (tmp_path, tmp_path / "missing"):

@@ -279,7 +279,7 @@ class CommandHandler:
 def _sizes(sizes: Any) -> dict[str, int]:
     """Returns the sizes of a scale command, by group. Raises InvalidOption."""
     if not isinstance(sizes, dict) or not sizes:
-        raise InvalidOption("ReportProgress how many workers a group should have, such as mail=4.")
+        raise InvalidOption("Say how many workers a group should have, such as mail=4.")
     for name, size in sizes.items():
         if not is_whole(size, 0, WORKERS_MAX):
             raise InvalidOption(f"{name}={size!r}: use a whole number from 0 to {WORKERS_MAX}.")

@@ -138,7 +138,6 @@ REQUIREMENTS = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.integration
 @given(REQUIREMENTS)
 def test_sizes_fit_together(needs: dict[str, Any]) -> None:
     """A quorum that two halves could both have, or that needs failed agents, would be wrong."""

@@ -106,6 +106,7 @@ async def test_the_timeout_follows_a_slow_link(
         assert (await put(store, namespace, b"b", 1)).written
 
 
+@pytest.mark.quick
 def test_an_outage_does_not_lengthen_the_timeout_for_the_next() -> None:
     """A waiting candidate commits nothing in between, and would take over later each time."""
     timeout, now = RequestTimeout(), 0.0
@@ -119,6 +120,7 @@ def test_an_outage_does_not_lengthen_the_timeout_for_the_next() -> None:
     assert timeout.seconds(now=now + 1) == REQUEST_TIMEOUT_MIN_S
 
 
+@pytest.mark.quick
 async def test_a_silent_member_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the others elect a leader, a client would spend ever longer timeouts on the old one."""
     monkeypatch.setattr("coordq.coordination.consensus.etcd.endpoints.SKIP_SILENT_S", LONG_S)
@@ -158,6 +160,7 @@ async def test_a_proxy_of_the_environment_is_not_used(
         assert (await put(store, namespace, b"a")).written
 
 
+@pytest.mark.quick
 async def test_a_write_that_reached_nobody_had_no_effect() -> None:
     """That is NoMajority, not OutcomeUnknown."""
     async with opened("etcd://ann:secret@127.0.0.1:1") as store:
@@ -191,6 +194,7 @@ async def test_another_cluster_is_never_used(etcd: EtcdCluster, namespace: str) 
             await wait_until_async(connect)
 
 
+@pytest.mark.quick
 async def test_a_version_that_loses_writes_is_refused() -> None:
     """The status still shows it, for `coordq doctor`. A stand-in tells the version."""
 

@@ -112,6 +112,7 @@ def test_a_rotation_does_not_pass_over_a_member_that_has_gone_silent(
     assert read_keyring(key_file) == before
 
 
+@pytest.mark.quick
 def test_the_mark_of_a_shortened_list_is_no_capability() -> None:
     """A worker with very many cannot name them all."""
     assert GossipMember("a", "", "alive", {"capabilities": "gpu,..."}).capabilities == ("gpu",)

@@ -40,7 +40,6 @@ def kept(client: Client) -> list[str]:
     return sorted(entry.data["task_id"] for entry in entries for _ in range(entry.count))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("url", ["{url}?ns={ns}", "{url}?ns={ns}&shards=3", "fake://?ns={ns}"])
 def test_a_rule_keeps_matching_events(redis_url: str, namespace: str, url: str) -> None:
     """Only from its start, once though two rules match, and without the arguments."""
@@ -197,7 +196,6 @@ def test_events_that_the_stream_dropped_are_reported(client: Client) -> None:
     assert record_all(client)["gaps"] == 1
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("junk", [b"\xff", b"1 []", b'1 {"name": "a"}', b"9" * 30, b""])
 def test_a_damaged_record_harms_only_itself(client: Client, junk: bytes) -> None:
     """Rules, cursors, track records, preferences, events and tasks."""

@@ -62,7 +62,6 @@ def test_recommendations_count_similar_tasks_and_say_so(client: Client, source: 
     assert client.agents.recommend(similar_to="review_docs")[0].agent.name == "bob"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"priority": "high"}, {"priority": "low", "tenant": "a"}])
 def test_the_better_agent_gets_the_task(client: Client, options: dict[str, Any]) -> None:
     """The worse one asks first. It gets other tasks, and this kind once the better one is busy."""

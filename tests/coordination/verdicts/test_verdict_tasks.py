@@ -51,6 +51,7 @@ def command(group: JudgeGroup, *words: str | Path, code: int = 0) -> str:
     return result.output
 
 
+@pytest.mark.quick
 def test_a_liar_is_outvoted_and_its_dissent_is_kept(group: JudgeGroup) -> None:
     """The verdict names everybody; the record counts the dissent, which is no evidence."""
     verdict = run(group, "shout", {**HI, "liars": ["j2", "worker"]})
@@ -75,6 +76,7 @@ async def test_an_mcp_client_reads_a_verdict(group: JudgeGroup, tmp_path: Path) 
     assert answer["result"]["value"] == "HI"
 
 
+@pytest.mark.quick
 def test_a_task_function_brings_its_options_and_type_hints(group: JudgeGroup) -> None:
     """As in flows and schedules. Its timeout is for the run of a judge, not for the decision."""
 
@@ -91,6 +93,7 @@ def test_a_task_function_brings_its_options_and_type_hints(group: JudgeGroup) ->
         group.client.verdicts.enqueue(shout, {"text": Path("hi"), "txet": "hi"})
 
 
+@pytest.mark.quick
 def test_dissent_after_the_verdict_is_kept_too(group: JudgeGroup, tmp_path: Path) -> None:
     """A slow judge delays nothing, and is still heard."""
     args = {"folder": str(tmp_path), "who": ["j1"]}
@@ -101,6 +104,7 @@ def test_dissent_after_the_verdict_is_kept_too(group: JudgeGroup, tmp_path: Path
     assert (verdict.value, late.judge, late.value) == ("at once", "j1", "waited")
 
 
+@pytest.mark.quick
 def test_a_lying_primary_is_replaced_without_a_time_out(group: JudgeGroup) -> None:
     """Enough rejections end its view."""
     quorum = Quorum(agree="judge", view_timeout=600)
@@ -111,6 +115,7 @@ def test_a_lying_primary_is_replaced_without_a_time_out(group: JudgeGroup) -> No
     assert (certificate.value, certificate.view) == (b'"HI"', 1)
 
 
+@pytest.mark.quick
 def test_judges_sign_only_the_value_that_they_have_seen(group: JudgeGroup) -> None:
     """Their type hint would show them the text "false" as False; to the caller it is true."""
     certificate = group.ask(group.decision("is_safe", {}, Quorum(agree="judge"))).certificate
@@ -170,6 +175,7 @@ def test_a_spawned_task_may_have_a_quorum(group: JudgeGroup) -> None:
     assert '"hi"' in command(group, "judges", "verdict", result["id"])
 
 
+@pytest.mark.quick
 def test_answers_that_are_never_equal_can_be_judged(group: JudgeGroup) -> None:
     """Free text needs the second form."""
     assert len(run(group, "draw", {}, Quorum(agree="judge")).value) == 64
@@ -183,6 +189,7 @@ def test_answers_that_are_never_equal_can_be_judged(group: JudgeGroup) -> None:
         ("unjudged", "judge", "rejected"),
     ],
 )
+@pytest.mark.quick
 def test_judges_that_cannot_agree_say_so(
     group: JudgeGroup, task: str, agree: Any, words: str
 ) -> None:
@@ -203,6 +210,7 @@ def test_without_any_answer_the_error_says_where_to_look(group: JudgeGroup) -> N
 
 
 @pytest.mark.parametrize("how", ["exit", "huge"])
+@pytest.mark.quick
 def test_a_failing_handler_is_only_dissent(group: JudgeGroup, how: str) -> None:
     """Neither the verdict nor its judge ends with it."""
     verdict = run(group, "misbehave", {"how": how, "who": ["j3"]})
@@ -258,6 +266,7 @@ def test_a_worker_cannot_forge_a_verdict(group: JudgeGroup) -> None:
         result_with(unsigned)
 
 
+@pytest.mark.quick
 def test_a_certificate_answers_one_request(group: JudgeGroup) -> None:
     """A worker may ask the judges an easier question, or fewer of them."""
     verdict, verify = run(group, "shout", HI), group.client.verdicts.verify
@@ -301,6 +310,7 @@ def test_every_way_to_make_a_task_can_ask_for_a_verdict(group: JudgeGroup, tmp_p
     assert '"123"' in command(group, "enqueue", "shout", "text=123", "--quorum", "judge", "--wait")
 
 
+@pytest.mark.quick
 def test_what_no_judges_can_decide_is_refused_at_once(group: JudgeGroup, tmp_path: Path) -> None:
     """Each error says what to do."""
     create_key(tmp_path / "stranger.key")

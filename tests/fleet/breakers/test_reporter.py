@@ -171,7 +171,6 @@ def test_which_outcomes_count_as_failures(kind: str, reason: str, has_failed: bo
     assert counts_as_failure(outcome) is has_failed
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("breaker", [1, "yes", None, {"failures": 3}])
 def test_invalid_breaker_argument_is_refused(breaker: Any) -> None:
     """Thresholds are set for the whole fleet with `client.breakers.set`, not by workers."""

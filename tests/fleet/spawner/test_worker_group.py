@@ -210,3 +210,58 @@ def test_a_rolling_restart_keeps_the_old_process_until_the_new_one_serves(
         assert (group.state(), group.restarts) == ("running", 0)
 
     play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("message", "advice"),
+    [
+        ({"do": "scale", "sizes": {}}, "^Say how many workers"),
+        ({"do": "scale", "sizes": {"web": -1}}, "a whole number from 0"),
+        ({"do": "scale", "sizes": {"web": 1, "mail": 1}}, "no group 'mail'; it has: web"),
+        ({"do": "dance"}, "Unknown command"),
+    ],
+)
+def test_a_refused_command_changes_nothing(
+    play: Play, message: dict[str, Any], advice: str
+) -> None:
+    """Not even the valid part of it is carried out."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        with pytest.raises(CoordqError, match=advice):
+            await order(commands, **message)
+        assert group.state() == "idle"
+
+    play(scenario)
+
+
+def test_a_plain_restart_ends_all_processes_first(play: Play) -> None:
+    """Old and new code must not run at the same time."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.resize(2)
+        report(group)
+        old = list(group.processes)
+
+        restart = order(commands, do="restart")
+        await wait_until_async(lambda: group.has_starting)
+
+        assert [process in old for process in group.processes] == [False, False]
+        assert group.state() == "restarting"
+        report(group)
+        assert await restart == "restarted: web"
+        status = group.status()
+        assert [status[name] for name in ("wanted", "min", "max", "restarts")] == [2, 0, 4, 0]
+
+    play(scenario)
+
+
+def test_an_ending_fleet_starts_no_process(play: Play) -> None:
+    """Nobody would stop it."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        commands.close()
+        with pytest.raises(Conflict, match="is ending"):
+            await order(commands, do="scale", sizes={"web": 1})
+        assert not group.processes
+
+    play(scenario)

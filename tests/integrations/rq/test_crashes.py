@@ -18,6 +18,7 @@ from tests.integrations.rq.support import (
     FAST_LEASE,
     NewWorker,
     PlainRQProcess,
+    RQWorkerProcess,
     callbacks,
     failure_of,
     result_of,
@@ -40,6 +41,15 @@ def is_gone(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
     except OSError:
         return True
+
+
+def kill_with_horse(worker: RQWorkerProcess, horse: int) -> None:
+    """Kills a worker, and waits until its job can no longer pass the gate.
+
+    The horse has a process group of its own: Linux kills it only once its parent has exited.
+    """
+    worker.signal_all(signal.SIGKILL)
+    wait_until(lambda: is_gone(horse), what="the end of the horse")
 
 
 def result_types(job: Job) -> list[str]:
@@ -256,8 +266,7 @@ def test_a_long_outage_of_all_workers_fails_no_job(new_worker: NewWorker, queue:
     """The first worker that starts would clean RQ's started registry."""
     worker = new_worker(*FAST_LEASE)
     job = queue.enqueue("jobs.gated", **WITH_CALLBACKS)
-    wait_for_run(job)
-    worker.signal_all(signal.SIGKILL)
+    kill_with_horse(worker, wait_for_run(job))
     expire_started_entries(queue)
     queue.connection.set("gate", 1)
 
@@ -275,9 +284,9 @@ def test_a_job_that_rq_has_given_up_runs_once_more(
     """A dashboard cleans the registry while no worker lives: RQ fails the job, or enqueues it."""
     worker = new_worker(*FAST_LEASE)
     job = queue.enqueue("jobs.gated", retry=retry)
-    wait_for_run(job)
+    horse = wait_for_run(job)
     first_task = task_id(job)
-    worker.signal_all(signal.SIGKILL)
+    kill_with_horse(worker, horse)
     expire_started_entries(queue)
     queue.started_job_registry.cleanup()
     assert job.get_status() == ("queued" if retry else "failed")
@@ -381,8 +390,7 @@ def test_a_burst_runs_the_job_of_the_last_worker_that_died(
     """The way back after a kill. With no worker alive, an expired lease comes back late."""
     worker = new_worker(*FAST_LEASE)
     job = queue.enqueue("jobs.gated")
-    wait_for_run(job)
-    worker.signal_all(signal.SIGKILL)
+    kill_with_horse(worker, wait_for_run(job))
     killed = time.monotonic()
     queue.connection.set("gate", 1)
     wait_until(lambda: time.monotonic() > killed + 3, what="the end of the lease")

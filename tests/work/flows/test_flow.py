@@ -49,7 +49,6 @@ def test_a_join_waits_for_all_its_parents(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
 
 
-@pytest.mark.integration
 def test_many_children_are_released_page_by_page(flows: FlowClient) -> None:
     """One call releases a limited number; the next claims release the rest."""
     root = node("root")

@@ -310,7 +310,6 @@ async def delegate(ctx: Context, depth: int) -> None:
         await ctx.wait_signal("go")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("then", ["", "requeue", "retry"])
 def test_what_handlers_cope_with_does_not_fail_a_flow(
     redis_url: str, namespace: str, then: str

@@ -62,7 +62,6 @@ def run_ready(flows: FlowClient) -> list[str]:
     return ended
 
 
-@pytest.mark.integration
 def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     """With parents, children and fallbacks, as in a single call."""
     over, root = node("over"), node("root")
@@ -118,7 +117,6 @@ def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) ->
     assert flows.outcome(submitted) == "succeeded"
 
 
-@pytest.mark.integration
 def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     """They are deleted after an hour."""
     over, open_ = node("over"), node("open")
@@ -189,7 +187,6 @@ def test_incomplete_tasks_cannot_be_added(flows: FlowClient) -> None:
     flows.end("root")
 
 
-@pytest.mark.integration
 def test_staged_tasks_are_retried_with_their_flow(flows: FlowClient) -> None:
     """Also those without parents."""
     root = node("root")

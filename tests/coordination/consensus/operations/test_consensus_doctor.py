@@ -31,6 +31,7 @@ def test_a_store_is_checked_while_redis_is_down(shell: Shell, etcd_url: str) -> 
     assert "etcd-version" in found
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("count", "first", "expected"),
     [
@@ -55,6 +56,7 @@ def test_a_status_is_judged(count: int, first: dict[str, Any], expected: dict[st
     assert {one.check: one.grade for one in check_status(status) if one.grade != "ok"} == expected
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("state", ["unreachable", "wrong-identity"])
 def test_nothing_impossible_is_advised(state: Any) -> None:
     """A replacement needs a majority, and a stale read needs a voter."""

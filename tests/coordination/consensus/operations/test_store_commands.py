@@ -34,6 +34,7 @@ def run(shell: Shell, persistent_url: str, store_url: str | None) -> Run:
     return run_line
 
 
+@pytest.mark.quick
 def test_keys_have_versions_and_exit_codes(run: Run) -> None:
     """A script can tell a missing key from a lost race."""
     run("get model", 3)
@@ -47,6 +48,7 @@ def test_keys_have_versions_and_exit_codes(run: Run) -> None:
     assert json.loads(run("status --json --timeout 60"))["has_majority"]
 
 
+@pytest.mark.quick
 def test_commands_and_client_see_the_same(run: Run, store_url: str | None, namespace: str) -> None:
     """Values keep their types, and a group has its own keys and leaders."""
     run("set a - --group eu/west", input='{"n": 1}\n')
@@ -60,6 +62,7 @@ def test_commands_and_client_see_the_same(run: Run, store_url: str | None, names
     assert run("list --json") == "[]"
 
 
+@pytest.mark.quick
 def test_a_log_is_read(run: Run, consensus: coordq.ConsensusGroup) -> None:
     """An operator can see what a program has appended."""
     consensus.log("releases").append(["a", 2])

@@ -123,6 +123,7 @@ def test_the_visibility_of_buffered_messages_is_extended(redis_url: str, namespa
     asyncio.run(main())
 
 
+@pytest.mark.quick
 def test_a_lost_predecessor_is_reported(redis_url: str, namespace: str) -> None:
     """The consumer does not wait for `causal_timeout`, and an event reports the gap."""
 
@@ -148,6 +149,7 @@ def test_a_lost_predecessor_is_reported(redis_url: str, namespace: str) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.quick
 def test_a_second_consumer_is_refused(redis_url: str, namespace: str) -> None:
     """The first one is not affected."""
 

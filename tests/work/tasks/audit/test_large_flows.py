@@ -13,8 +13,6 @@ from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import found_errors, run_audit
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -172,3 +172,12 @@ def test_reclaiming_continues_after_the_grace_period(shard: ShardClient) -> None
     shard.execute("DEL", shard.key("reclaim-grace"))
 
     assert shard.reclaim_expired().count == 1
+
+
+def test_changed_info_still_expires(shard: ShardClient) -> None:
+    """The info of a killed worker would else stay in Redis for ever."""
+    shard.heartbeat(worker="w1")
+    shard.heartbeat(worker="w1", info=b'{"running":1}')
+
+    assert shard.execute("GET", shard.key("worker:w1")) == b'{"running":1}'
+    assert shard.execute("PTTL", shard.key("worker:w1")) > 0

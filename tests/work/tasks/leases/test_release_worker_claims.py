@@ -36,7 +36,6 @@ def test_claims_of_other_workers_stay(shard: ShardClient) -> None:
     assert shard.heartbeat(mine).lost == (mine.key,)
 
 
-@pytest.mark.integration
 def test_more_claims_than_fit_a_page_are_released(shard: ShardClient) -> None:
     """A call examines about 100 leases, so Redis is not blocked."""
     shard.enqueue_requests(task_requests(400))
