@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from coordq import Client
 from coordq.engine import keys
-from coordq.errors import AnswerRestarted, WaitTimeout
+from coordq.errors import AnswerRestarted, AskFailed, WaitTimeout
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.publish import Reply
 from coordq.fleet.bus.request_reply import ReplyCollector
@@ -134,3 +135,16 @@ def test_sessions_that_are_over_need_no_supervisor(client: Client) -> None:
     assert [turn.body for turn in make_idle().follow()] == [{"why": "idle"}]
     with raises_code("session-closed", match="idle"):
         make_idle().say("late")
+
+
+def test_an_error_reply_acknowledges_the_question(client: Client) -> None:
+    """A question that was answered with an error is not delivered again."""
+    with ThreadPoolExecutor() as pool, client.bus.subscribe("sums.*", group="g") as questions:
+        answer = pool.submit(client.bus.ask, "sums.add", "x", timeout=60)
+        question = questions.receive(60)
+        assert question is not None
+
+        question.reply_error("bad", "no numbers")
+
+        assert isinstance(answer.exception(), AskFailed)
+        assert client.bus.group("g").in_flight == 0

@@ -240,6 +240,18 @@ def test_the_limit_of_a_purge_applies_after_the_age(client: Client) -> None:
     assert client.dead_letters.count() == 2
 
 
+@pytest.mark.parametrize("method", ["requeue", "purge"])
+def test_a_limit_selects_the_newest_dead_letters(client: Client, method: str) -> None:
+    """The time of the failure counts, not the order of the ids."""
+    end_all(client, 3)
+    oldest_id = client.dead_letters.list()[1].id
+    backdate(client, oldest_id, 9)
+
+    getattr(client.dead_letters, method)(everything=True, limit=2)
+
+    assert [task.id for task in client.dead_letters.list()] == [oldest_id]
+
+
 def test_the_age_of_a_purge_is_in_seconds(client: Client) -> None:
     """A dead letter of two hours is older than one hour, and younger than three."""
     end_all(client, 1)

@@ -24,3 +24,17 @@ async def test_output_during_a_slow_send_is_sent_later(redis_url: str, namespace
             await asyncio.sleep(0)  # starts the send
 
         await wait_until_async(lambda: not reporter.pending(claim.key), what="the second send")
+
+
+async def test_output_is_pending_until_redis_has_answered(redis_url: str, namespace: str) -> None:
+    """Otherwise the outcome could overtake the last lines, which Redis would then refuse."""
+    claim = a_claim()
+    async with await coordq.connect_async(redis_url, namespace=namespace) as client:
+        reporter = ProgressReporter(client.engine, asyncio.get_running_loop())
+        reporter.log(claim, "last line")
+        reporter._flush_all()
+        await asyncio.sleep(0)  # starts the send
+
+        assert reporter.pending(claim.key)
+        await reporter.flush(claim.key)
+        assert not reporter.pending(claim.key)
