@@ -107,7 +107,11 @@ nav:
   - Agents:
       - Calling models:
           - agents/steps.md
+          - agents/rewind.md
           - agents/approvals.md
+          - agents/wait-first.md
+          - agents/sagas.md
+          - agents/chats.md
           - agents/budgets.md
           - agents/streaming.md
           - agents/circuit-breakers.md

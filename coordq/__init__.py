@@ -100,7 +100,9 @@ if TYPE_CHECKING:
     from coordq.work.handlers.middleware import AttemptError as AttemptError
     from coordq.work.handlers.middleware import Middleware as Middleware
     from coordq.work.handlers.middleware import OutgoingTask as OutgoingTask
-    from coordq.work.handlers.wait_state import Approval as Approval
+    from coordq.work.handlers.replay.step_options import StepCaller as StepCaller
+    from coordq.work.handlers.replay.waits import Approval as Approval
+    from coordq.work.handlers.replay.waits import Winner as Winner
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
     from coordq.work.process.logs import task_log_fields as task_log_fields
     from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
@@ -108,16 +110,17 @@ if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff as Backoff
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget as Budget
-    from coordq.work.tasks.calls.steps import StepRecord as StepRecord
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
     from coordq.work.tasks.control_exceptions import Reject as Reject
     from coordq.work.tasks.control_exceptions import Retry as Retry
     from coordq.work.tasks.control_exceptions import Snooze as Snooze
     from coordq.work.tasks.control_exceptions import Suspended as Suspended
+    from coordq.work.tasks.journal.model import StepRecord as StepRecord
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options import TaskOptions as TaskOptions
     from coordq.work.tasks.output.model import OutputItem as OutputItem
+    from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
     from coordq.work.tasks.typed_options import TaskOptionsDict as TaskOptionsDict
 
 __version__ = "0.1.0"
@@ -126,7 +129,7 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
-    "Approval": "coordq.work.handlers.wait_state",
+    "Approval": "coordq.work.handlers.replay.waits",
     "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",
@@ -204,7 +207,9 @@ _MODULE_OF = {
     "SharedSet": "coordq.coordination.plans.shared_values",
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
-    "StepRecord": "coordq.work.tasks.calls.steps",
+    "StepCaller": "coordq.work.handlers.replay.step_options",
+    "RewindPreview": "coordq.work.tasks.rewind.model",
+    "StepRecord": "coordq.work.tasks.journal.model",
     "SyncContext": "coordq.work.handlers.context",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
@@ -218,6 +223,7 @@ _MODULE_OF = {
     "TrackRecord": "coordq.fleet.agents.track_record",
     "Turn": "coordq.fleet.bus.sessions.model",
     "Verdict": "coordq.coordination.verdicts.model",
+    "Winner": "coordq.work.handlers.replay.waits",
     "advise_consensus": "coordq.coordination.advice.advice",
     "allow_blocking_waits": "coordq.base.blocking_waits",
     "connect": "coordq.connection",

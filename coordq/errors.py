@@ -313,6 +313,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "id-conflict": (
             "A task's id was enqueued before with other arguments. Use a new id. Facts: id."
         ),
+        "cleaned-up": (
+            "A task was retried after it had been stopped and had run its clean-up steps. Rewind "
+            "it with `coordq retry --from`, or enqueue it anew."
+        ),
         "inside-step": "A step's function waits or sets a checkpoint. Do that in the handler.",
         "invalid-agent": (
             "The definition of an agent or task cannot work. Correct it; the message says where."
@@ -363,6 +367,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A value or result to be stored is not JSON, or would read back changed. Convert it."
         ),
         "not-awaited": "An async handler called a method of `ctx` without `await`. Add it.",
+        "unsupported-wait": (
+            "A wait has a timeout of asyncio around it, or races against other work. Use "
+            "`ctx.wait_first`. Facts: key."
+        ),
         "result-not-json": "A handler or a step returned something that JSON cannot represent.",
         "spawn-key-reused": (
             "A later run called `ctx.spawn` with other arguments. Compute them in a step. Facts: "

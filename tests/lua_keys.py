@@ -105,12 +105,7 @@ LUA_KEYS = {
     "bus:version": "A counter of changes of groups and capacities: STRING.",
     "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
     "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
-    "output:<task_id>": "What a task has emitted: HASH, see lua/tasks/emit.lua.",
     "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
-    "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
-    "checkpoint:<task_id>": (
-        "What a task keeps from one run to the next: HASH, see lua/tasks/lib/checkpoints.lua."
-    ),
     "known-id:<task_id>": "An id that its caller chose, until a day after its record: STRING.",
     "claim-passed:<name>": (
         "That a worker has left a task to others and woken them: STRING for 20 s, on each shard."

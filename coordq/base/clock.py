@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from datetime import date, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +25,9 @@ _LEASE_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # L
 
 _monotonic_offset_ms: int | None = None
 """Redis's time minus the monotonic one; None while this machine's clock can be trusted."""
+
+STANDARD_READERS: Final[dict[object, type]] = {datetime.now: datetime, date.today: date}
+"""The functions with which applications read the date, and the types that they return."""
 
 
 def lease_time() -> float:

@@ -138,6 +138,21 @@ def mailbox(root: str, name: str) -> str:
     return f"{root}mailbox:{name}"
 
 
+def checkpoint(root: str, task_id: str) -> str:
+    """What a task keeps from one run to the next: HASH, see lua/tasks/lib/checkpoints.lua."""
+    return f"{root}checkpoint:{task_id}"
+
+
+def journal(root: str, task_id: str) -> str:
+    """The journal of a task: HASH, see lua/journal/lib/entries.lua."""
+    return f"{root}journal:{task_id}"
+
+
+def output(root: str, task_id: str) -> str:
+    """What a task has emitted: HASH, see lua/tasks/emit.lua."""
+    return f"{root}output:{task_id}"
+
+
 def spawned(root: str, task_id: str) -> str:
     """The key and id of each task that a task has spawned: HASH, see lua/tasks/lib/spawn.lua."""
     return f"{root}spawned:{task_id}"

@@ -6,6 +6,8 @@ change of the key space needs a new namespace.
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
 from typing import Any, Final
 
 from coordq.base import clock
@@ -14,7 +16,7 @@ from coordq.engine.call import Call
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
-SCHEMA: Final = 2
+SCHEMA: Final = 3
 OLDEST_SERVER: Final = (6, 2)
 
 
@@ -110,6 +112,24 @@ def _number(text: Any) -> int | None:
     return int(text) if isinstance(text, bytes) and text.isdigit() else None
 
 
+def _advice_for_other_schema(address: RedisURL, schema: int) -> str:
+    other_namespace = "Choose another namespace with ?ns= or COORDQ_NAMESPACE"
+    if schema > SCHEMA:
+        return f"A newer coordq wrote the data. {other_namespace}, or upgrade coordq."
+    advice = (
+        f"Old data is not migrated. {other_namespace}, and let the version of coordq that wrote "
+        "the data finish its tasks."
+    )
+    if address.kind != "embedded":
+        return advice
+    folder = shlex.quote(str(Path(address.path).expanduser()))
+    return (
+        f"{advice} To start with an empty embedded server instead, stop all programs that use it. "
+        "It stops a second after the last one. Then move away its folder, which holds all its "
+        f"namespaces: mv {folder} {folder}.old"
+    )
+
+
 def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
     """Returns the call that reads the number of shards, which the first caller decides.
 
@@ -128,8 +148,7 @@ def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
         if schema != SCHEMA:
             raise SchemaMismatch(
                 f"Namespace {address.namespace!r} has data of key space {schema}, and this coordq "
-                f"writes {SCHEMA}. Choose another namespace with ?ns= or COORDQ_NAMESPACE, or use "
-                "the version of coordq that wrote the data.",
+                f"writes {SCHEMA}. {_advice_for_other_schema(address, schema)}",
                 schema=schema,
             )
         if known not in {0, shards}:

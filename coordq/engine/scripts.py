@@ -25,7 +25,7 @@ from coordq.base import settings
 from coordq.engine import codes
 from coordq.errors import CoordqError
 
-_INCLUDE: Final = re.compile(r"--- @include (\S+)")
+_INCLUDE: Final = re.compile(r"^( *)--- @include (\S+)", re.MULTILINE)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
 _ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
 _ARGUMENT_NAME: Final = re.compile(r"(ARG|ARG_INDEX)\.(\w+)")
@@ -148,20 +148,40 @@ def _resolve_codes(name: str, body: str) -> str:
     return _JOINT.sub("", replaced).replace(_CODE_QUOTE, "'")
 
 
-def _assemble(name: str, text: str, arguments: list[str], included: set[str]) -> str:
-    """Returns the body of a file as plain Lua, and adds the libraries in it to `included`."""
+def _assemble(name: str, text: str, arguments: list[str], visible: set[str]) -> str:
+    """Returns the body of a file as plain Lua.
 
-    def include(match: re.Match[str]) -> str:
-        library = match[1]
-        if library in included:
-            return ""
-        included.add(library)
-        return _assemble(library, _read(library), [], included)
-
+    Args:
+        visible: The libraries whose locals the file can see. Those that it includes outside blocks
+            are added.
+    """
     body = _HEADER.sub("", text, count=1)
     body = _resolve_arguments(name, body, arguments)
     body = _resolve_codes(name, body)
-    return _INCLUDE.sub(include, body)
+    blocks: list[tuple[int, set[str]]] = []  # where a block ends, and what was included in it
+
+    def leave_blocks(position: int) -> None:
+        while blocks and blocks[-1][0] <= position:
+            visible.difference_update(blocks.pop()[1])
+
+    def include(match: re.Match[str]) -> str:
+        indent, library = match.groups()
+        leave_blocks(match.start())
+        if library in visible:
+            return ""
+        visible_before = set(visible)
+        visible.add(library)
+        source = _assemble(library, _read(library), [], visible)
+        if indent:
+            # The files are formatted, so a block ends at the next line with less indentation.
+            outer_line = re.compile(rf"\n(?!{indent}) *\S|\Z").search(body, match.end())
+            assert outer_line is not None
+            blocks.append((outer_line.start(), visible - visible_before))
+        return source
+
+    assembled = _INCLUDE.sub(include, body)
+    leave_blocks(len(body))
+    return assembled
 
 
 def library_source(name: str) -> str:

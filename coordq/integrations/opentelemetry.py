@@ -172,6 +172,9 @@ def _record_error(span: trace.Span, error: dict[str, Any]) -> None:
     kind = str(error.get("type", ""))
     message = str(error.get("message", ""))
     span.set_attribute("error.type", kind)
+    if "step" in error:
+        span.set_attribute("coordq.step", error["step"])
+        span.set_attribute("coordq.step_attempt", error.get("attempt", 0))
     span.set_status(StatusCode.ERROR, f"{kind}: {message}")
     span.add_event(
         "exception",

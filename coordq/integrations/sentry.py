@@ -109,6 +109,11 @@ def _capture(ctx: Context, error: AttemptError, *, final: bool) -> None:
         return event
 
     scope.set_tag("coordq.reason", error["reason"].partition(":")[0])
+    if "step" in error:
+        scope.set_tag("coordq.step", error["step"])
+        scope.set_tag("coordq.step_attempt", str(error["attempt"]))
+        # If an earlier run has stored the error, its frames exist only as text.
+        scope.set_context("step", {"traceback": error["traceback"]})
     scope.add_event_processor(describe)
     with use_isolation_scope(scope):
         sentry_sdk.capture_exception(error.exc_info)

@@ -3,27 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+import copy
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
+from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final
 
-from coordq.base.ids import child_id, new_id
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
-from coordq.errors import CoordqError, Refused
+from coordq.errors import CoordqError
+from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method
-from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.wait_state import Approval, SavedState
+from coordq.work.handlers.replay.checkpoints import SavedState
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.run import DurableRun
+from coordq.work.handlers.replay.steps import StepCall, Steps, set_temporarily
+from coordq.work.handlers.replay.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.calls.steps import StoredStep
-from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
 from coordq.work.tasks.progress import Progress
-from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.spec import TaskSpec
 
-T = TypeVar("T")
-_NOT_GIVEN: Final = object()
+_claim_of_caller: Final[ContextVar[Claim | None]] = ContextVar("coordq_fake_claim", default=None)
+"""Tells the runs of a handler apart, since they all get the same context."""
+SIGNALS_MAX: Final = 1000
+"""How many signals one run gets. A loop that waits for another value would never end."""
 
 
 class FakeContext(Context[Any]):
@@ -31,6 +41,13 @@ class FakeContext(Context[Any]):
 
     It records what the handler reports, spawns and publishes. `ctx.sleep` returns at once, and a
     wait whose answer is not given raises coordq.Suspended. Use a new one for each call.
+
+    A step that fails is retried as in a worker, but without delays: the task's function is called
+    again, and gets the stored outcomes of its earlier calls. For a function that is no task, only
+    the step is called again. An error outside steps is raised to the test.
+
+    `wait_first` gets the first of its signals, approvals and tasks whose answer is given, and
+    otherwise its timeout.
 
     Args:
         attempt: What the handler reads as `ctx.attempt`. Defaults to 1.
@@ -51,13 +68,13 @@ class FakeContext(Context[Any]):
         attempt: int = 1,
         headers: Mapping[str, str] | None = None,
         state: Any = None,
-        approval: Any = _NOT_GIVEN,
+        approval: Any = NOT_GIVEN,
         signals: Mapping[str, Any] | None = None,
         results: Mapping[str, Any] | None = None,
         client: Any = None,
     ) -> None:
         task_id = new_id(0)
-        recorder = _Recorder(results or {})
+        recorder = self._recorder = FakeBackend(results or {}, state)
         self._first_claim = Claim(
             id=task_id,
             fence=attempt,
@@ -73,9 +90,11 @@ class FakeContext(Context[Any]):
             self._first_claim, reporter=recorder, backend=recorder, client_provider=_no_client
         )
         self._client = client
-        self._handler: Handler | None = None
         self._approval = approval
         self._signals = signals or {}
+        self._signal_count = 0
+        self._has_ended = False
+        self._message_ids: set[tuple[str, str]] = set()
         self.reports: list[Progress] = recorder.reports
         """Each call of `progress`."""
         self.logs: list[str] = recorder.logs
@@ -83,149 +102,247 @@ class FakeContext(Context[Any]):
         self.spawned: list[tuple[str, dict[str, Any]]] = recorder.spawned
         """Name and arguments of each `spawn`."""
         self.steps: list[tuple[str, Any]] = recorder.steps
-        """Key and result, as plain JSON, of each `step`."""
+        """Key and result, as plain JSON, of each `step` that has succeeded."""
         self.emitted: list[Any] = recorder.emitted
-        """Each chunk of `emit`, as plain JSON, including those of steps that failed."""
+        """Each chunk of `emit`, as plain JSON, except those of failed attempts of steps."""
         self.published: list[tuple[str, Any]] = []
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
-    def _on_direct_call(self, handler: Handler, call: Callable[[], Any]) -> Any:
+    @property
+    def continued_with(self) -> dict[str, Any] | None:
+        """The arguments of `continue_as_new` as plain JSON, or None. The task then returns None."""
+        arguments = self._run.next_arguments if self._run else None
+        return read_json(arguments) if arguments else None
+
+    def _on_direct_call(self, handler: Handler, call: Any) -> Any:
         """Takes name, queue, agent and attempts from the first task that gets this context."""
-        if self._handler is not None:
+        if self._handler is not None or self._run is not None:
             return call()
         self._handler = handler
         spec = replace(self._first_claim.spec, name=handler.name, queue=handler.options.queue)
-        self._claim = replace(self._first_claim, spec=spec)
+        self._claim = self._first_claim = replace(self._first_claim, spec=spec)
         self.agent = handler.agent.name
         self.persona = handler.agent.metadata.persona
-        self.max_attempts = handler.options.max_attempts or self.max_attempts
-        return self._run_and_check(call) if handler.is_async else call()
+        self._max_attempts = handler.options.max_attempts or self.max_attempts
+        self._asynchronous = handler.is_async
+        calls = _repeat(handler, call)
+        return self._call_async(calls) if handler.is_async else self._call_sync(calls)
+
+    def _call_sync(self, calls: Iterator[Callable[[], Any]]) -> Any:
+        while True:
+            result = None
+            error = None
+            try:
+                with set_temporarily(_claim_of_caller, self._claim):
+                    result = next(calls)()
+            except ContinuedAsNew as request:
+                self._recorder.run_blocking(run_control.on_continue(self, request))
+            except (Exception, Suspended) as raised:  # noqa: BLE001 - `_end_run` decides
+                error = raised
+            is_plain = self._run is None and self._claim is self._first_claim
+            if not is_plain:  # otherwise it needs no event loop
+                self._recorder.run_blocking(self._finish_steps(error))
+            if not self._end_run(error):
+                return result
+
+    async def _call_async(self, calls: Iterator[Callable[[], Any]]) -> Any:
+        caller = running_task()
+        while True:
+            result = None
+            error = None
+            # In an asyncio task of its own, which a step that fails in a branch can cancel.
+            run = BackgroundTasks.start_awaited(self._run_and_check(next(calls)))
+            self._main_task = self._recorder.main_task = run
+            try:
+                result = await run
+            except (Exception, Suspended, BaseExceptionGroup, asyncio.CancelledError) as raised:
+                if caller is not None and caller.cancelling():
+                    raise
+                error = raised
+            await self._finish_steps(error)
+            if not self._end_run(error):
+                return result
 
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
-        result = await call()
+        _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
+        try:
+            result = await call()
+        except (ContinuedAsNew, BaseExceptionGroup) as error:
+            await run_control.on_continue(self, error)
+            return None
         await run_control.check_all_awaited(self)
         return result
+
+    async def _finish_steps(self, error: BaseException | None) -> None:
+        if isinstance(error, Exception):
+            await run_control.on_error(self, error)
+        elif error is None and run_control.stop_reason(self) is None:
+            await run_control.on_return(self)
+
+    def _end_run(self, error: BaseException | None) -> bool:
+        """Returns whether another run follows. Raises what has ended the last one."""
+        reason = run_control.stop_reason(self) or error
+        self._has_ended = self._run is not None and not isinstance(reason, StepRetry)
+        if reason is None:
+            return False
+        if isinstance(reason, WaitRefused):
+            raise reason.error
+        if not isinstance(reason, StepRetry):
+            raise reason
+        self._recorder.count_retry(reason.key, reason.error)
+        self._prepare_next_run()
+        return True
+
+    def _prepare_next_run(self) -> None:
+        run_control.close(self)
+        fence = self.fence + 1
+        self._claim = replace(
+            self._first_claim,
+            fence=fence,
+            key=f"{self.task_id}|{fence}",
+            history=self._recorder.history(),
+            saved_state=self._recorder.saved_state(),
+        )
+        self._run = None
+        self._saved = None
+        self._signal_count = 0
+        self._await_check = None
+        self._over = False
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the caller has to stop, because its step has timed out or its run is over."""
+        claim = _claim_of_caller.get() or self._claim
+        is_of_earlier_run = claim.id == self.task_id and claim.fence < self.fence
+        return is_of_earlier_run or super().cancelled
+
+    def _durable_run(self, method: str) -> DurableRun:
+        if self._has_ended and _claim_of_caller.get() is None:
+            raise CoordqError("This FakeContext's task has ended. Use a new one for each call.")
+        is_first_call = self._run is None
+        if is_first_call and self._handler is None:
+            self._main_task = running_task()
+        run = super()._durable_run(method)
+        if is_first_call and self._handler is None:
+            run.steps = _StepsRetriedInPlace(run, self._recorder)
+        return run
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Adds the message to `published`; nothing is sent."""
         self._envelope(topic, options)
+        content = body, options.get("kind"), options.get("schema")
+        position = key or self._checkpoints().next_message(str(topic), content, self._step)
 
         async def record(_: object) -> None:
-            self.published.append((topic, body))
+            if (topic, position) not in self._message_ids:
+                self._message_ids.add((topic, position))
+                self.published.append((topic, body))
 
         return self._run_on_backend(sending_method(topic), record)
 
     def _wait_until(self, wait: Suspended) -> Any:
-        signal = self._signals.get(wait.name, _NOT_GIVEN)
-        prepared = {"time": None, "approval": self._approval, "signal": signal}[wait.kind]
-        if prepared is _NOT_GIVEN:
+        if self._prepared(wait) is NOT_GIVEN:
             return super()._wait_until(wait)
 
         async def answer(_: object) -> Any:
-            if isinstance(prepared, Exception):
-                raise prepared
-            is_value = wait.kind == "approval" and not isinstance(prepared, Approval)
-            return Approval(value=prepared) if is_value else prepared
+            return self._answer(wait)
 
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
         return self._run_on_backend(method, answer)
 
+    def _winner_of(self, run: DurableRun, wait: Suspended) -> Any:
+        return self._prepared_winner(wait, run.waits.winner_of(wait))
+
+    async def _prepared_winner(self, wait: Suspended, real_wait: Any) -> Any:
+        with closing(real_wait):
+            return await self._winner_without_tasks(wait) or await real_wait
+
+    async def _winner_without_tasks(self, wait: Suspended) -> Winner | None:
+        for other in wait.alternatives:
+            if other.kind != "time" and self._prepared(other) is not NOT_GIVEN:
+                return Winner(
+                    "signal" if other.name else "approval", other.key, self._answer(other)
+                )
+        task_ids = [other.key for other in wait.alternatives if other.kind == "tasks"]
+        outcomes = await self._recorder.get_outcomes(task_ids)
+        has_result = any(outcome.state != "ready" for _, outcome in outcomes.values())
+        if wait.timeout_s is not None and not has_result:
+            return Winner("timeout")
+        return None
+
+    def _prepared(self, wait: Suspended) -> Any:
+        signal = self._signals.get(wait.name, NOT_GIVEN)
+        by_kind = {"time": None, "approval": self._approval, "signal": signal}
+        return by_kind.get(wait.kind, NOT_GIVEN)
+
+    def _answer(self, wait: Suspended) -> Any:
+        if wait.kind == "signal":
+            self._signal_count += 1
+            if self._signal_count > SIGNALS_MAX:
+                raise CoordqError(
+                    f"The handler still waits for {wait.name!r} after {SIGNALS_MAX:,} signals. A "
+                    "FakeContext gives the same value each time. To send a series of signals, use "
+                    "the fixture coordq_worker."
+                )
+        prepared = self._prepared(wait)
+        if isinstance(prepared, Exception):
+            raise prepared
+        is_value = wait.kind == "approval" and not isinstance(prepared, Approval)
+        return Approval(value=prepared) if is_value else prepared
+
     def _is_awaited(self) -> bool:
         # A listener is a plain function, so only its caller shows whether it is async.
-        self._asynchronous = self._handler.is_async if self._handler else _on_event_loop()
+        if self._handler is None and self._step is None:
+            self._asynchronous = _on_event_loop()
         return super()._is_awaited()
 
 
-class _Recorder:
-    """The reporter and the backend of a FakeContext."""
+class _StepsRetriedInPlace(Steps):
+    """The steps of a plain function, which the context does not know and so cannot call again."""
 
-    def __init__(self, results: Mapping[str, Any]) -> None:
-        self._results = results
-        self._results_by_id: dict[str, Any] = dict(results)
-        self.reports: list[Progress] = []
-        self.logs: list[str] = []
-        self.spawned: list[tuple[str, dict[str, Any]]] = []
-        self.steps: list[tuple[str, Any]] = []
-        self.emitted: list[Any] = []
+    def __init__(self, run: DurableRun, backend: FakeBackend) -> None:
+        super().__init__(run)
+        self._backend = backend
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
-        self.reports.append(progress)
+    async def run(self, step: StepCall) -> Any:
+        while True:
+            try:
+                return await super().run(copy.copy(step))
+            except _AttemptFailed as failure:
+                self._prepare_attempt(step, *failure.args)
 
-    def log(self, claim: Any, line: str, /) -> None:
-        self.logs.append(line)
+    def run_blocking(self, step: StepCall) -> Any:
+        while True:
+            try:
+                return super().run_blocking(copy.copy(step))
+            except _AttemptFailed as failure:
+                self._prepare_attempt(step, *failure.args)
 
-    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
-        """Does nothing: the context keeps its state itself."""
+    def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
+        raise _AttemptFailed(error)
 
-    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
-        return ()
-
-    async def load_blob(self, text: bytes, /) -> bytes:
-        return text
-
-    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        self.steps.append((step.key, read_json(step.body)))
-
-    async def book_spending(self, claim: Any, /) -> None:
-        """Does nothing: the context keeps the sum itself."""
-
-    async def check_budget(self, claim: Any, what: str, /) -> None:
-        """Does nothing: it has no budget."""
-
-    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
-        if chunk:
-            self.emitted.append(read_json(chunk))
-
-    def cancel_branches(self, claim: Any, /) -> None:
-        """Does nothing: the test gets the exception."""
-
-    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        return await asyncio.to_thread(fn, *args, **kwargs)
-
-    async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
-        name = child.task
-        args = dict(child.args or {})
-        if not isinstance(name, str):
-            name, args, _ = name.flow_item(args)
-        task_id = child_id(claim.id, child.key)
-        results = self._results
-        self.spawned.append((name, args))
-        self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
-        return task_id
-
-    async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
-        raise Refused(
-            "A FakeContext has no flow: use a worker.", code="no-durable-context", what="add_tasks"
-        )
-
-    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
-        """Does nothing: the given results never expire."""
-
-    async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
-        return {
-            task_id: (task_id, _outcome(self._results_by_id.get(task_id, _NOT_GIVEN)))
-            for task_id in ids
-        }
-
-    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
-        """Runs a coroutine without an event loop; none of this class ever waits."""
-        try:
-            while work.send(None) is None:  # asyncio.sleep(0)
-                pass
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        raise AssertionError("a coroutine of FakeContext has waited")
+    def _prepare_attempt(self, step: StepCall, error: Exception) -> None:
+        self._backend.count_retry(step.id, error)
+        self._run.history = self._backend.history()
+        self._last_failed.pop((step.scope, step.key), None)
+        self._run.output.earlier_emitters.add(step.id)
 
 
-def _outcome(result: Any) -> ParentOutcome:
-    if result is _NOT_GIVEN:
-        return ParentOutcome("ready")
-    if isinstance(result, Exception):
-        return ParentOutcome(
-            "failed", error={"type": type(result).__name__, "message": str(result)}
-        )
-    return ParentOutcome("succeeded", result)
+class _AttemptFailed(BaseException):
+    """Takes the error of an attempt to the loop that repeats it."""
+
+
+def _repeat(handler: Handler, call: partial[Any]) -> Iterator[Callable[[], Any]]:
+    """Yields a call, and then copies with its arguments as they were before the handler ran."""
+    bound = inspect.signature(call.func).bind(*call.args, **call.keywords)
+    originals = {}
+    for name in handler.signature.parameters.keys() & bound.arguments.keys():
+        with suppress(Exception):  # a test may pass any object
+            originals[name] = copy.deepcopy(bound.arguments[name])
+    yield call
+    while True:
+        bound.arguments.update(copy.deepcopy(originals))
+        yield partial(call.func, *bound.args, **bound.kwargs)
 
 
 def _on_event_loop() -> bool:

@@ -23,9 +23,10 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('EXISTS', message) == 1 then return 1 end
 
 local task = load_record(ARG.id)
-local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
-if not wait or wait.is_node or wait.kind ~= 'signal' or wait.name ~= ARG.signal then return 0 end
+local wait = task and get_waits().get(task)
+local condition = wait and get_waits().open_conditions(task, wait, 'signal', ARG.signal)[1]
+if not condition or wait.is_node then return 0 end
 redis.call('SET', message, ARG.id, 'PX', ARG.keep_ms)
-get_waits().resume(task, wait, '{"value":' .. ARG.value .. '}')
+get_waits().answer(task, wait, condition, '{"value":' .. ARG.value .. '}')
 flush_changes()
 return 1

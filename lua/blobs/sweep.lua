@@ -3,7 +3,7 @@ blobs/sweep: checks the blobs that are due, and returns those whose task is gone
 
 A blob is kept for a minute after its task was last seen, for readers that have just read the
 record. Every blob is due again after half a minute, also one that is returned: it stays tracked
-until blobs/forget.
+until blobs/forget. A task that has continued as new counts as gone for its earlier blobs.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -23,7 +23,11 @@ local unused = {}
 if #due > 0 then redis.call('ZREM', index, unpack(due)) end
 for _, name in ipairs(due) do
   redis.call('ZADD', index, now + CHECK_MS, name)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(name, 1, LENGTH.ID)) == 1 then
+  local id = string.sub(name, 1, LENGTH.ID)
+  local has_continued, is_of_this_round =
+    unpack(redis.pcall('HMGET', KEYS[1] .. 'journal:' .. id, 'continued', 'b:' .. name))
+  local is_of_earlier_round = has_continued and not is_of_this_round
+  if not is_of_earlier_round and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then
     redis.call('HSET', holds, name, string.format('%.0f', now + KEEP_MS))
   elseif (tonumber(redis.call('HGET', holds, name)) or 0) <= now then
     unused[#unused + 1] = name

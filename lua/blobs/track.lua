@@ -17,4 +17,8 @@ if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARG.name, 1, LENGTH.ID)) =
 end
 redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.name)
 redis.call('HSET', KEYS[1] .. 'blob-holds', ARG.name, string.format('%.0f', now + hold_ms))
+local journal = KEYS[1] .. 'journal:' .. string.sub(ARG.name, 1, LENGTH.ID)
+if redis.pcall('HGET', journal, 'continued') then -- see journal/lib/continue
+  redis.pcall('HSET', journal, 'b:' .. ARG.name, 1)
+end
 return 1

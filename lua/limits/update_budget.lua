@@ -15,28 +15,5 @@ Returns  {cap, spent}  as text
 See limits/lib/budget. Each descendant needs the task, so the budget lives as long as one of them
 can run: see tasks/lib/spawn.
 ]]
---- @include tasks/lib/record
---- @include limits/lib/budget
-local task = load_record(ARG.id)
-local key = KEYS[1] .. 'budget:' .. ARG.id
-if not task or not option(task, OPTION.BUDGET) then return {} end
-if ARG.field ~= '' then
-  -- This must work on a full Redis, which allows this first write and then all later ones.
-  redis.call('PERSIST', KEYS[1] .. 'lease')
-  local flags = task.flags
-  local units = tonumber(ARG.units)
-  if ARG.field == 'cap' then
-    set_budget_field(task, 'cap', units)
-  else
-    set_budget_field(
-      task,
-      'spent',
-      (budget_field(task, 'spent') or 0) + raise_total(task, ARG.field, units)
-    )
-  end
-  if task.flags ~= flags then
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
-  end
-end
-local stored = redis.call('HMGET', key, 'cap', 'spent')
-return { stored[1] or option(task, OPTION.BUDGET), stored[2] or '0' }
+--- @include limits/lib/update_budget
+return update_budget(ARG.id, ARG.field, tonumber(ARG.units))

@@ -105,6 +105,14 @@ function handlers.keep(id, holder, score)
   )
 end
 
+function handlers.used(id, except_parent)
+  get_retention().note_use(id, except_parent)
+end
+
+handlers['release-needs'] = function(holder)
+  get_retention().review(holder)
+end
+
 function handlers.forget(holder)
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
   get_retention().review(holder)
@@ -113,8 +121,28 @@ end
 -- See bus/lib/publish_deduplication. The review answers with `forget` if the task has ended
 -- meanwhile.
 function handlers.published(id, message_id)
-  get_retention().need(load_record(id) or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, false)
+  local task = load_record(id)
+  if task then get_retention().note_remote_keys(task) end
+  get_retention().need(task or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, false)
   get_retention().review(id)
+end
+
+-- These three are for a task that has continued as new, see journal/lib/continue.
+function handlers.continued(holder)
+  redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
+end
+
+handlers['release-if-ended'] = function(id, holder)
+  local task = load_record(id)
+  if task and not has_ended(task) then return end
+  redis.call('ZREM', KEYS[1] .. 'needed-by:' .. id, holder)
+  redis.call('LREM', KEYS[1] .. 'needs:' .. holder, 1, id)
+  get_retention().review(id)
+  send_to_shard(holder, 'released', id, holder)
+end
+
+function handlers.released(id, holder)
+  redis.call('ZREM', KEYS[1] .. 'needed-by:' .. id, holder)
 end
 
 function handlers.spawning(parent)

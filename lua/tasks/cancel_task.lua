@@ -10,10 +10,11 @@ ARGV[3]  state     "" or the letter of a state: an unfinished task in another on
 Returns  {"cancelled"}          it was not running, and has ended
          {"requested", worker}  it is running: its worker was told, and is reminded by each
                                 tasks/heartbeat
+         {"cleans-up", state}   it ends after another run, see tasks/lib/clean_up_run
          {"ended", state}       it had ended already: nothing was changed
          {"missing"}
          {"foreign"}            its record was not written by coordq
-         The first two end with "more" when work may be left, which tasks/promote_due and every
+         The first three end with "more" when work may be left, which tasks/promote_due and every
            claim continue.
 ]]
 --- @include tasks/lib/finalize_task

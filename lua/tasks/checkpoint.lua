@@ -4,16 +4,21 @@ tasks/checkpoint: stores a checkpoint of a running task, from which its next att
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim; a checkpoint by any other is refused
-ARGV[2]  state     JSON, at most 1 MiB; see tasks/lib/checkpoints
-ARGV[3]  steps     keep | forget: whether the next attempt gets the results of the steps so far
+ARGV[2]  write     the label of this write, see journal/lib/writes
+ARGV[3]  state     JSON, at most 1 MiB; see tasks/lib/checkpoints
 
-Returns  1 stored, 0 the claim is no longer held: nothing was changed
+Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 an earlier write of
+         the run is missing
 
 Each checkpoint replaces the one before. Every later attempt gets it, also after a requeue. It is
 deleted when the task succeeds, or with its record.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/checkpoints
+--- @include journal/lib/spending
+--- @include journal/lib/writes
+local write = read_write(ARG.member, ARG.write)
+book_write(write)
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 local task = load_record(string.sub(ARG.member, 1, LENGTH.ID))
 if
@@ -23,8 +28,12 @@ if
 then
   return 0
 end
-if ARG.steps == 'forget' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id) end
+if write.follows_hole then return -1 end
+if write.is_repeat then return 1 end
 local had_checkpoint = has_checkpoint(task)
 save_checkpoint(task, 'state', ARG.state)
+local entries = redis.call('HGET', KEYS[1] .. 'journal:' .. task.id, 'length')
+if entries then save_checkpoint(task, 'entries', entries) end
 if not had_checkpoint then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+count_write(write)
 return 1

@@ -10,13 +10,17 @@ ARGV[4]  lease_ms  as in tasks/claim
 ARGV[5]  queues    as in tasks/claim
 ARGV[6]  served    as in tasks/claim
 ARGV[7...] outcomes  of about 256 KiB with their records, each:
-         kind      an OUTCOME, or "<OUTCOME> <units>" with all that the run has spent
+         kind      an OUTCOME, or "<OUTCOME> <units> <last_write>". The units are all that the run
+                   has spent, or "-". If Redis lacks the last write of the run, the task is released
+                   instead; see journal/lib/writes. A further " 1" or " 0" says whether the handler
+                   has clean-up steps left, see tasks/lib/clean_up_run
          member    "id|fence": the claim
          delay_ms  until the next run. For SUSPEND it is the timeout, or 0. For SUCCEEDED it is 0,
                    or the values of the conditions on the result, see flows/lib/resolve_edges
          body      SUCCEEDED: the result as JSON
-                   RETRY, FAILED, CANCELLED, REROUTE: the error as JSON
+                   RETRY, RETRY_STEP, FAILED, CANCELLED, REROUTE: the error as JSON
                    SUSPEND: the wait as JSON, see tasks/lib/suspend
+                   CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
                    SNOOZE, RELEASE: the reason as text, see tasks/lib/put_backs
 
@@ -66,6 +70,7 @@ local function finish()
   --- @include tasks/lib/finalize_task
   --- @include tasks/lib/promote
   --- @include tasks/lib/grant_claims
+  --- @include journal/lib/last_write
   -- The arguments of one MSET and one ZADD, for all tasks that are put back.
   local records, due = {}, {}
 
@@ -91,7 +96,7 @@ local function finish()
       change_counter(task.queue, 'scheduled', 1)
       change_counter(task.queue, 'bytes', task_bytes(task))
     else
-      make_ready(task, true)
+      make_ready(task, what ~= 'continued') -- an endless task must not keep others waiting
     end
     add_event(
       task.id,
@@ -101,7 +106,8 @@ local function finish()
     )
   end
 
-  local function retry(task, delay_ms, body)
+  local function retry(task, kind, delay_ms, body)
+    if kind == OUTCOME.RETRY_STEP then task.attempt = math.max(0, task.attempt - 1) end
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     change_counter(task.queue, 'retried', 1)
     forget_put_backs(task)
@@ -136,26 +142,39 @@ local function finish()
     local failure = {
       type = 'InvalidWait',
       reason = status,
-      message = 'its wait is invalid, or it has had 1,000 waits',
+      message = 'its wait is invalid',
     }
     if status == 'dependency-cycle' then failure = get_waits().cycle_error(path) end
     end_task(task, STATE.FAILED, cjson.encode(failure), status)
     return status
   end
 
-  -- Applies the outcome of a claim that was held, and returns its status.
-  local function commit(task, kind, delay_ms, body)
-    change_counter(task.queue, 'running', -1)
-    local units
-    if #kind > 1 then
-      units = tonumber(string.sub(kind, 3))
-      kind = string.sub(kind, 1, 1)
+  -- Returns the OUTCOME, the units and the body that count for a run which has written or spent.
+  local function read_long_kind(task, text, body)
+    local kind, units, serial, has_clean_up = string.match(text, '^(.) (%S+) (%d+) ?(%d?)$')
+    if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
+      return OUTCOME.RELEASE, tonumber(units), 'Redis had lost writes of its run'
     end
-    local is_rate_limited = kind == OUTCOME.RATE_LIMITED
-    if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
-      get_limits().end_claim(task, kind, units)
+    if has_clean_up == '1' then
+      redis.pcall('HSET', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up', '1')
+      add_flag(task, FLAG.HAS_JOURNAL)
+    elseif has_clean_up == '0' then
+      redis.pcall('HDEL', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up')
     end
+    return kind, tonumber(units), body
+  end
 
+  local function start_next_round(ended_run, arguments)
+    --- @include journal/lib/continue
+    -- Also if it is cancelled, since a later retry must not repeat the round that has ended.
+    continue_as_new(ended_run, arguments)
+    if end_if_cancelled(ended_run, 'cancelled while it ran') then return end
+    forget_put_backs(ended_run)
+    put_back(ended_run, STATE.READY, 0, nil, 'continued')
+  end
+
+  -- Gives a task the state that follows from an outcome, and returns the status.
+  local function change_state(task, kind, delay_ms, body)
     if kind == OUTCOME.SUCCEEDED then
       end_task(task, STATE.SUCCEEDED, body, '')
     elseif kind == OUTCOME.FAILED then
@@ -164,11 +183,13 @@ local function finish()
       end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
     elseif kind == OUTCOME.CANCELLED then
       end_task(task, STATE.CANCELLED, body, '')
-    elseif kind == OUTCOME.RETRY then
-      retry(task, delay_ms, body)
+    elseif kind == OUTCOME.RETRY or kind == OUTCOME.RETRY_STEP then
+      retry(task, kind, delay_ms, body)
     elseif kind == OUTCOME.SUSPEND then
       return wait_or_fail(task, delay_ms, body)
-    elseif is_rate_limited then
+    elseif kind == OUTCOME.CONTINUE then
+      start_next_round(task, body)
+    elseif kind == OUTCOME.RATE_LIMITED then
       local slot = body
       get_limits().pause(slot, now + delay_ms)
       get_limits().shared().spread_pause(slot, now + delay_ms)
@@ -177,6 +198,26 @@ local function finish()
       snooze_or_release(task, delay_ms, kind, body)
     end
     return 'ok'
+  end
+
+  -- Applies the outcome of a claim that was held, and returns its status.
+  local function commit(task, kind, delay_ms, body)
+    change_counter(task.queue, 'running', -1)
+    local units
+    if #kind > 1 then
+      kind, units, body = read_long_kind(task, kind, body)
+    end
+    local is_rate_limited = kind == OUTCOME.RATE_LIMITED
+    if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
+      get_limits().end_claim(task, kind, units)
+    end
+    if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
+      local next_kind = get_clean_up_run().after_run(task, kind)
+      if not next_kind then return 'ok' end
+      if next_kind ~= kind then body = 'it has clean-up steps left' end
+      kind = next_kind
+    end
+    return change_state(task, kind, delay_ms, body)
   end
 
   -- Returns the status of an outcome whose claim is not held, or whose record cannot be read.

@@ -18,7 +18,8 @@ A value that does not apply is false.
              there (estimated from 1,000), how many tenants are before it, how many there are}
   waiting    if it waits for a limit: {how many are before it, the limit as in limits/get ...}
   kept_ms    for how long a ready task keeps the limit slots of its last run
-  retention  if it has ended and others need it: {flags, how many tasks need it, the first of them}
+  retention  if it has ended, and others need it or have waited for it: {flags, how many tasks need
+             it, the first of them}
   put_backs  {count, reason}, see tasks/lib/put_backs
 ]]
 --- @include tasks/lib/record
@@ -79,14 +80,12 @@ local function limit_status()
 end
 
 local function retention_status()
-  if
-    not (
-      has_ended(task)
-      and has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS)
-    )
-  then
-    return false
-  end
+  local FLAGS = FLAG.NEEDED_BY_OTHERS
+    .. FLAG.PURGED
+    .. FLAG.END_PROPAGATED
+    .. FLAG.RELEASED_NEEDS
+    .. FLAG.OUTCOME_USED
+  if not has_ended(task) or not has_any_flag(task, FLAGS) then return false end
   local key = KEYS[1] .. 'needed-by:' .. id
   return {
     task.flags,

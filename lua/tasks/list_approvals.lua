@@ -24,7 +24,8 @@ local ids =
 
 for at, id in ipairs(ids) do
   local task = load_record(id)
-  if task and task.state == STATE.SUSPENDED then
+  -- Parallel waits stay open while their task runs, see tasks/lib/wait_conditions.
+  if task and not has_ended(task) then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
     if option(task, OPTION.WAITS_FOR) then
       wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1]

@@ -75,7 +75,9 @@ local function read_page(id, position, known_state, known_spawned)
     state, items = read_new_items(task, position)
     if state == 'gap' then return { state, spawned, items } end
     if spawned >= 0 then
-      spawned = tonumber(redis.pcall('HLEN', KEYS[1] .. 'spawned:' .. id)) or 0
+      local key = KEYS[1] .. 'spawned:' .. id
+      local of_earlier_rounds = tonumber(redis.pcall('HGET', key, 'forgotten')) or 0
+      spawned = of_earlier_rounds + (tonumber(redis.pcall('HLEN', key)) or 0)
     end
   end
   local has_news = #items > 0 or state ~= known_state or spawned ~= known_spawned

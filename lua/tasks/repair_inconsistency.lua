@@ -13,7 +13,7 @@ ARGV[3...] suspects  at most 1000, each: kind, subject
          due       a member: whether it has a task that still waits for it
          dead      an id: whether it is a dead letter
          cancel    an id: whether it is running
-         payload, saved, budget, steps, output, need, children, spawned, needs
+         payload, saved, budget, journal, output, need, children, spawned, needs
                    an id: whether its task exists
          flow      an id: whether its counters are right, unless it has more than 250 tasks, and
                    whether the right indexes list it
@@ -71,7 +71,7 @@ local repairs = {
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
   budget = repair_leftover('budget:', 'spending of a missing task'),
-  steps = repair_leftover('steps:', 'steps of a missing task'),
+  journal = repair_leftover('journal:', 'journal of a missing task'),
   output = repair_leftover('output:', 'output of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'),

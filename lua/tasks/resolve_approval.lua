@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task: a handler that waits, or a node of a flow
 ARGV[2]  decision  approve | reject
 ARGV[3]  key       which of a handler's approvals is meant: "<key>" or "<key>#<occurrence>"; "" for
-                   the one it waits for now
+                   the first one that it waits for now
 ARGV[4]  by        who decides
 ARGV[5]  note      a comment, "" for none
 ARGV[6]  value     JSON that goes with an approval
@@ -15,6 +15,7 @@ ARGV[8]  request   the request that the person saw, see tasks/lib/suspend; "" fo
 
 Returns  {"ok"}                 the task continues; a node has ended
          {"other", key}         it waits for another approval: nothing was changed
+         {"several"}            its approvals exclude each other, and none was named: likewise
          {"state", state}       it does not wait for an approval: nothing was changed
          {"missing"}
          {"foreign"}            its record was not written by coordq
@@ -69,20 +70,26 @@ local task = load_record(ARG.id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 1 and 'foreign' or 'missing' }
 end
-local wait = task.state == STATE.SUSPENDED and waits.get(task)
+local wait = waits.get(task)
 local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. task.id .. ':' .. ARG.nonce
 if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
-if not wait or wait.kind ~= 'approval' then return { 'state', task.state } end
-local other_key = key_if_not_meant(task, wait)
-if other_key then return { 'other', other_key } end
+local pending = waits.open_conditions(task, wait, 'approval')
+if #pending == 0 then return { 'state', task.state } end
+local meant = {}
+for _, approval in ipairs(pending) do
+  if not key_if_not_meant(task, approval) then meant[#meant + 1] = approval end
+end
+if #meant == 0 then return { 'other', key_if_not_meant(task, pending[1]) } end
+if meant[2] and meant[2].id == meant[1].id then return { 'several' } end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
 log_decision(task)
 if wait.is_node then
   end_node(task)
 else
-  waits.resume(
+  waits.answer(
     task,
     wait,
+    meant[1],
     '{'
       .. (approved and '"value":' .. ARG.value or '"error":"rejected"')
       .. ','

@@ -20,6 +20,7 @@ that moment is stored under the nonce.
 ]]
 --- @include lib/layout
 --- @include lib/event
+--- @include lib/work
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
 local waits = get_waits()
@@ -41,16 +42,26 @@ end
 
 local function deliver(id)
   local task = load_record(id)
-  local wait = task and task.state == STATE.SUSPENDED and waits.get(task)
-  if not wait or wait.kind ~= 'signal' or wait.name ~= ARG.name then return 0 end
+  local wait = task and waits.get(task)
+  local condition = wait and waits.open_conditions(task, wait, 'signal', ARG.name)[1]
+  if not condition then return 0 end
   -- an older one comes first, if its pages have not reached this task yet
-  local value = is_kept and waits.take_signal(task, wait) or ARG.value
+  local value, number = ARG.value, nil
+  if is_kept and wait.conditions then
+    value, number = waits.peek_signal(task, wait, ARG.name)
+    if not value then -- it has taken this signal itself, between two pages
+      redis.call('ZADD', waiters_key, string.format('%.0f', now_us + 1), id)
+      return 0
+    end
+  elseif is_kept then
+    value = waits.take_signal(task, wait) or value
+  end
   bytes_left = bytes_left - #value - #task.text
   if wait.is_node then
     waits.remove(task)
     end_task(task, STATE.SUCCEEDED, value, '')
   else
-    waits.resume(task, wait, '{"value":' .. value .. '}')
+    waits.answer(task, wait, condition, '{"value":' .. value .. '}', number)
   end
   return 1
 end
@@ -60,7 +71,7 @@ local woken = 0
 for _, id in ipairs(ids) do
   redis.call('ZREM', waiters_key, id)
   woken = woken + deliver(id)
-  if bytes_left <= 0 then break end
+  if bytes_left <= 0 or work_left <= 0 then break end
 end
 flush_changes()
 return { woken, redis.call('ZCOUNT', waiters_key, '-inf', sent_us) > 0 and 1 or 0 }

@@ -9,23 +9,26 @@ ARGV[3...] groups  one group of one task, as in tasks/enqueue
 
 Returns  what these two return, or, with nothing changed:
          {"stale"}          the claim is no longer held
+         {"hole"}           an earlier write of the run is missing
          {"cancelled"}      the parent is being cancelled
          {"different", id}  the key belongs to this child, which has another name or other arguments
          or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there;
            see tasks/lib/spawn
 ]]
---- @include tasks/lib/finalize_task
 --- @include lib/read_only
 --- @include tasks/lib/spawn
 --- @include tasks/lib/create_tasks
-local shedder
-if string.find(ARG.on_full, '^shed') then
-  --- @include tasks/lib/shed
-  shedder = shed_for_room
+local function spawn(shedder)
+  return spawn_child(ARG.request, function()
+    return read_only_error(ARG.on_full)
+      or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shedder)
+  end)
 end
-local answer = spawn_child(ARG.request, function()
-  return read_only_error(ARG.on_full)
-    or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shedder)
-end)
+if not string.find(ARG.on_full, '^shed') then return spawn() end
+
+-- Only shedding ends other tasks, so other calls do not pay for defining these libraries.
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/shed
+local answer = spawn(shed_for_room)
 flush_changes()
 return answer

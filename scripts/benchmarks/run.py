@@ -34,7 +34,16 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks, end_to_end, memory, memory_quality, plans, steps
+from benchmarks.state import (
+    claims,
+    clocks,
+    end_to_end,
+    memory,
+    memory_quality,
+    plans,
+    steps,
+    suspended_runs,
+)
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -55,6 +64,7 @@ STEPS: dict[str, Step] = {
     "claims": claims.claims,
     "flows": flows.flows,
     "steps": lambda _: steps.steps(),
+    "suspended": lambda server: suspended_runs.suspended_runs(server.url),
     "fairness": fairness.fairness,
     "limits": limits.limits,
     "memory": lambda server: memory.memory(server.url),
@@ -92,6 +102,7 @@ ONCE = (
     "consensus",
     "monitoring",
     "overhead",
+    "suspended",
     "thousand-agents",
 )
 """These take long or repeat what they measure, so by default they run once."""

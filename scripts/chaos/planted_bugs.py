@@ -161,7 +161,7 @@ BUGS: Final = {
         frozenset({"descendant"}),
     ),
     "one-answer-for-all-waits": PlantedBug(
-        "coordq/work/handlers/identity.py",
+        "coordq/work/handlers/replay/identity.py",
         "return number + 1",
         "return 1",
         frozenset({"answer"}),
@@ -192,10 +192,46 @@ BUGS: Final = {
         frozenset({"unread"}),
     ),
     "first-steps-not-replayed": PlantedBug(
-        "lua/tasks/get_steps.lua",
-        "for number = skip + 1,",
-        "for number = skip + 3,",
+        "lua/journal/read.lua",
+        "local position = tonumber(ARG.skip)",
+        "local position = tonumber(ARG.skip) + 2",
         frozenset({"step"}),
+    ),
+    "first-error-is-shown": PlantedBug(
+        "coordq/work/handlers/replay/steps.py",
+        "if delay_s is not None:",
+        "if delay_s is not None and step.options.max_attempts > 2:",
+        frozenset({"step-retry"}),
+    ),
+    "one-attempt-too-many": PlantedBug(
+        "coordq/work/handlers/replay/step_options.py",
+        "attempt >= self.max_attempts",
+        "attempt > self.max_attempts",
+        frozenset({"step-retry"}),
+    ),
+    "failed-step-runs-again": PlantedBug(
+        "coordq/work/tasks/journal/history.py",
+        "elif entry.status in {CANCELLED, REFUSED}:",
+        "elif entry.status in {CANCELLED, REFUSED, FAILED}:",
+        frozenset({"replay"}),
+    ),
+    "replay-in-order-of-calls": PlantedBug(
+        "coordq/work/handlers/replay/scope.py",
+        "while not self.is_alone(call) or self.order.missing_before(call.turn):",
+        "while False:",
+        frozenset({"replay"}),
+    ),
+    "clean-up-is-forgotten": PlantedBug(
+        "coordq/work/handlers/replay/clean_up.py",
+        "self._stored = history.clean_up",
+        "self._stored = None",
+        frozenset({"compensation"}),
+    ),
+    "failed-step-keeps-its-words": PlantedBug(
+        "coordq/work/handlers/replay/steps.py",
+        "await run.output.withdraw(step.id)",
+        "pass",
+        frozenset({"output"}),
     ),
     "approval-of-any-request": PlantedBug(
         "lua/tasks/resolve_approval.lua",

@@ -16,6 +16,7 @@ from chaos.faults import InjectedFault
 from chaos.history.agent_run_history import AgentRun
 from chaos.history.bus_history import ListenerRun
 from chaos.history.history import FLOW_TASK, History, TaskRun
+from chaos.history.saga_history import Saga
 from chaos.history.state_history import StateHistory
 from chaos.settings import ChaosSettings
 
@@ -166,6 +167,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "descendants of cancelled orders": len(history.orders.ancestors),
         "answers received": sum(map(len, history.orders.answers.values())),
         "votes in sessions": len(history.orders.votes),
+        **_saga_figures(list(history.sagas.values())),
         **_agent_run_figures(list(history.agent_runs.values())),
         "waited for limits": kinds["waiting-for-limit"],
         "messages acknowledged": len(history.bus.messages),
@@ -191,6 +193,16 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "stuck": by_rule["stuck"],
         "violations": len(result.violations),
         "lost by failovers": len(result.excused),
+    }
+
+
+def _saga_figures(sagas: Sequence[Saga]) -> dict[str, int]:
+    steps = Counter(outcome.step for saga in sagas for outcome in saga.outcomes)
+    return {
+        "sagas": len(sagas),
+        "sagas: steps retried": sum(one.number > 1 for saga in sagas for one in saga.attempts),
+        "sagas: fallbacks": steps["wallet"],
+        "sagas: compensated": steps["release"],
     }
 
 

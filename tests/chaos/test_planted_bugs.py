@@ -40,6 +40,12 @@ OF_AGENT_RUNS = (
     "first-steps-not-replayed",
     "approval-of-any-request",
     "no-drop",
+    "first-error-is-shown",
+    "one-attempt-too-many",
+    "failed-step-runs-again",
+    "replay-in-order-of-calls",
+    "clean-up-is-forgotten",
+    "failed-step-keeps-its-words",
     "spending-counts-twice",
 )
 SETTINGS_OF: dict[str, dict[str, Any]] = {

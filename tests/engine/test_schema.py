@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
+import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+import coordq
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
+from coordq.engine.embedded import watchdog
 from coordq.engine.schema import SCHEMA
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import (
@@ -23,6 +28,7 @@ from coordq.errors import (
 from tests.engine.stub_server import StubServer, bulk
 from tests.lua_keys import lua_key
 from tests.servers import Server
+from tests.waiting import wait_until
 
 
 def open_error(url: str, **options: Any) -> CoordqError:
@@ -98,6 +104,23 @@ def test_a_namespace_of_another_key_space_is_refused(
     assert error.schema == schema
     assert f"has data of key space {schema}, and this coordq writes {SCHEMA}" in str(error)
     assert "Choose another namespace" in str(error)
+
+
+@pytest.mark.integration
+def test_the_advice_for_an_old_embedded_server_works(tmp_path: Path) -> None:
+    """Its user has never seen the folder, and no command of coordq can open the data."""
+    folder = tmp_path / "my data"
+    url = f"embedded://{folder}"
+    with coordq.connect(url) as client:
+        meta = lua_key(keys.root(client.namespace, 0), "meta")
+        client.engine.execute(0, "HSET", meta, "schema", SCHEMA - 1)
+        _, _, command = str(open_error(url)).rpartition(": ")
+    wait_until(lambda: not watchdog.is_locked(str(folder / watchdog.SERVER)))
+
+    subprocess.run(shlex.split(command), check=True)
+
+    with coordq.connect(url) as client:
+        assert client.tasks.enqueue("job").created
 
 
 def test_the_first_client_decides_the_number_of_shards(

@@ -228,3 +228,12 @@ def test_no_code_has_two_names() -> None:
         values = [value for name, value in vars(group).items() if name.isupper()]
         letters = [value for value in values if isinstance(value, str)]
         assert len(letters) == len(set(letters)), group
+
+
+def test_an_include_in_a_block_counts_only_there(folder: Path) -> None:
+    """Its locals are not visible after the block."""
+    (folder / "lib/a.lua").write_text("--[[\na\n]]\nlocal a\n")
+    block = "do\n  --- @include lib/a\n\n  --- @include lib/a\nend\n"
+    (folder / "group/script.lua").write_text(f"{HEADER}{block}--- @include lib/a\n{block}")
+
+    assert " ".join(load("group/script").source.split()) == "do local a end local a do end"

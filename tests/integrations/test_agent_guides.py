@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Client
+from coordq import Backoff, Client
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.pages import DOCS
 from tests.waiting import wait_until
@@ -30,6 +30,21 @@ def confirm(state):
     return {"text": state["text"] + " and " + interrupt("sure?")["by"] + interrupt("sure?")["by"]}
 
 builder.add_node(confirm).add_edge("publish", "confirm")
+"""
+FAILS_AFTER_EACH_ANSWER = """
+failed = set()
+
+def confirm(state):
+    names = []
+    for number, question in enumerate(["print?", "pay?", "pay?"]):
+        names.append(interrupt(question)["by"])
+        if number not in failed:
+            failed.add(number)
+            raise ConnectionError
+    return {"text": " ".join(names)}
+
+subgraph = StateGraph(Article).add_node(confirm).add_edge(START, "confirm").compile()
+builder.add_node("last", NODE).add_edge("publish", "last")
 """
 
 
@@ -82,3 +97,27 @@ def test_a_graph_continues_after_a_kill_and_after_each_approval(
     assert asked == [{"publish": "draft from outline of bees"}, "sure?", "sure?"]
     assert handle.result(60) == "draft from outline of bees, approved by ann and bc"
     assert (tmp_path / "calls").read_text().split() == ["outline", "draft", "draft"]
+
+
+@pytest.mark.parametrize("node", ["confirm", pytest.param("subgraph", marks=pytest.mark.long)])
+def test_a_node_that_fails_between_its_questions_asks_each_of_them(
+    *,
+    client: Client,
+    tmp_path: Path,
+    new_worker: NewWorker,
+    monkeypatch: pytest.MonkeyPatch,
+    node: str,
+) -> None:
+    """The retry must not send the first answer again, or it would approve the payment too."""
+    pytest.importorskip("langgraph")
+    monkeypatch.chdir(tmp_path)
+    for name in ("article_graph.py", "articles.py"):
+        shutil.copy(EXAMPLES / name, tmp_path)
+    with (tmp_path / "article_graph.py").open("a") as graph:
+        graph.write(FAILS_AFTER_EACH_ANSWER.replace("NODE", node))
+    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
+
+    handle = client.tasks.enqueue("write_article", {"topic": "bees"}, backoff=Backoff.fixed(0))
+    asked = [approve(client, handle.id, by) for by in "aabc"]
+
+    assert (asked[1:], handle.result(60)) == (["print?", "pay?", "pay?"], "a b c")

@@ -196,6 +196,23 @@ def test_each_attempt_is_a_span_under_the_producer(client: Client, spans: Any) -
 
 
 @pytest.mark.integration
+def test_the_span_of_a_retried_step_names_it(client: Client, spans: Any) -> None:
+    """The task's own attempt stays 1, so it would not explain the second span."""
+    agent = Agent("a")
+
+    @agent.task(backoff=coordq.Backoff.fixed(0))
+    async def flaky(ctx: Context) -> float:
+        return await ctx.step("divide", lambda: 1 / (ctx.attempt - 1))
+
+    with InProcessWorker(client, agent):
+        flaky.enqueue(client).result(60)
+
+    failed, succeeded = [one.attributes for one in spans() if one.name.startswith("process")]
+    assert (failed["coordq.step"], failed["coordq.step_attempt"]) == ("divide#1", 1)
+    assert (failed["error.type"], succeeded["coordq.attempt"]) == ("ZeroDivisionError", 1)
+
+
+@pytest.mark.integration
 def test_concurrent_callers_keep_their_own_traces(url: str, spans: Any) -> None:
     """The async client sends their tasks in one call."""
 

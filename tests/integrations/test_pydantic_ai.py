@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -17,13 +18,27 @@ from tests.waiting import wait_until
 
 pytest.importorskip("pydantic_ai")
 
-from pydantic_ai import Agent, ModelHTTPError, RunContext, UsageLimits
+from pydantic_ai import (
+    Agent,
+    ModelHTTPError,
+    ModelResponse,
+    ModelRetry,
+    PromptedOutput,
+    RequestUsage,
+    RunContext,
+    TextOutput,
+    TextPart,
+    ToolCallPart,
+    UsageLimits,
+)
 from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.exceptions import ModelOverloadedError
+from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from coordq.integrations.pydantic_ai import CoordqDurability
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
 
 tasks = coordq.Agent("service")
 paid: list[str] = []
@@ -151,8 +166,6 @@ def test_text_is_emitted_once_and_a_handler_gets_the_events_too(client: Client) 
 
 def test_outside_a_task_it_is_a_plain_agent() -> None:
     """It does not even ask the model to stream, which this one cannot."""
-    from pydantic_ai import ModelResponse, TextPart
-
     plain = FunctionModel(lambda *_: ModelResponse([TextPart("hi")]))
     agent = Agent(plain, name="writer", capabilities=[CoordqDurability()])
 
@@ -341,3 +354,202 @@ def test_a_tool_that_waits_is_told_how_to_declare_it(client: Client) -> None:
 
     with pytest.raises(TaskFailed, match=r"inside-step.*The tool 'nap'.*durable=False"):
         start(client, lambda ctx: output(agent, deps=ctx)).result(60)
+
+
+# -- failures ------------------------------------------------------------------------------------
+
+
+def failing(name: str, *statuses: int) -> FunctionModel:
+    """Fails with each of the HTTP statuses in turn, and then answers with its name."""
+
+    async def stream(*_: Any) -> AsyncIterator[str]:
+        paid.append(name)
+        for status in statuses[paid.count(name) - 1 :]:
+            raise ModelHTTPError(status, name, headers={"retry-after-ms": "1"})
+        yield name
+
+    return FunctionModel(stream_function=stream, model_name=name)
+
+
+@pytest.mark.parametrize(
+    ("fallback", "first", "second", "calls", "answer"),
+    [
+        ("none", [503] * 2, [], "aaa", "a"),
+        ("none", [503] * 3, [], "aaa", "ModelHTTPError"),
+        ("none", [429] * 4, [], "aaaaa", "a"),
+        ("none", [401], [], "a", "ModelHTTPError"),
+        ("capability", [429], [503] * 2, "abbb", "b"),
+        ("capability", [503], [429] * 3, "abbbb", "b"),
+        ("capability", [503], [503] * 3, "abbb", "FallbackExceptionGroup"),
+        ("capability with both", [503], [503], "abb", "b"),
+        ("capability for other errors", [503], [], "aa", "a"),
+        ("model", [503], [], "ab", "b"),
+        ("model", [429] * 3, [429] * 3, "abababa", "a"),
+        ("model", [401], [400], "ab", "FallbackExceptionGroup"),
+    ],
+)
+def test_a_model_is_retried_unless_another_takes_over_or_it_is_useless(
+    client: Client, *, fallback: str, first: list[int], second: list[int], calls: str, answer: str
+) -> None:
+    """A step has three attempts here, and a rate limit uses up none."""
+    a, b = failing("a", *first), failing("b", *second)
+    setups: dict[str, Any] = {
+        "none": [a],
+        "capability": [a, ModelFallback(b)],
+        "capability with both": [a, ModelFallback(a, b)],
+        "capability for other errors": [a, ModelFallback(b, fallback_on=(KeyError,))],
+        "model": [FallbackModel(a, b)],
+    }
+    main, *others = setups[fallback]
+    agent = Agent(main, name="x", capabilities=[*others, CoordqDurability(models={"b": b})])
+
+    async def handler(_ctx: Context) -> str:
+        try:
+            return await output(agent)
+        except (ModelHTTPError, ExceptionGroup) as error:
+            return type(error).__name__
+
+    assert (replayed(client, handler)[0], "".join(paid)) == (answer, calls)
+
+
+def test_the_error_of_a_provider_keeps_its_category_and_its_status(client: Client) -> None:
+    """Its class has the same name as the category, which alone is no ModelHTTPError."""
+
+    async def overloaded(*_: Any) -> ModelResponse:
+        raise ModelHTTPError.for_category(ModelOverloadedError, status_code=529, model_name="a")
+
+    agent = Agent(FunctionModel(overloaded), name="a", capabilities=[CoordqDurability(emit=False)])
+
+    async def handler(_ctx: Context) -> Any:
+        try:
+            return await output(agent)
+        except ModelHTTPError as error:
+            return error.status_code, isinstance(error, ModelOverloadedError)
+
+    assert replayed(client, handler)[0] == (529, True)
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_parallel_tools_are_retried_each_by_itself(client: Client, *, has_handler: bool) -> None:
+    """They end in another order than they began, and their events are steps too."""
+
+    async def read_slowly(_run: Any, events: Any) -> None:
+        async for _ in events:
+            await asyncio.sleep(0.005)
+
+    calls = [("flaky", n) for n in range(8)]
+    agent = new_agent(*calls, event_stream_handler=read_slowly if has_handler else None)
+
+    @agent.tool_plain
+    async def flaky(n: int) -> int:
+        paid.append(f"flaky {n}")
+        await asyncio.sleep((8 - n) / 1000)
+        if n == 7:
+            raise ModelRetry("no")
+        if n < 3 and paid.count(f"flaky {n}") <= n:
+            raise ConnectionError
+        return n
+
+    answer, _ = replayed(client, lambda _: output(agent))
+
+    assert answer.startswith("0 1 2 3 4 5 6 no")
+    assert [paid.count(f"flaky {n}") for n in range(8)] == [1, 2, 3, 1, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("method", ["run_stream", "run_stream_events", "iter"])
+def test_the_other_ways_to_run_an_agent_retry_the_model(client: Client, method: str) -> None:
+    """The exception that ends the run has to pass through their asyncio tasks."""
+    agent = Agent(failing("a", 503, 429), name="a", capabilities=[CoordqDurability()])
+
+    async def handler(_ctx: Context) -> None:
+        async with getattr(agent, method)("hello") as running:
+            async for _ in running.stream_text() if method == "run_stream" else running:
+                pass
+
+    replayed(client, handler)
+
+    assert paid == ["a"] * 3
+
+
+@pytest.mark.parametrize("budget", [None, 100])
+def test_a_model_without_usage_gives_a_warning_under_a_budget(
+    client: Client, caplog: pytest.LogCaptureFixture, budget: Any
+) -> None:
+    """Otherwise its owner would trust a cap that never applies."""
+
+    class WithoutUsage(FunctionModel):
+        async def request(self, *_: Any, **__: Any) -> ModelResponse:
+            return ModelResponse([TextPart("hi")], usage=RequestUsage())
+
+    silent = WithoutUsage(lambda *_: ModelResponse([]))
+    agent = Agent(silent, name="a", capabilities=[CoordqDurability(emit=False)])
+    deployed[:] = [lambda _: output(agent)]
+
+    client.tasks.enqueue("run", budget=budget).result(60)
+
+    assert caplog.text.count("reports no usage") == bool(budget)
+
+
+# -- output functions ----------------------------------------------------------------------------
+
+
+@dataclass
+class Ticket:
+    """What the output functions return."""
+
+    number: int
+
+
+def open_tickets(title: str) -> list[Ticket]:
+    paid.append(title)
+    if len(paid) == 1:
+        raise ModelRetry("be brief")
+    if len(paid) == 2:
+        raise ConnectionError
+    return [Ticket(len(paid))]
+
+
+@pytest.mark.parametrize(
+    ("output_type", "part"),
+    [
+        (open_tickets, ToolCallPart("final_result", {"title": "t"}, "c0")),
+        (TextOutput(open_tickets), TextPart("t")),
+        (
+            PromptedOutput[Any]([Ticket, open_tickets]),
+            TextPart('{"result": {"kind": "open_tickets", "data": {"title": "t"}}}'),
+        ),
+    ],
+    ids=["tool", "text", "union"],
+)
+def test_an_output_function_is_a_step(client: Client, output_type: Any, part: Any) -> None:
+    """Its result keeps its type. ModelRetry goes to the model, and another error is retried."""
+    told = []
+
+    async def answer(messages: list[Any], _info: Any) -> ModelResponse:
+        told.append(str(messages[-1].parts[-1].content))
+        return ModelResponse([part])
+
+    agent = Agent(FunctionModel(answer), name="a", capabilities=[CoordqDurability(emit=False)])
+
+    async def handler(_ctx: Context) -> Any:
+        return (await agent.run("hello", output_type=output_type)).output
+
+    assert (replayed(client, handler)[0], paid) == ([Ticket(3)], ["t"] * 3)
+    assert ["be brief" in text for text in told] == [False, True]
+
+
+def test_the_output_function_of_a_stream_gets_the_final_output_once(client: Client) -> None:
+    """Calls with partial outputs are no steps."""
+
+    def file(run: RunContext[Any], text: str) -> Ticket:
+        if not run.partial_output:
+            paid.append(text)
+        return Ticket(len(paid))
+
+    agent = new_agent()
+
+    async def handler(_ctx: Context) -> Any:
+        async with agent.run_stream("hello", output_type=TextOutput(file)) as running:
+            return [ticket async for ticket in running.stream_output()][-1]
+
+    assert (replayed(client, handler)[0], paid) == (Ticket(2), ["model", "hello (1)"])

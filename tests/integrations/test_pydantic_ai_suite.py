@@ -20,7 +20,7 @@ from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from coordq.integrations.pydantic_ai import CoordqDurability
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
 
 
 class RequeuingEngine:
@@ -35,7 +35,7 @@ class RequeuingEngine:
         self._output: str | BaseException = ""
         self.tasks = coordq.Agent("suite")
 
-        @self.tasks.task
+        @self.tasks.task(backoff=coordq.Backoff.fixed(0))
         async def run(prompt: str) -> None:
             try:
                 self._output = (await self._agent.run(prompt)).output
@@ -53,11 +53,10 @@ class RequeuingEngine:
 
     async def recover(self, run: EngineRun, *, after: int | None = None) -> EngineRun:
         if after is not None:
-            (key,) = self._server.scan_iter(f"*steps:{run.id}", count=10_000)
+            (key,) = self._server.scan_iter(f"*journal:{run.id}", count=10_000)
             fields: Any = self._server.hgetall(key)
-            for field, value in fields.items():
-                if int(field if field.isdigit() else value) > after:
-                    self._server.hdel(key, field)
+            steps = [int(n) for n, text in fields.items() if text.startswith(b'{"kind":"step"')]
+            self._server.hset(key, "length", str([0, *sorted(steps)][after]))
             assert len(self._client.tasks.steps(run.id)) == after
         self._client.dead_letters.requeue(run.id)
         return await asyncio.to_thread(self._outcome, run.id)

@@ -13,12 +13,13 @@ import pytest
 from sentry_sdk.envelope import Envelope
 
 from coordq import Client
+from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewWorker
 
 AGENT = """
 import asyncio, logging, os, sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
-from coordq import Agent
+from coordq import Agent, Backoff
 from coordq.integrations.sentry import SentryMiddleware
 
 sentry_sdk.init(
@@ -60,6 +61,13 @@ async def flaky(ctx) -> None:
 
 agent.task(name="unreported")(flaky)
 eager.task(name="reported")(flaky)
+
+@eager.task(max_attempts=2, backoff=Backoff.fixed(0))
+async def saga(ctx) -> None:
+    try:
+        await ctx.step("book", work, ctx)
+    finally:
+        await ctx.step("undo", flaky, ctx)
 """
 
 
@@ -115,3 +123,23 @@ def test_each_failure_is_one_event_with_its_own_scope(
     assert "own" not in by_name["crashing"]["tags"]
     assert by_name["reported"]["level"] == "warning"
     assert "redis://" not in str(events)  # coordq's own frames hold the address with its password
+
+
+def test_the_events_of_steps_name_the_step_and_its_attempt(
+    events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """The last run gets the error from the journal, and Sentry still learns where it arose."""
+    (tmp_path / "shop.py").write_text(AGENT)
+    handle = client.tasks.enqueue("saga")
+    worker = new_worker(targets=(str(tmp_path / "shop.py"),))
+    with pytest.raises(TaskFailed):
+        handle.result(60)
+    worker.stop()
+    by_step = {(e["tags"]["coordq.step"], e["tags"]["coordq.step_attempt"]): e for e in events}
+
+    assert {step: event["level"] for step, event in by_step.items()} == {
+        ("book#1", "1"): "warning",
+        ("undo#1", "1"): "warning",
+        ("book#1", "2"): "error",
+    }
+    assert "in work" in by_step["book#1", "2"]["contexts"]["step"]["traceback"]

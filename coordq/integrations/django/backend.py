@@ -27,10 +27,11 @@ from coordq.errors import CoordqError, TaskNotFound
 from coordq.integrations.django.api import get_client
 from coordq.integrations.django.conf import read_settings
 from coordq.integrations.django.database import close_old_connections
+from coordq.work.handlers import run_control
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks import model
-from coordq.work.tasks.calls.steps import StepRecord
+from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.stored_error import TRACEBACK_MAX
 from coordq.work.tasks.type_codec import check_json
@@ -139,7 +140,7 @@ def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any,
         backend=call["backend"],
     )
     # `_run` stores a note when a run starts, and one when it fails. The fence orders the runs.
-    notes = [step.result for step in steps]
+    notes = [step.result for step in steps if step.status == "succeeded"]
     notes.sort(key=lambda note: (note["fence"], "error" in note))
     starts = [note for note in notes if "worker" in note]
     errors = [TaskError(**note["error"]) for note in notes if "error" in note]
@@ -188,7 +189,7 @@ async def _run(ctx: Context, **_call: Any) -> Any:
 
 
 async def _store_as_step(ctx: Context, kind: str, **facts: Any) -> None:
-    await ctx.step(f"{kind}-{ctx.fence}", lambda: {"fence": ctx.fence, **facts})
+    await run_control.store_note(ctx, f"{kind}-{ctx.fence}", {"fence": ctx.fence, **facts})
 
 
 async def _finish(result: TaskResult[Any, Any], status: TaskResultStatus, value: Any) -> None:

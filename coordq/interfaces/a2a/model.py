@@ -16,6 +16,7 @@ from coordq.base.content_hash import digest
 from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.stored_waits import open_conditions
 
 AGENT: Final = "a2a-agent"
 CALLER: Final = "a2a-caller"
@@ -145,14 +146,23 @@ def _part(value: Any) -> a2a.Part:
 
 def state_of(state: TaskState, version: int, wait: Mapping[str, Any]) -> a2a.TaskState:
     """Returns the A2A state of a task. `wait` is what it waits for, if it is suspended."""
-    if wait.get("kind") == "approval" or wait.get("name") == INPUT_SIGNAL:
+    if _needed_input(wait):
         return a2a.TaskState.TASK_STATE_INPUT_REQUIRED
     if version == 1:  # unchanged since it was enqueued
         return a2a.TaskState.TASK_STATE_SUBMITTED
     return _STATES.get(state, a2a.TaskState.TASK_STATE_WORKING)
 
 
+def _needed_input(wait: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the part of a wait that the caller can answer, else an approval, else {}."""
+    conditions = open_conditions(wait)
+    inputs = [other for other in conditions if other.get("name") == INPUT_SIGNAL]
+    approvals = [other for other in conditions if other.get("kind") == "approval"]
+    return next(iter(inputs + approvals), {})
+
+
 def _status_text(task: Task, wait: Mapping[str, Any]) -> str:
+    wait = _needed_input(wait)
     key = str(wait.get("key", ""))
     if wait.get("kind") == "approval":
         return f"A person has to approve {key!r}. A message cannot do that."

@@ -134,7 +134,25 @@ async def task_result(
         }
     if subject.error and not subject.state.ended:
         details["last_error"] = shortened(subject.error.get("message", ""), max_chars)
+    details["failed_steps"] = await _failed_steps(ctx, subject, max_chars)
     return without_empty(state=subject.state, progress=subject.progress, **details)
+
+
+async def _failed_steps(ctx: ToolContext, task: Task, max_chars: int) -> Any:
+    """Reads the steps that have failed or are retrying, the latest first."""
+    if not task.format_failed_step():
+        return None
+    steps = [
+        {
+            "step": f"{step.key}#{step.occurrence}",
+            "status": step.status,
+            "errors": [f"{error['type']}: {error['message']}" for error in step.errors],
+            "last_traceback": step.errors[-1]["traceback"],
+        }
+        for step in reversed(await ctx.client.tasks.steps(task.id, load_blobs=False))
+        if step.errors and step.status != "succeeded"
+    ]
+    return shortened(steps, max_chars)
 
 
 async def task_why(ctx: ToolContext, *, id: TaskOrFlow) -> Answer:

@@ -11,9 +11,9 @@ from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import FlowNotFound, TaskNotFound
+from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants
-from coordq.work.explain.sentences import explain_suspended, explain_waiting
+from coordq.work.explain.sentences import explain_step_retries, explain_suspended, explain_waiting
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
@@ -23,8 +23,10 @@ from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal.api import get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.rewind.api import read_advice
 
 
 async def explain_task(engine: AsyncEngine, task_id: str) -> str:
@@ -50,7 +52,21 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     )
     is_ready = details.task.state is TaskState.READY
     claimants = await active_claimants(engine) if is_ready else set()
-    return explain(details, workers, claimants=claimants, stopped=parse_read_only(stopped))
+    advice = await read_advice(engine, task_id) if details.task.state.ended else ""
+    read_only = parse_read_only(stopped)
+    sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
+    return sentence + await _explain_step_retries(engine, details.task)
+
+
+async def _explain_step_retries(engine: AsyncEngine, task: Task) -> str:
+    """Names the steps that need another attempt. The task's error may be of one that is over."""
+    if task.state.ended or not task.format_failed_step():
+        return ""
+    try:
+        steps = await get_steps(engine, task.id, load_blobs=False)
+    except (TaskNotFound, UnrecognizedData):
+        return ""
+    return explain_step_retries(task, steps)
 
 
 async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:

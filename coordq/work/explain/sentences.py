@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
-from coordq.base.wording import closest, join_names
+from coordq.base.wording import closest, join_names, one_line
 from coordq.engine.codes import WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
@@ -17,8 +17,10 @@ from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
+from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.stored_waits import open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8
 _ADVICE: Final = {
@@ -40,6 +42,7 @@ def explain_task(
     *,
     claimants: Iterable[Claimant] = (),
     stopped: ReadOnlyMode | None = None,
+    advice: str = "",
 ) -> str:
     """Explains the state of a task.
 
@@ -47,8 +50,27 @@ def explain_task(
         workers: The live workers.
         claimants: The agents outside workers that are at work.
         stopped: Who made the fleet read-only, if it is.
+        advice: What to do about a failed task, if a plain retry would not help.
     """
-    return _explain_state(details, workers, claimants, stopped) + _explain_put_backs(details)
+    state = _explain_state(details, workers, claimants, stopped, advice)
+    return state + _explain_put_backs(details)
+
+
+def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
+    """Returns further sentences about those steps of a task that are being retried."""
+    retrying = [step for step in steps if step.status == RETRYING]
+    if not retrying:
+        return ""
+    task_error = task.error or {}
+    text = ""
+    for step in retrying[:SHOWN_MAX]:
+        step_id = f"{step.key}#{step.occurrence}"
+        limit = task_error.get("max_attempts") if task_error.get("step") == step_id else None
+        attempt = f"{step.attempt} of {limit}" if limit else step.attempt
+        error = step.errors[-1]
+        cause = one_line(f"{error['type']}: {error['message']}")
+        text += f" Step {step_name(step_id)!r} is retrying: attempt {attempt} failed ({cause})."
+    return f"{text} `coordq show {task.id}` has all errors and their tracebacks."
 
 
 def _explain_put_backs(details: TaskDetails) -> str:
@@ -68,6 +90,7 @@ def _explain_state(
     workers: Sequence[WorkerView],
     claimants: Iterable[Claimant],
     stopped: ReadOnlyMode | None,
+    advice: str,
 ) -> str:
     task = details.task
     if task.state is TaskState.READY and stopped is not None:
@@ -88,8 +111,8 @@ def _explain_state(
                 " It should have ended, but its handler is stuck in a thread or ignores its"
                 " cancellation. It keeps its slot and limits until it or its process has ended."
             )
-    if task.state is TaskState.FAILED and not details.retention.outcome_only:
-        sentence += _how_to_retry(task)
+    if (advice or task.state is TaskState.FAILED) and not details.retention.outcome_only:
+        sentence += f" {advice}" if advice else _how_to_retry(task)
     if task.state.ended:
         sentence += _explain_retention(task, details.retention)
     return sentence
@@ -114,7 +137,7 @@ def _how_to_retry(task: Task) -> str:
         return ""  # its error names the command, and a plain retry would fail again
     flow = task.spec.flow
     with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
-    return f" Retry it with `coordq queue dead-letter requeue {task.id}`{with_flow}."
+    return f" Retry it with `coordq retry {task.id}`{with_flow}."
 
 
 def _explain_read_only(stopped: ReadOnlyMode) -> str:
@@ -142,6 +165,8 @@ def _explain_dead_letter(task: Task) -> str:
             f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "
             f"tried: {error['versions_tried']}): correct the call, or deploy a version that can"
         )
+    if step := task.format_failed_step():
+        return f"It is a dead letter ({reason}) after {step}: {cause.removesuffix('.')}."
     return (
         f"It is a dead letter ({reason}) after attempt {task.format_attempt()} and "
         f"{task.crashes} crashes: {cause.removesuffix('.')}."
@@ -157,7 +182,7 @@ def _explain_scheduled(task: Task) -> str:
             "worker with another version of the code, and has used no attempt for that. Whether "
             f"one is alive or may be restarting is checked {when}."
         )
-    if task.attempt and task.error:
+    if task.attempt and task.error and not task.format_failed_step():
         return (
             f"Attempt {task.format_attempt()} failed "
             f"({task.error.get('type')}: {_message(task)}); it is tried again {when}."
@@ -464,12 +489,19 @@ def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
     return parse_object(fields.get("wait", b"{}"))
 
 
-def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
+def _describe_wait(task: Task, wait: Mapping[str, Any], *, named: bool = False) -> str:
     match wait.get("kind"):
+        case "first":
+            causes = [_describe_wait(task, other, named=True) for other in open_conditions(wait)]
+            causes = list(dict.fromkeys(causes))
+            if len(causes) > SHOWN_MAX:
+                causes[SHOWN_MAX:] = [f"for {len(causes) - SHOWN_MAX} more"]
+            return ", or ".join(causes)
         case "approval":
+            request = f" --request {wait.get('request')}" if named else ""
             key = f" of {wait['key']!r}" if wait.get("key") else ""
             number = f" (#{wait['occurrence']})" if wait.get("occurrence", 1) != 1 else ""
-            return f"for an approval{key}{number}: `coordq approve {task.id}`"
+            return f"for an approval{key}{number}: `coordq approve {task.id}{request}`"
         case "signal":
             return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
         case "tasks":

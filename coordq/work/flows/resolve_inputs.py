@@ -98,15 +98,17 @@ def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
     try:
         status, spec, _, *rest = record.split(b"\n", 3)
         state = BY_LETTER[status[:1].decode()]
+        since_ms = int(b"".join(status.split()[4:5]) or 0)  # a new record lacks this field
         body: Any = read_json(rest[0]) if rest and state.ended else None
     except (ValueError, KeyError, IndexError) as error:
         raise InvalidArguments(f"The record {record[:60]!r} was not written by coordq.") from error
     if state is TaskState.SUCCEEDED:
-        return ParentOutcome(state.value, body), ""
+        return ParentOutcome(state.value, body, since_ms=since_ms), ""
     if state is not TaskState.FAILED:
-        return ParentOutcome(state.value, error=body), ""
+        return ParentOutcome(state.value, error=body, since_ms=since_ms), ""
     fallback = _FALLBACK.search(spec)
-    return ParentOutcome(state.value, error=body), fallback[1].decode() if fallback else ""
+    fallback_id = fallback[1].decode() if fallback else ""
+    return ParentOutcome(state.value, error=body, since_ms=since_ms), fallback_id
 
 
 def _dump(args: dict[str, Any]) -> bytes:

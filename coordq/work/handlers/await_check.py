@@ -11,9 +11,9 @@ from types import CoroutineType
 from typing import Any, Final
 
 from coordq.errors import InvalidInput
-from coordq.work.handlers.identity import running_task
+from coordq.work.handlers.replay.identity import running_task
 
-WAITS: Final = frozenset({"sleep", "wait_approval", "wait_for", "wait_signal"})
+WAITS: Final = frozenset({"sleep", "wait_approval", "wait_first", "wait_for", "wait_signal"})
 START_TURNS: Final = 10
 """Turns of the event loop in which a wait may start. Each asyncio task around it needs one."""
 

@@ -14,45 +14,55 @@ overloads of each method that uses Redis: one returns a coroutine, and the other
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import threading
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import CoroutineType
 from typing import (
     TYPE_CHECKING,
     Any,
     Final,
     Generic,
-    ParamSpec,
+    NoReturn,
     Protocol,
     TypeVar,
     Unpack,
     overload,
 )
+from weakref import WeakSet
 
 from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.ids import is_id
-from coordq.base.json_fields import read_json
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
 from coordq.base.wording import closest
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, InvalidOption, Refused
+from coordq.errors import (
+    CoordqError,
+    InvalidArguments,
+    InvalidInput,
+    InvalidOption,
+    PayloadTooLarge,
+    Refused,
+)
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
 from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProtocol, SpawnRequest
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
-from coordq.work.handlers.identity import running_task
+from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
+from coordq.work.handlers.replay.final_errors import mark_replayed
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.step_options import StepCaller, StepOptions
 from coordq.work.handlers.spawn import value_digest
-from coordq.work.handlers.wait_state import Waits, dump_checkpoint, task_error
-from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.options import INSTEAD_OF, NAMES
 from coordq.work.tasks.progress import Progress, make_progress
-from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -60,10 +70,11 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
     from coordq.fleet.bus.publishing import PublishResult
-    from coordq.work.handlers.output import OutputWriter
-    from coordq.work.handlers.steps import StepCall, Steps
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.steps import StepCall
+    from coordq.work.handlers.replay.waits import Approval, Winner
     from coordq.work.handlers.task_function import TaskFunction
-    from coordq.work.handlers.wait_state import Approval
     from coordq.work.tasks.typed_options import HasTaskId, TaskOptionsDict
 
     ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
@@ -72,12 +83,10 @@ else:  # a default needs Python 3.13, and only type checkers read it
 
 LINE_MAX: Final = 8_192
 _SPENDING: Final = threading.Lock()
+_CREATING: Final = threading.RLock()
+"""Threads of a sync handler may make their first calls at the same time."""
 _NO_PROGRESS: Final = Progress(0)
 _NO_HEADERS: Final[Mapping[str, str]] = {}
-T = TypeVar("T")
-P = ParamSpec("P")
-PROPOSAL_MAX: Final = 256 * 1024
-"""Bytes of JSON."""
 WAITED_MAX: Final = 10_000
 """How many tasks one `ctx.wait_for` takes."""
 Work = Coroutine[Any, Any, Any]
@@ -85,10 +94,9 @@ _WAIT_KINDS: Final = {
     "wait_for": "tasks",
     "wait_approval": "approval",
     "wait_signal": "signal",
+    "wait_first": "first",
     "sleep": "time",
 }
-_log: Final = logging.getLogger("coordq.worker")
-_ENDED: Final = ("succeeded", "failed", "cancelled")
 _RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
 """Options that follow from the agent and from what it handles, so a handler cannot set them."""
 ASK_S: Final = 30.0
@@ -141,23 +149,25 @@ class Context(Generic[ClientT]):
         "_asynchronous",
         "_await_check",
         "_backend",
+        "_branches",
         "_cancelled",
         "_claim",
         "_client",
+        "_handler",
         "_main_task",
+        "_main_thread",
+        "_max_attempts",
         "_on_spend",
-        "_output",
         "_over",
         "_progress",
         "_provider",
         "_reporter",
-        "_steps",
+        "_run",
+        "_saved",
         "_tasks",
         "_unavailable",
-        "_waits",
         "agent",
         "deadline",
-        "max_attempts",
         "persona",
         "spent",
     )
@@ -175,6 +185,7 @@ class Context(Generic[ClientT]):
         unavailable_reason: str = "",
         asynchronous: bool = True,
         max_attempts: int = 0,
+        handler: Handler | None = None,
         main_task: object = None,
         on_spend: Callable[[Any, float], None] | None = None,
     ) -> None:
@@ -182,8 +193,8 @@ class Context(Generic[ClientT]):
         self.persona = persona
         """None if the definition of the agent has no persona."""
         self.deadline = deadline
-        self.max_attempts: int = max_attempts or claim.spec.max_attempts or MAX_ATTEMPTS
-        """After so many failed attempts the task becomes a dead letter."""
+        self._max_attempts: int = max_attempts or claim.spec.max_attempts or MAX_ATTEMPTS
+        self._handler = handler
         self._claim = claim
         self._reporter = reporter
         self._on_spend = on_spend
@@ -192,10 +203,11 @@ class Context(Generic[ClientT]):
         self._backend = backend
         self._unavailable = unavailable_reason
         self._await_check: AwaitCheck | None = None
-        self._waits: Waits | None = None
-        self._steps: Steps | None = None
+        self._saved: Checkpoints | None = None
+        self._run: DurableRun | None = None
+        self._main_thread: threading.Thread | None = None
         self._main_task: object = main_task or running_task()
-        self._output: OutputWriter | None = None
+        self._branches: WeakSet[asyncio.Task[Any]]
         self._client: Any = None
         self._progress = _NO_PROGRESS
         self._tasks: tuple[Context[ClientT], ...] = ()
@@ -232,13 +244,21 @@ class Context(Generic[ClientT]):
         first one did is recognised. Inside a step it belongs to that step. Add a suffix if a run or
         a step does several things.
         """
-        step = f":{short_hash(self._step.id.encode(errors='replace'))}" if self._step else ""
-        return f"coordq:{self._claim.id}{step}"
+        step = self._step
+        suffix = f":{short_hash(step.effect_id.encode())}" if step else ""
+        return self._in_this_round(f"coordq:{self._claim.id}{suffix}")
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1."""
-        return self._claim.attempt
+        """The number of the task's attempt, from 1. Inside a step, that of the step."""
+        step = self._step
+        return step.attempt if step else self._claim.attempt
+
+    @property
+    def max_attempts(self) -> int:
+        """How many attempts the task has in all. Inside a step, how many the step has."""
+        step = self._step
+        return step.options.max_attempts if step else self._max_attempts
 
     @property
     def name(self) -> str:
@@ -296,19 +316,27 @@ class Context(Generic[ClientT]):
     def cancelled(self) -> bool:
         """Whether this run has to stop: it was cancelled, is out of time, or lost its claim.
 
-        An async handler is interrupted at its next `await`; a sync one has to check.
+        An async handler is interrupted at its next `await`; a sync one has to check. Inside a step
+        it is also true when that step has timed out or was cancelled. Inside a clean-up step after
+        a cancel, it is false until the time for the clean-up is over.
         """
-        return self._cancelled
+        step = self._step
+        if step is not None and step.is_after_stop:
+            return step.is_abandoned or not step.scope.run.cancellation.is_open
+        return self._cancelled or (step is not None and step.is_abandoned)
 
     def raise_if_cancelled(self) -> None:
         """Raises asyncio.CancelledError if this run has to stop."""
-        if self._cancelled:
+        if self.cancelled:
             from asyncio import CancelledError
 
             raise CancelledError
 
     def remaining(self) -> float | None:
         """Returns seconds until the deadline; 0.0: it has passed; None: there is none."""
+        step = self._step
+        if step is not None and step.is_after_stop:
+            return step.scope.run.cancellation.seconds_left()
         if self.deadline is None:
             return None
         return max(0.0, self.deadline - clock.monotonic())
@@ -396,69 +424,42 @@ class Context(Generic[ClientT]):
     @property
     def state(self) -> Any:
         """The last `checkpoint`, of this run or an earlier one, as JSON; None: there is none."""
-        waits = self._waits_of_run()
-        waits.state_was_read = True
-        return waits.state
+        checkpoints = self._checkpoints()
+        checkpoints.state_was_read = True
+        return checkpoints.state
 
-    @overload
-    def step(
-        self: Context[AsyncClient],
-        key: str,
-        fn: Callable[P, Awaitable[T]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def step(
-        self: Context[AsyncClient],
-        key: str,
-        fn: Callable[P, T],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def step(
-        self: Context[Client], key: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
-    def step(self, key: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Calls `fn(*args, **kwargs)` once, and returns its stored result in all later runs.
+    @property
+    def step(self) -> StepCaller[ClientT]:
+        """Runs a function once, and stores its outcome: `await ctx.step("draft", write, topic)`.
 
-        A step that raises stores nothing. It runs again, as does a step that was running when its
-        worker died. Inside a step, `ctx.idempotency_key` is a key for that step.
-
-        Args:
-            key: The name of the step. Steps in different asyncio tasks or threads need different
-                keys.
-            fn: Its result is JSON, or has the type of its return annotation, such as a pydantic
-                model. In an async handler it may be async; a plain function runs in a thread.
-            *args: Passed to `fn`; they are not stored.
-            **kwargs: Likewise.
-
-        Raises:
-            Exception: Whatever `fn` raises.
-            InvalidInput: Parallel steps use the same key (`ambiguous-key`), or the result cannot be
-                stored (`result-not-json`).
-            PayloadTooLarge: The value is too large.
-            BudgetExceeded: A budget of the task is used up.
+        `ctx.step.options(...)` changes how it is retried. See `coordq.StepCaller`.
         """
+        handler = self._handler
+        options = StepOptions(
+            self._max_attempts,
+            self._claim.spec.backoff or (handler.backoff if handler else Backoff()),
+            handler.retry_on if handler else (),
+            handler.no_retry_on if handler else (),
+        )
+        return StepCaller(self._run_step, options)
+
+    def _run_step(self, options: StepOptions, key: object, fn: Any, args: Any, kwargs: Any) -> Any:
         if not isinstance(key, str) or not key or not callable(fn):
             raise InvalidInput(
                 'ctx.step takes a key, a function and its arguments: write ctx.step("plan", plan, '
                 "topic), not plan(topic)."
             )
+        key = key.encode(errors="backslashreplace").decode()  # as with an odd file name in it
         if len(key) > KEY_MAX:  # as with a URL or a question in it
             key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
-        backend = self._usable_backend("step")
-        if self._steps is None:
-            from coordq.work.handlers.steps import Steps
-
-            self._steps = Steps(self._claim, backend, self._waits_of_run(), self._writer)
-        call = self._steps.identify(key, fn, args, kwargs)
-        if self._is_awaited():
-            return self._must_be_awaited("step", self._steps.run(call))
-        return self._steps.run_blocking(call)
+        is_awaited = self._is_awaited()
+        run = self._durable_run("step")
+        steps = run.steps
+        call = steps.identify(key, partial(fn, *args, **kwargs), options)
+        call.is_after_stop = run.cancellation.admits_caller()
+        if is_awaited:
+            return self._must_be_awaited("step", steps.run(call))
+        return steps.run_blocking(call)
 
     @overload
     def emit(self: Context[AsyncClient], chunk: Any) -> Coroutine[Any, Any, None]: ...
@@ -467,7 +468,7 @@ class Context(Generic[ClientT]):
     def emit(self, chunk: Any) -> Any:
         """Adds a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
 
-        Returns when Redis has it. If a step runs again, readers are told to drop its earlier
+        Returns when Redis has it. If a step fails or runs again, readers are told to drop its
         chunks. Outside steps, a chunk that an earlier run has emitted is not sent again.
 
         Raises:
@@ -480,7 +481,7 @@ class Context(Generic[ClientT]):
 
         body = dump_json("A chunk of output", chunk, CHUNK_MAX, exact=False)
         step = self._step.id if self._step else ""
-        return self._run_on_backend("emit", lambda _: self._writer().write(step, body))
+        return self._run_on_backend("emit", lambda run: run.output.write(step, body))
 
     @overload
     def checkpoint(self: Context[AsyncClient], state: Any) -> Coroutine[Any, Any, None]: ...
@@ -500,12 +501,7 @@ class Context(Generic[ClientT]):
         """
         body = dump_checkpoint(self._claim.spec.name, state)
         self._refuse_inside_step("checkpoint")
-
-        async def save(backend: ContextBackendProtocol) -> None:
-            await backend.checkpoint(self._claim, self._waits_of_run().with_completed(body))
-            self._waits_of_run().set_state(read_json(body))  # as a later run will find it
-
-        return self._run_on_backend("checkpoint", save)
+        return self._run_on_backend("checkpoint", lambda run: run.save_checkpoint(body))
 
     @overload
     def spawn(
@@ -571,25 +567,18 @@ class Context(Generic[ClientT]):
         _check_spawn(task, args, options)
         parents = (after,) if isinstance(after, str) else after
         after_ids = tuple(_id_of(parent) for parent in parents)
-        waits = self._waits_of_run()
         step = self._step
         task_name = task if isinstance(task, str) else task.name
         name = key or task_name
         # The child's id follows from its key, so each run has to arrive at the same key.
-        occurrence = waits.count(f"spawn {name}", "spawn", key, inside=step)
+        occurrence = self._checkpoints().count(f"spawn {name}", "spawn", key, inside=step)
         child_key = name if occurrence == 1 else f"{name}#{occurrence}"
         if step:
             child_key = f"{step.id}/{child_key}"
-        child_key = waits.key_for_flow_end(child_key)
-        child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
-
-        async def spawn(backend: ContextBackendProtocol) -> str:
-            task_id = await backend.spawn(self._claim, child)
-            if step is None:
-                waits.completed(f"spawn {name}")
-            return task_id
-
-        return self._run_on_backend("spawn", spawn)
+        child = SpawnRequest(
+            task, args, self._in_this_round(child_key), bool(key), after_ids, options, detached
+        )
+        return self._run_on_backend("spawn", lambda run: run.spawns.spawn(name, child, step))
 
     @overload
     def wait_for(
@@ -635,38 +624,15 @@ class Context(Generic[ClientT]):
             WaitExpired: The timeout has passed. The task is not retried for it.
             TaskNotFound: There is no such task, or it has expired.
         """
-        if isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable):
-            single = True
-            ids = [_id_of(tasks)]
-        else:
-            single = False
-            ids = [_id_of(task) for task in tasks]
+        single = _is_single(tasks)
+        ids = [_id_of(task) for task in _as_list(tasks)]
         if len(ids) > WAITED_MAX:
             raise InvalidInput(f"ctx.wait_for takes up to {WAITED_MAX:,} tasks: wait in parts.")
         wait = self._wait("wait_for", key, timeout=timeout, about=value_digest(sorted(ids)))
-
-        async def results(backend: ContextBackendProtocol) -> Any:
-            if self._waits_of_run().has_result(wait.id):
-                self._waits_of_run().get_result(wait)
-            else:
-                await backend.keep_tasks(self._claim, ids)
-            outcomes = await backend.get_outcomes(ids) if ids else {}
-            # If a fallback runs in place of a task, its state is listed under the fallback's id.
-            states = [(task_id, outcome.state) for task_id, outcome in outcomes.values()]
-            unfinished = [task_id for task_id, state in states if state not in _ENDED]
-            if unfinished:
-                wait.ids = tuple(dict.fromkeys(unfinished))
-                raise await self._suspend(backend, wait)
-            failed = [task_id for task_id, state in states if state != "succeeded"]
-            if failed and self.flow_id:  # they may have ended since the call above
-                await backend.keep_tasks(self._claim, failed)
-            values = []
-            for task_id in ids:
-                _, outcome = outcomes[task_id]
-                values.append(_result(task_id, outcome, return_errors))
-            return values[0] if single else values
-
-        return self._run_on_backend("wait_for", results)
+        return self._run_on_backend(
+            "wait_for",
+            lambda run: run.waits.results_of(wait, ids, single=single, return_errors=return_errors),
+        )
 
     @overload
     def wait_approval(
@@ -703,19 +669,14 @@ class Context(Generic[ClientT]):
             InvalidInput: Parallel calls use the same key (`ambiguous-key`).
             PayloadTooLarge: The value is too large.
         """
-        from coordq.work.tasks.type_codec import dump_json
-
         if key == "":
             raise InvalidInput(
                 'ctx.wait_approval needs a key that says what for: ctx.wait_approval("publish").',
                 code="ambiguous-key",
             )
-        text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
-        # Only the JSON has what a model's serializers write, but its sets come in any order.
-        json_words = re.findall(r"[^][{},:]+", text.decode())
-        about = digest(value_digest(proposal), sorted(json_words))
+        text, about = _dump_proposal(key, proposal)
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
-        wait.proposal = text.decode()
+        wait.proposal = text
         return self._wait_until(wait)
 
     @overload
@@ -745,14 +706,112 @@ class Context(Generic[ClientT]):
         )
 
     @overload
+    def wait_first(
+        self: Context[AsyncClient],
+        *,
+        signals: str | Iterable[str] = (),
+        approvals: str | Iterable[str] | Mapping[str, Any] = (),
+        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        timeout: float | timedelta | None = None,
+        key: str = "",
+    ) -> Coroutine[Any, Any, Winner]: ...
+    @overload
+    def wait_first(
+        self: Context[Client],
+        *,
+        signals: str | Iterable[str] = (),
+        approvals: str | Iterable[str] | Mapping[str, Any] = (),
+        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        timeout: float | timedelta | None = None,
+        key: str = "",
+    ) -> Winner: ...
+    def wait_first(
+        self,
+        *,
+        signals: str | Iterable[str] = (),
+        approvals: str | Iterable[str] | Mapping[str, Any] = (),
+        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        timeout: float | timedelta | None = None,
+        key: str = "",
+    ) -> Any:
+        """Waits for the first of up to 100 signals, approvals and tasks, or for a timeout.
+
+        The others are withdrawn: their approvals can no longer be answered, and their kept signals
+        are left for later waits. Tasks keep running.
+
+        Args:
+            signals: Their names.
+            approvals: Their keys, or a mapping from each key to its proposal.
+            tasks: Their ids or handles.
+            timeout: Seconds, or a timedelta. If they pass, the winner has the kind "timeout".
+            key: Tells this wait from parallel ones for the same things.
+
+        Returns:
+            A `coordq.Winner` with `kind`, `name` and `value`. Every later run gets the same one.
+
+        Raises:
+            ApprovalRejected: A rejection came first. The task is not retried for it.
+            TaskFailed: The first task to end has failed. This task is not retried for it.
+            TaskCancelled: The first task to end was cancelled. This task is not retried for it.
+            TaskNotFound: There is no such task, or it has expired.
+            InvalidInput: There is nothing to wait for, or too much.
+            PayloadTooLarge: The proposals have more than 256 KiB together.
+        """
+        alternatives = _alternatives(signals, approvals, tasks)
+        if not alternatives and timeout is None:
+            raise InvalidInput("ctx.wait_first needs signals=, approvals=, tasks= or timeout=.")
+        about = digest(sorted(other.subject for other in alternatives))
+        wait = self._wait("wait_first", key, timeout=timeout, about=about)
+        wait.alternatives = alternatives or [Suspended("time", wait.key)]
+        return self._run_on_backend("wait_first", lambda run: self._winner_of(run, wait))
+
+    @overload
     def sleep(
         self: Context[AsyncClient], seconds: float | timedelta, *, key: str = ""
     ) -> Coroutine[Any, Any, None]: ...
     @overload
     def sleep(self: Context[Client], seconds: float | timedelta, *, key: str = "") -> None: ...
     def sleep(self, seconds: float | timedelta, *, key: str = "") -> Any:
-        """Waits for `seconds` (or a timedelta), however long, without holding a slot."""
+        """Waits for `seconds` (or a timedelta), at most 366 days, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
+
+    @overload
+    def continue_as_new(
+        self: Context[AsyncClient], args: Mapping[str, Any] | None = None, /
+    ) -> Coroutine[Any, Any, NoReturn]: ...
+    @overload
+    def continue_as_new(
+        self: Context[Client], args: Mapping[str, Any] | None = None, /
+    ) -> NoReturn: ...
+    def continue_as_new(self, args: Mapping[str, Any] | None = None, /) -> Any:
+        """Ends the handler, and starts the task again with new arguments and an empty journal.
+
+        It never returns. Steps in `finally` blocks run, as after `return`. The task keeps its id,
+        its options, its budget, its output, its unfinished children and its place in the signals.
+        Its steps and its checkpoint are deleted, and its attempts count from 1 again.
+
+        Args:
+            args: All arguments of the next run, by name. The present ones are not carried over.
+
+        Raises:
+            InvalidArguments: The arguments do not fit the handler.
+            InvalidInput: It was called inside a step (`inside-step`).
+            PayloadTooLarge: The arguments are too large.
+        """
+        from coordq.work.tasks.blobs.model import VALUE_MAX
+        from coordq.work.tasks.payload import dump_args
+
+        self._refuse_inside_step("continue_as_new")
+        run = self._durable_run("continue_as_new")
+        if run.cancellation.earlier_reason:
+            raise asyncio.CancelledError
+        if self._handler is not None and isinstance(args, Mapping | None):
+            args = self._handler.signature.bind((), args or {})
+        arguments = dump_args(self.name, args, VALUE_MAX)
+        if self._handler is not None:
+            self._handler.bind_json(arguments)  # as the next run will
+        run.requested_arguments = arguments
+        raise mark_replayed(ContinuedAsNew(arguments))
 
     # -- messages --------------------------------------------------------------------------------
 
@@ -894,8 +953,8 @@ class Context(Generic[ClientT]):
                     "task. `ctx.client.bus` takes it.",
                     option=option,
                 )
-        if self._step is None:
-            self._waits_of_run().check()
+        self._checkpoints()
+        self._raise_if_suspended()
         envelope = {"sender": self.agent}
         if not self._tasks:
             envelope |= self._origin()
@@ -915,9 +974,9 @@ class Context(Generic[ClientT]):
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """Returns a message id that is the same in each run, but differs between listeners."""
-        waits = self._waits_of_run()
-        position = f"={key}" if key else waits.next_message(str(topic), content, self._step)
-        listener = waits.key_for_flow_end(getattr(self._claim, "handled_by", ""))
+        checkpoints = self._checkpoints()
+        position = f"={key}" if key else checkpoints.next_message(str(topic), content, self._step)
+        listener = self._in_this_round(getattr(self._claim, "handled_by", ""))
         message_id: str = self._any_client.bus.derive_id(
             topic, self._claim.id, f"{listener}\0{position}"
         )
@@ -934,26 +993,15 @@ class Context(Generic[ClientT]):
         """Makes the direct call of a task that gets this context. FakeContext overrides it."""
         return call()
 
-    async def _finish_steps(self, *, reopen: bool = False) -> None:
-        """Lets the running steps end, and refuses new ones unless `reopen` is set."""
-        # An error or a wait has interrupted the handler, so it could not await its other calls.
-        self._await_check = None
-        if self._steps is not None:
-            await self._steps.close(reopen=reopen)
-
     @property
     def _step(self) -> StepCall | None:
         """The step inside which the caller runs."""
-        return self._steps.current if self._steps else None
+        return self._run.steps.current if self._run else None
 
-    def _writer(self) -> OutputWriter:
-        if self._output is None:
-            from coordq.work.handlers.output import OutputWriter
-
-            self._output = OutputWriter(
-                self._claim, self._usable_backend("emit"), self._waits_of_run()
-            )
-        return self._output
+    def _in_this_round(self, key: str) -> str:
+        """Returns a key that differs from the same key in the task's earlier journals."""
+        history = getattr(self._claim, "history", None)
+        return f"{key}:{history.round}" if history and history.round else key
 
     def _refuse_inside_step(self, method: str) -> None:
         if step := self._step:
@@ -964,15 +1012,22 @@ class Context(Generic[ClientT]):
                 key=step.key,
             )
 
-    def _waits_of_run(self) -> Waits:
-        if self._waits is None:
-            self._waits = Waits(getattr(self._claim, "saved_state", None))
+    def _load_checkpoints(self) -> Checkpoints:
+        if self._saved is None:
+            with _CREATING:
+                if self._saved is None:
+                    self._branches = WeakSet()
+                    self._saved = Checkpoints(getattr(self._claim, "saved_state", None))
+        return self._saved
+
+    def _checkpoints(self) -> Checkpoints:
+        checkpoints = self._saved or self._load_checkpoints()
         if self._asynchronous:
             # Remember the asyncio tasks that the handler has started, so that a wait cancels them.
             task = running_task()
-            if task not in (None, self._main_task):
-                self._waits.branches.add(task)
-        return self._waits
+            if task is not None and task is not self._main_task:
+                self._branches.add(task)
+        return checkpoints
 
     def _wait(
         self, method: str, key: str, *, timeout: float | timedelta | None, about: str = ""
@@ -988,49 +1043,26 @@ class Context(Generic[ClientT]):
         name = about if kind == "signal" else ""
         subject = f"{kind} {about} {key}"
         if kind == "tasks" and timeout is None:
-            number = 0  # the tasks alone decide its result, so all such waits are the same
+            number = self._checkpoints().count_unordered(subject)  # the tasks decide its result
         else:
-            number = self._waits_of_run().count(subject, method, key)
-        key = key or f"{name or kind}.{number or 1}"
+            number = self._checkpoints().count(subject, method, key)
+        key = key or f"{name or kind}.{number}"
         return Suspended(kind, key, name=name, timeout=timeout, subject=subject, occurrence=number)
 
     def _wait_until(self, wait: Suspended) -> Any:
-        async def value(backend: ContextBackendProtocol) -> Any:
-            waits = self._waits_of_run()
-            if waits.has_result(wait.id):
-                return waits.get_result(wait)
-            if wait.kind == "time" and not wait.timeout_s:
-                return None
-            if wait.kind == "approval" and waits.has_unused_answer(wait.key):
-                _log.warning(
-                    "task %s asks for the approval %r again, because its proposal differs from "
-                    "the one that was answered. Compute the proposal in ctx.step.",
-                    self._claim.id,
-                    wait.key,
-                )
-            raise await self._suspend(backend, wait)
-
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
-        return self._run_on_backend(method, value)
+        return self._run_on_backend(method, lambda run: run.waits.value_of(wait))
 
-    async def _suspend(self, backend: ContextBackendProtocol, wait: Suspended) -> Suspended:
-        """Stores the running steps, stop the rest of the handler, and returns the wait to raise."""
-        await asyncio.sleep(0)  # steps that were started together with the wait may begin
-        first = self._waits_of_run().suspend(wait)
-        await self._finish_steps()
-        if self._asynchronous:
-            backend.cancel_branches(self._claim)
-            for task in self._waits_of_run().branches:
-                if task is not running_task():
-                    task.cancel()
-        return first
+    def _winner_of(self, run: DurableRun, wait: Suspended) -> Work:
+        """Returns the coroutine of `wait_first`. FakeContext overrides it."""
+        return run.waits.winner_of(wait)
 
     def _is_awaited(self) -> bool:
         """Returns whether the caller awaits. An async handler does, except in a step's thread."""
         return self._asynchronous and (self._step is None or running_task() is not None)
 
-    def _usable_backend(self, method: str) -> ContextBackendProtocol:
-        """Returns the backend, unless the run has none, or is over."""
+    def _durable_run(self, method: str) -> DurableRun:
+        """Returns what stores the calls of the run, unless it has no backend, or is over."""
         if self._backend is None:
             reason = self._unavailable or "the task is not running in a worker"
             raise Refused(
@@ -1038,18 +1070,55 @@ class Context(Generic[ClientT]):
                 code="no-durable-context",
                 what=method,
             )
-        if self._steps is None or not self._steps.any_running:
-            self._waits_of_run().check()
-        if self._cancelled or self._over:
-            raise asyncio.CancelledError
-        return self._backend
+        self._checkpoints()
+        run = self._run or self._create_run()
+        self._raise_if_suspended()
+        if self._cancelled or self.cancelled or self._over:
+            if method not in {"step", "emit"} or self._over:
+                run.cancellation.warn_if_cleaning_up(method)
+                raise asyncio.CancelledError
+            if not run.cancellation.admits_caller():
+                if self._cancelled:
+                    run.cancellation.note_refusal()
+                raise asyncio.CancelledError
+        return run
 
-    def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
-        """Runs something on the backend; returns a coroutine in an async handler."""
-        backend = self._usable_backend(method)
-        if self._is_awaited():
-            return self._must_be_awaited(method, work(backend))
-        return backend.run_blocking(work(backend))
+    def _create_run(self) -> DurableRun:
+        if self._run is None:
+            from coordq.work.handlers.replay.run import DurableRun
+
+            assert self._backend is not None
+            checkpoints = self._load_checkpoints()
+            with _CREATING:
+                self._run = self._run or DurableRun(
+                    self._claim,
+                    self._backend,
+                    checkpoints,
+                    main_task=self._main_task if self._asynchronous else None,
+                    main_thread=self._main_thread,
+                    branches=self._branches,
+                )
+        return self._run
+
+    def _raise_if_suspended(self) -> None:
+        """Raises the wait or retry that has ended the run, for a handler that goes on."""
+        if self._run is None:
+            return
+        step = self._step
+        scope = step.inner_scope if step and step.has_inner_calls else self._run.scope
+        # While steps run, a TaskGroup would answer the exception by cancelling them.
+        if scope.ended_by is not None and not scope.running:
+            self._run.cancellation.note_refusal()
+            self._run.note_call_after_end()
+            raise scope.ended_by
+
+    def _run_on_backend(self, method: str, work: Callable[[DurableRun], Work]) -> Any:
+        """Runs something on the event loop; returns a coroutine in an async handler."""
+        is_awaited = self._is_awaited()
+        run = self._durable_run(method)
+        if is_awaited:
+            return self._must_be_awaited(method, work(run))
+        return run.backend.run_blocking(work(run))
 
     def _must_be_awaited(self, method: str, call: Any) -> Any:
         """Watches that a call is awaited. Raises InvalidInput if an earlier one was dropped."""
@@ -1088,6 +1157,58 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
             raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
 
 
+def _dump_proposal(key: str, proposal: object) -> tuple[str, str]:
+    """Returns a proposal as JSON, and a digest that is the same in every run."""
+    from coordq.work.tasks.type_codec import dump_json
+
+    text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False).decode()
+    # Only the JSON has what a model's serializers write, but its sets come in any order.
+    json_words = re.findall(r"[^][{},:]+", text)
+    return text, digest(value_digest(proposal), sorted(json_words))
+
+
+def _alternatives(signals: object, approvals: object, tasks: object) -> list[Suspended]:
+    """Returns a wait for each different thing that `ctx.wait_first` was given."""
+    waits = [
+        Suspended("signal", name, name=check_name("signal", name), subject=f"signal {name}")
+        for name in _as_list(signals)
+    ]
+    proposal_bytes = 0
+    for key in _as_list(approvals):
+        check_key(key)
+        if not key:
+            raise InvalidInput("Each approval of ctx.wait_first needs a key.", code="ambiguous-key")
+        proposal = approvals[key] if isinstance(approvals, Mapping) else None
+        text, about = _dump_proposal(key, proposal)
+        proposal_bytes += len(text.encode())
+        approval = Suspended("approval", key, subject=f"approval {about} {key}")
+        approval.proposal = text
+        waits.append(approval)
+    if proposal_bytes > PROPOSAL_MAX:
+        raise PayloadTooLarge(
+            f"The proposals of ctx.wait_first have {proposal_bytes:,} bytes, and may have "
+            f"{PROPOSAL_MAX:,}. Store the data elsewhere and propose where it is."
+        )
+    task_ids = [_id_of(task) for task in _as_list(tasks)]
+    waits += [Suspended("tasks", task_id, subject=f"task {task_id}") for task_id in task_ids]
+    by_subject = {wait.subject: wait for wait in waits}
+    if len(by_subject) > CONDITIONS_MAX:
+        raise InvalidInput(
+            f"ctx.wait_first takes up to {CONDITIONS_MAX} signals, approvals and tasks, not "
+            f"{len(by_subject):,}. Wait for a part of them at a time."
+        )
+    return list(by_subject.values())
+
+
+def _is_single(value: object) -> bool:
+    is_one = isinstance(value, str | Coroutine) or hasattr(value, "id")
+    return is_one or not isinstance(value, Iterable)
+
+
+def _as_list(value: Any) -> list[Any]:
+    return [value] if _is_single(value) else list(value)
+
+
 def _id_of(task: Any) -> str:
     if isinstance(task, Coroutine):
         raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
@@ -1095,12 +1216,3 @@ def _id_of(task: Any) -> str:
     if not isinstance(task_id, str) or not is_id(task_id):
         raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")
     return task_id
-
-
-def _result(task_id: str, outcome: ParentOutcome, return_errors: bool) -> Any:  # noqa: FBT001
-    if outcome.state == "succeeded":
-        return outcome.result
-    error = task_error(task_id, outcome)
-    if return_errors:
-        return error
-    raise error

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.calls.steps import StoredStep
+    from coordq.work.tasks.journal.model import Entry, WriteLabel
 
 T = TypeVar("T")
 
@@ -40,28 +40,34 @@ class ClaimLike(Protocol):
 
 
 class ContextBackendProtocol(Protocol):
-    """Sends to Redis what a handler asks for, on the worker's event loop."""
+    """Sends to Redis what a handler asks for, on the worker's event loop.
 
-    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
-        """Saves a state; if the claim is lost, the run is stopped."""
+    The methods with a label are writes. If the claim is lost, or Redis lacks an earlier write, they
+    stop the run instead of returning.
+    """
 
-    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
-        """Returns the steps that earlier runs have stored."""
+    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+        """Adds entries to the task's journal."""
+
+    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
+        """Saves a state."""
+
+    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+        """Returns JSON that fits into Redis, or a reference to it. `what` names it in errors."""
 
     async def load_blob(self, text: bytes, /) -> bytes:
-        """Returns the JSON of a stored result, which is read from the blob store if it is large."""
-
-    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        """Stores a step; if the claim is lost, the run is stopped."""
-
-    async def book_spending(self, claim: Any, /) -> None:
-        """Books now what the run has reported with `spend`."""
+        """Returns the JSON for what `store_blob` has returned."""
 
     async def check_budget(self, claim: Any, what: str, /) -> None:
         """Raises BudgetExceeded if a budget of the task is used up."""
 
-    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
-        """Stores a chunk of output; if the claim is lost, the run is stopped."""
+    async def emit(
+        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
+    ) -> None:
+        """Stores a chunk of output."""
+
+    def stop(self, claim: Any, reason: str, /) -> None:
+        """Stops the run, as a cancel does."""
 
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancels what a suspended handler still awaits beside the caller."""
@@ -69,8 +75,13 @@ class ContextBackendProtocol(Protocol):
     async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls a blocking function outside the event loop."""
 
-    def spawn(self, claim: Any, child: SpawnRequest, /) -> Coroutine[Any, Any, str]:
-        """Makes a task, and returns its id."""
+    async def spawn(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+    ) -> str:
+        """Makes a task, adds `entry` with a body to the journal, and returns the task's id."""
+
+    async def find_missing(self, ids: Sequence[str], /) -> list[str]:
+        """Returns those of the ids for which there is no task."""
 
     def add_tasks(
         self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /

@@ -63,10 +63,13 @@ class OutgoingTask:
         self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
 
 
-class AttemptError(dict[str, str]):
-    """The error of an attempt as it is stored: "type", "message", "traceback" and "reason"."""
+class AttemptError(dict[str, Any]):
+    """The error of an attempt as it is stored: "type", "message", "traceback" and "reason".
 
-    def __init__(self, stored: Mapping[str, str], exc_info: ExcInfo) -> None:
+    The error of a step also has its "step" and "attempt".
+    """
+
+    def __init__(self, stored: Mapping[str, Any], exc_info: ExcInfo) -> None:
         super().__init__(stored)
         self.exc_info = exc_info
         """The exception as `logging` takes it. Its traceback begins in the application's code."""

@@ -7,11 +7,22 @@ These are functions, and not methods, so that an editor does not offer them afte
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
+
+from pydantic_core import to_json
+
+from coordq.base import clock
+from coordq.work.handlers.replay.checkpoints import dump_pending_result
+from coordq.work.handlers.replay.final_errors import is_final
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.tasks.control_exceptions import ContinuedAsNew
+from coordq.work.tasks.journal.model import START_OVER, STEP, SUCCEEDED, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
+    from coordq.work.handlers.replay.cancellation import RunCancellation
     from coordq.work.tasks.control_exceptions import Suspended
 
 
@@ -20,19 +31,78 @@ def set_batch(ctx: Context, tasks: tuple[Context, ...]) -> None:
     ctx._tasks = tasks
 
 
+def call_sync(ctx: Context, handler: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+    """Calls a sync handler, and notes its thread, to tell that from the threads that it starts."""
+    ctx._main_thread = threading.current_thread()
+    if ctx._run is not None:
+        ctx._run.main_thread = ctx._main_thread
+    return handler(ctx, **arguments)
+
+
 def stop(ctx: Context) -> None:
     """Tells the handler to stop, by setting `ctx.cancelled`."""
     ctx._cancelled = True
+    if ctx._run is not None:
+        ctx._run.is_stopped = True
+
+
+def cancellation(ctx: Context) -> RunCancellation | None:
+    """Returns what the run may do after a stop; None if it cannot have steps."""
+    return None if ctx._backend is None else ctx._create_run().cancellation
+
+
+def has_clean_up(ctx: Context) -> bool | None:
+    """Returns whether the ended run has left clean-up steps, or None if it cannot tell."""
+    return None if ctx._run is None else ctx._run.cancellation.has_clean_up()
+
+
+def note_exit(ctx: Context, error: BaseException) -> None:
+    """Notes if a handler that runs again has been left past an `except CancelledError`."""
+    if ctx._run is not None:
+        from coordq.work.handlers.replay.call_sites import may_catch_cancel
+
+        if may_catch_cancel(error, ctx):
+            ctx._run.cancellation.has_steps_left = True
+
+
+async def on_continue(ctx: Context, error: BaseException) -> None:
+    """Notes that the handler has ended with `ctx.continue_as_new`. Raises any other `error`."""
+    request = error
+    while isinstance(request, BaseExceptionGroup) and len(request.exceptions) == 1:
+        request = request.exceptions[0]  # from a TaskGroup
+    if not isinstance(request, ContinuedAsNew) or ctx._run is None:
+        raise error
+    note_exit(ctx, error)
+    ctx._run.next_arguments = request.arguments
+    await check_all_awaited(ctx)
+
+
+async def next_arguments(ctx: Context) -> bytes | None:
+    """Returns the arguments with which the task continues, as Redis stores them, or None."""
+    run = ctx._run
+    if run is None or run.next_arguments is None:
+        return None
+    what = f"The arguments of task {ctx.name!r}"
+    return await run.backend.store_blob(run.claim, run.next_arguments, what)
 
 
 def close(ctx: Context) -> None:
     """Marks the run as over, so that later reports of the handler are ignored."""
     ctx._over = True
+    if ctx._run is not None:
+        ctx._run.is_stopped = True
+        ctx._run.scope.is_closed = True
+        ctx._run.cancellation.forbid()
 
 
 def stop_reason(ctx: Context) -> Suspended | None:
     """Returns the wait that has ended the run, even if the handler caught it and went on."""
-    return None if ctx._waits is None else ctx._waits.suspended_by
+    return None if ctx._run is None else ctx._run.ended_by
+
+
+def last_write(ctx: Context) -> int:
+    """Returns the serial of the last write that Redis has confirmed to the run."""
+    return 0 if ctx._run is None else ctx._run.writer.confirmed
 
 
 async def check_all_awaited(ctx: Context) -> None:
@@ -45,27 +115,65 @@ async def check_all_awaited(ctx: Context) -> None:
         await check_all_awaited(task_context)
 
 
-async def finish_steps(ctx: Context, *, reopen: bool = False) -> None:
-    """Lets the running steps end, and refuses new ones unless `reopen` is set."""
-    await ctx._finish_steps(reopen=reopen)
+async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> None:
+    """Lets the running steps of a failed handler end. New ones are refused unless `reopen`."""
+    ctx._await_check = None  # the error has kept the handler from awaiting its other calls
+    run = ctx._run
+    if run is None:
+        return
+    await run.scope.finish()
+    if run.ended_by is not None or run.is_stopped:
+        return
+    if not is_final(error):
+        run.clean_up.end()
+        run.inner_clean_ups.end_all(run.scope)
+        await run.writer.flush()
+    run.scope.is_closed = not reopen
 
 
-async def finish_output(ctx: Context) -> None:
-    """Drops the chunks of output outside steps that only earlier runs have emitted."""
-    outside_steps = ""  # chunks are grouped by the id of their step
-    saved_state = getattr(ctx._claim, "saved_state", None)
-    if saved_state and outside_steps in saved_state.emitters:
-        await ctx._writer().write(outside_steps, b"")
+async def on_return(ctx: Context) -> None:
+    """Completes a run whose handler has returned. Raises if its result must not count."""
+    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
+    if ctx._run is not None or has_history:
+        await ctx._durable_run("return").on_return()
+
+
+async def store_note(ctx: Context, key: str, value: Any) -> None:
+    """Stores a value as the result of a step. Unlike a step, this never counts as a clean-up."""
+    writer = ctx._durable_run("step").writer
+    ended_ms = clock.redis_now_ms()
+    body = to_json(value)
+    writer.add(Entry(STEP, f"{key}#1", SUCCEEDED, attempt=1, ended_ms=ended_ms, body=body))
+    await writer.flush()
+
+
+def take_over(ctx: Context, last_write: int) -> None:
+    """Lets the executor await calls of a context after the handler, to validate its result.
+
+    Args:
+        ctx: The context of the run.
+        last_write: That of the handler, if it has run in another process.
+    """
+    ctx._asynchronous = True
+    run = ctx._durable_run("spawn")
+    run.scope = run.new_scope("", running_task())
+    run.writer.continue_after(last_write)
+
+
+async def save_pending_result(ctx: Context, body: bytes) -> None:
+    """Saves a result that has yet to be validated. It replaces the handler's checkpoint."""
+    run = ctx._durable_run("checkpoint")
+    stored = await run.backend.store_blob(run.claim, body, f"The result of task {ctx.name!r}")
+    await run.replace_checkpoint(dump_pending_result(stored))
 
 
 async def start_over(ctx: Context) -> None:
-    """Deletes the checkpoint and the steps, so that the next attempt does all work again."""
-    backend = ctx._usable_backend("start_over")
-    await backend.checkpoint(ctx._claim, b"null", forget_steps=True)
+    """Drops the checkpoint and the steps, so that the next attempt does all work again."""
+    run = ctx._durable_run("start_over")
+    run.writer.add(Entry(START_OVER))
+    await run.replace_checkpoint(b"null")
 
 
 async def add_tasks(ctx: Context, nodes: Sequence[Any], edges: Sequence[Any]) -> None:
     """Adds compiled nodes and edges to the flow of the running task, which expands a map."""
-    await ctx._run_on_backend(
-        "add_tasks", lambda backend: backend.add_tasks(ctx._claim, nodes, edges)
-    )
+    await ctx._durable_run("add_tasks").backend.add_tasks(ctx._claim, nodes, edges)

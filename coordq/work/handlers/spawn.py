@@ -16,6 +16,7 @@ from coordq.engine.call import Call
 from coordq.engine.codes import SPAWN_MODE
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
+from coordq.work.tasks.journal.model import NOT_COUNTED, Entry, WriteLabel, WritesLost
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import SpawnRequest
@@ -25,7 +26,14 @@ T = TypeVar("T")
 
 
 def as_spawn(
-    call: Call[T], claim_key: str, child: SpawnRequest, task_id: str, *, strict: bool = False
+    call: Call[T],
+    claim_key: str,
+    child: SpawnRequest,
+    task_id: str,
+    *,
+    strict: bool = False,
+    label: WriteLabel = NOT_COUNTED,
+    entry: Entry | None = None,
 ) -> Call[T]:
     """Turns a call that enqueues one task, or adds it to a flow, into one that spawns it.
 
@@ -35,17 +43,22 @@ def as_spawn(
     Args:
         claim_key: `id|fence` of the parent.
         strict: Another task that holds the child's unique key does not count as the child.
+        label: The place among the run's writes. The reply raises WritesLost if one is missing.
+        entry: What the script adds to the parent's journal, with the child's id in its body.
     """
     mode = SPAWN_MODE.DETACHED if child.detached else SPAWN_MODE.ATTACHED
     if strict:
         mode += "!"
-    request = f"{claim_key} {task_id} {mode} {spawn_digest(child)} {child.key}"
+    header = entry.header().decode() if entry else ""
+    request = f"{claim_key} {task_id} {mode} {spawn_digest(child)}\n{label}\n{header}\n{child.key}"
     parent = claim_key.partition("|")[0]
 
     def read(reply: Any) -> T:
         match reply[0] if call.replicas else reply:
             case [b"stale"]:
                 raise StaleClaim(f"Task {parent} has lost its claim: nothing was spawned.")
+            case [b"hole"]:
+                raise WritesLost
             case [b"cancelled"]:
                 raise TaskCancelled(f"Task {parent} is cancelled: nothing was spawned.", id=parent)
             case [b"different", first]:
@@ -57,7 +70,9 @@ def as_spawn(
     return dataclasses.replace(call, script="tasks/spawn", args=(request, *call.args), read=read)
 
 
-def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[str | None]:
+def announce_spawn(
+    claim_key: str, child: SpawnRequest, task_id: str, label: WriteLabel = NOT_COUNTED
+) -> Call[str | None]:
     """The call on the parent's shard that comes first when the child belongs to another one.
 
     The reply is None, or the id of a child that an earlier run made on the parent's shard under
@@ -67,7 +82,9 @@ def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[st
     def read(reply: Any) -> str | None:
         return None if reply[0] == b"elsewhere" else reply[1][1:].decode()
 
-    return as_spawn(Call("", shard_of(claim_key), ("wait",), read), claim_key, child, task_id)
+    return as_spawn(
+        Call("", shard_of(claim_key), ("wait",), read), claim_key, child, task_id, label=label
+    )
 
 
 def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
@@ -115,6 +132,18 @@ def _name_of(child: SpawnRequest) -> object:
 
 def _canonical(value: Any) -> bytes:
     """Like JSON, with keys and the members of sets in sorted order."""
+    # Each replay does this for each spawn, so the usual types come first.
+    kind = type(value)
+    if kind is str or kind is int:
+        return ascii(value).encode()
+    if kind is list or kind is tuple:
+        return b"[%b]" % b",".join(map(_canonical, value))
+    if kind is dict:
+        return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
+    return _canonical_object(value)
+
+
+def _canonical_object(value: Any) -> bytes:
     pydantic = sys.modules.get("pydantic")  # without it there are no models
     if pydantic is not None and isinstance(value, pydantic.BaseModel):
         value = dict(iter(value))
@@ -123,11 +152,11 @@ def _canonical(value: Any) -> bytes:
             field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)
         }
     if isinstance(value, Mapping):
-        return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
+        return _canonical(dict(value))
     if isinstance(value, set | frozenset):
         return b"[%b]" % b",".join(sorted(map(_canonical, value)))
     if isinstance(value, list | tuple):
-        return b"[%b]" % b",".join(map(_canonical, value))
+        return _canonical(list(value))
     if isinstance(value, str):
         return ascii(str.__str__(value)).encode()
     if isinstance(value, Iterator):  # reading it would use it up

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 
 from coordq.base.ids import shard_of
@@ -24,13 +25,33 @@ async def get_budgets(engine: AsyncEngine, task: Task) -> list[Budget]:
     return [budget for budget in budgets if budget]
 
 
-async def set_budget(engine: AsyncEngine, task: Task, cap: float) -> None:
-    """Sets the cap of a task's budget, and requeues the descendants that a budget has stopped."""
+def check_new_cap(task: Task, cap: float) -> None:
+    """Raises InvalidOption if the cap is not valid, or the task has no budget of its own."""
+    check_units("budget", cap)
+    if task.spec.budget is None:
+        raise _no_budget(task)
+
+
+def _no_budget(task: Task) -> InvalidOption:
+    owners = task.spec.inherited_budgets
+    advice = f"retry task {owners[-1]}, whose budget it shares" if owners else "leave it out"
+    return InvalidOption(f"Task {task.id} has no budget to change: {advice}.", option="budget")
+
+
+async def set_budget(
+    engine: AsyncEngine, task: Task, cap: float, *, leave: Collection[str] = ()
+) -> None:
+    """Sets the cap of a task's budget, and requeues the descendants that a budget has stopped.
+
+    Args:
+        leave: Children that are not requeued, and neither are their descendants.
+    """
     if not await engine.run(update_budget(task.id, "cap", check_units("budget", cap))):
-        owners = task.spec.inherited_budgets
-        advice = f"retry task {owners[-1]}, whose budget it shares" if owners else "leave it out"
-        raise InvalidOption(f"Task {task.id} has no budget to change: {advice}.", option="budget")
+        raise _no_budget(task)
     failed = await _failed_descendants(engine, task.id)
+    while leave:
+        failed = {task_id: child for task_id, child in failed.items() if task_id not in leave}
+        leave = {child.id for child in failed.values() if child.spec.parent in leave}
     stopped = [child for child in failed.values() if child.reason == "budget-exceeded"]
     for child in stopped:  # the list grows by the parents that failed because they waited for these
         parent = failed.get(child.spec.parent)

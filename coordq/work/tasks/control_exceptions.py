@@ -79,6 +79,15 @@ class Reject(ControlException):
         super().__init__(self.reason)
 
 
+class ContinuedAsNew(BaseException):
+    """Leaves a handler that has called `ctx.continue_as_new`. Do not raise or catch it yourself."""
+
+    def __init__(self, arguments: bytes) -> None:
+        self.arguments = arguments
+        """Those of the next run, as JSON."""
+        super().__init__("the task continues as new")
+
+
 class Suspended(BaseException):
     """Ends the run; the handler runs again from its start when what it waits for has happened.
 
@@ -97,19 +106,47 @@ class Suspended(BaseException):
         occurrence: int = 1,
     ) -> None:
         self.kind = kind
-        """tasks, approval, signal or time."""
+        """tasks, approval, signal, time or first; or retry, if a step needs another attempt."""
         self.key = key
         """The name of this wait within the task, for people."""
         self.occurrence = occurrence
         """Its number among the waits of the task that ask the same, from 1."""
         self.subject = subject
         self.id = f"{subject}#{occurrence}" if subject else key
-        """Its result is stored under this, see `work/handlers/wait_state.py`."""
+        """The id of its entry in the journal."""
+        self.entry_fields: dict[str, object] = {}
+        """Further fields of that entry, which Redis writes when the wait ends."""
         self.proposal = "null"
         """Of an approval, as JSON."""
         self.ids: tuple[str, ...] = ()
+        self.alternatives: list[Suspended] = []
+        """Of `ctx.wait_first`: a wait for each thing that would end it."""
+        self.open_waits: list[Suspended] = []
+        """All waits of the run, unless this is its only one and has no alternatives."""
         self.name = name
         """Of a signal."""
         self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)
         """None: no timeout."""
         super().__init__(f"suspended until its {kind} {key!r}")
+
+
+class WaitRefused(Suspended):
+    """Ends the run like a wait, but fails the task with `error`, since the wait could hang."""
+
+    def __init__(self, key: str, error: Exception) -> None:
+        super().__init__("refusal", key)
+        self.error = error
+        self.args = error.args
+
+
+class StepRetry(Suspended):
+    """Ends the run like a wait, so that the next one tries a step again. `key` is the step's id."""
+
+    def __init__(
+        self, step_id: str, error: Exception, delay_s: float, *, attempt: int, max_attempts: int
+    ) -> None:
+        super().__init__("retry", step_id)
+        self.error = error
+        self.delay_s = delay_s
+        self.attempt = attempt
+        self.max_attempts = max_attempts

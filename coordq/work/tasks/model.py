@@ -110,6 +110,10 @@ class Task(JSONFields):
         limit = self.spec.max_attempts
         return f"{self.attempt}{separator}{limit}" if limit else str(self.attempt)
 
+    def format_failed_step(self) -> str:
+        """Returns "step 'draft', attempt 2 of 9" if its error is that of a step, or else ""."""
+        return describe_failed_step(self.error or {})
+
     @property
     def reason(self) -> str | None:
         """Why it failed or was cancelled, in one word."""
@@ -162,6 +166,16 @@ def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra
         return _read_task(task_id, record, args, extra)
     except READ_ERRORS as error:
         raise unrecognized_record(task_id, record) from error
+
+
+def describe_failed_step(error: dict[str, Any]) -> str:
+    """Names the step and the attempt that a task's error comes from; "" if there is none."""
+    if not error.get("step"):
+        return ""
+    from coordq.work.tasks.journal.model import step_name  # not needed to enqueue
+
+    limit = f" of {error['max_attempts']}" if error.get("max_attempts") else ""
+    return f"step {step_name(str(error['step']))!r}, attempt {error.get('attempt', 1)}{limit}"
 
 
 def task_not_found(task_id: str) -> TaskNotFound:

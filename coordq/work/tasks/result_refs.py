@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from pydantic_core import to_json
@@ -88,6 +88,8 @@ class ParentOutcome:
     """The state of the task."""
     result: Any = None
     error: dict[str, Any] | None = None
+    since_ms: int = field(default=0, compare=False)
+    """When it got that state, in milliseconds since 1970; 0 if unknown."""
 
 
 def attach_inputs(args: bytes, inputs: Mapping[str, Any]) -> bytes:

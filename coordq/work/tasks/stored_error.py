@@ -12,10 +12,11 @@ Scripts search this JSON as text instead of decoding it, so its layout is part o
 from __future__ import annotations
 
 import json
+import os
 import traceback
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import Final
+from typing import Any, Final
 
 from coordq.errors import CoordqError
 from coordq.work.tasks.control_exceptions import ControlException
@@ -24,7 +25,9 @@ MESSAGE_MAX: Final = 2_000
 TRACEBACK_MAX: Final = 8_192
 REASON_MAX: Final = 200
 FRAMES_MAX: Final = 60
-_PACKAGE_FOLDER: Final = str(Path(__file__).parents[2])
+ORIGIN: Final = "_coordq_origin"
+"""The attribute in which a rebuilt error has the stored fields of the original one."""
+_PACKAGE_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
 
 
 class TimedOut(Exception):
@@ -39,22 +42,31 @@ class Cancelled(Exception):
     """The task was cancelled while it ran."""
 
 
-def error_body(error: BaseException, reason: str) -> bytes:
-    """Returns an exception as bounded JSON: {"type", "message", "traceback", "reason"}.
-
-    An error of coordq also has its "code".
-    """
-    body = {
-        "type": type(error).__name__,
-        **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
-        "message": _valid_unicode(_message(error))[:MESSAGE_MAX],
-        "traceback": _valid_unicode(_trace(error)),
-        "reason": _without_escapes(reason),
-    }
+def error_body(error: BaseException, reason: str, **facts: Any) -> bytes:
+    """Returns an exception as bounded JSON: its `error_fields`, "reason" and `facts`."""
+    fields = error_fields(error) | facts
+    trace = fields.pop("traceback")
+    body = {**fields, "traceback": trace, "reason": _without_escapes(reason)}
     return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _message(error: BaseException) -> str:
+def error_fields(error: BaseException) -> dict[str, Any]:
+    """Returns the "type", "message" and "traceback" of an exception.
+
+    An error of coordq also has its "code". The error of a step has its "step" and "attempt", and
+    the traceback of that attempt.
+    """
+    return {
+        "type": type(error).__name__,
+        **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
+        "message": _valid_unicode(message_of(error))[:MESSAGE_MAX],
+        "traceback": _valid_unicode(_trace(error)),
+        **vars(error).get(ORIGIN, {}),
+    }
+
+
+def message_of(error: object) -> str:
+    """Returns `str(error)`, and never raises."""
     try:
         return str(error)
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
@@ -76,11 +88,11 @@ def _trace(error: BaseException) -> str:
     """Returns the last frames of the user's code, at most 8 KiB; empty for a control exception."""
     if isinstance(error, ControlException) or error.__traceback__ is None:
         return ""
-    user_frames = own_frames(error.__traceback__)
+    own = own_frames(error.__traceback__)
     try:
-        lines = traceback.format_exception(type(error), error, user_frames, limit=-FRAMES_MAX)
+        lines = traceback.format_exception(type(error), error, own, limit=-FRAMES_MAX)
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
-        lines = traceback.format_tb(user_frames, limit=-FRAMES_MAX)
+        lines = traceback.format_tb(own, limit=-FRAMES_MAX)
     text = "".join(lines)
     return text if len(text) <= TRACEBACK_MAX else _tail(text)
 

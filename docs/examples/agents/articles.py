@@ -1,3 +1,4 @@
+from itertools import count
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -10,16 +11,28 @@ from article_graph import builder
 agent = coordq.Agent("articles")
 
 
-async def advance(thread_id: str, topic: str, answered: dict[str, Any]) -> dict[str, Any]:
+async def saved_answers(saver: AsyncSqliteSaver, config: RunnableConfig) -> list[Any]:
+    """Returns the answers that the graph has received already."""
+    answers = []
+    async for checkpoint in saver.alist(config):
+        for _, channel, value in checkpoint.pending_writes or ():
+            if channel == "__resume__":
+                answers += value
+    return answers
+
+
+async def advance(thread_id: str, topic: str, answers: dict[str, Any]) -> dict[str, Any]:
     """Starts or continues the graph. It is safe to repeat this after a crash."""
     config: RunnableConfig = {"configurable": {"thread_id": thread_id}}
     async with AsyncSqliteSaver.from_conn_string("graphs.db") as saver:
         graph = builder.compile(checkpointer=saver)
         state = await graph.aget_state(config)
+        # LangGraph would take an answer that is sent twice for that to the node's next question.
+        saved = await saved_answers(saver, config)
         resume = {
-            one.id: answered[one.id]["answer"]
+            one.id: answers[one.id]
             for one in state.interrupts
-            if one.id in answered and answered[one.id]["question"] == one.value
+            if one.id in answers and answers[one.id] not in saved
         }
         if state.created_at is None:
             await graph.ainvoke({"text": topic}, config, durability="sync")
@@ -36,13 +49,18 @@ async def advance(thread_id: str, topic: str, answered: dict[str, Any]) -> dict[
 
 @agent.task
 async def write_article(ctx: coordq.Context, topic: str) -> str:
-    answered: dict[str, Any] = {}
+    answers: dict[str, Any] = {}
+    numbers = count(1)  # makes each answer unique
     while True:
-        state = await ctx.step("graph", advance, ctx.task_id, topic, answered)
+        state = await ctx.step("graph", advance, ctx.task_id, topic, answers)
         if not state["questions"]:
             return str(state["text"])
-        answered = {}
+        answers = {}
         for interrupt_id, question in state["questions"].items():
             approval = await ctx.wait_approval("interrupt", proposal=question)
-            answer = {"by": approval.by, "note": approval.note, "value": approval.value}
-            answered[interrupt_id] = {"question": question, "answer": answer}
+            answers[interrupt_id] = {
+                "number": next(numbers),
+                "by": approval.by,
+                "note": approval.note,
+                "value": approval.value,
+            }

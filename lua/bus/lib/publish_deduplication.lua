@@ -43,7 +43,7 @@ local function find_handler_nonce(owner, message_id)
 end
 
 -- Stores the reply. Returns whether it is sure to be kept for five minutes, which it is not for a
--- task: the hash is deleted when the task succeeds.
+-- task: the hash may be deleted when the task succeeds.
 local function save_handler_nonce(owner, message_id, reply)
   local FIELDS_MAX = 100000
   local LISTENER_MS = 604800000

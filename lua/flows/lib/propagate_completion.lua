@@ -99,6 +99,15 @@ local function make_flows()
     return texts, edges_done + #texts < at
   end
 
+  -- Estimates the work of an edge to a handler's wait. The edge that ends it has to withdraw all
+  -- its conditions, and a page is chosen before its edges fire.
+  local function work_to_resume(id)
+    local BYTES_PER_UNIT = 64
+    local key = KEYS[1] .. 'checkpoint:' .. id
+    if redis.pcall('HGET', key, 'open') ~= '1' then return 0 end
+    return math.floor(redis.call('HSTRLEN', key, 'wait') / BYTES_PER_UNIT)
+  end
+
   -- Adds some edges of a parent to `edges`. Returns whether those were the last.
   local function take_edges(parent, edges)
     local sources
@@ -115,6 +124,7 @@ local function make_flows()
       local edge = resolver.parse_edge(text, parent)
       parent.edges_done = parent.edges_done + 1
       spend_work(WORK.PER_TRANSITION)
+      if edge.policy == EDGE_POLICY.RESUME then spend_work(work_to_resume(edge.child)) end
       local is_new_waiter = parent.late
         and string.sub(text, LENGTH.ID + 1) == EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME
       if not is_new_waiter then edges[#edges + 1] = edge end -- see resume_new_waiters

@@ -277,7 +277,7 @@ local function make_edge_resolver(count_for_flow)
       local task = text and parse_record(text)
       if task then task.id = edge.child end
       if task and edge.policy == EDGE_POLICY.RESUME then
-        get_waits().task_ended(task)
+        get_waits().task_ended(task, edge.parent.id)
         edge.parent.is_handled = true
       elseif task and has_flag(task, FLAG.HAS_PENDING_PARENTS) then
         counted[#counted + 1] = edge -- the child was given more edges later

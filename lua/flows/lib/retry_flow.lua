@@ -14,6 +14,7 @@ DUE.FLOW_RETRY does, while the field partial is set.
 
 The flow's field `at` is the position of the next task, and `firing` is set in the second pass.
 ]]
+--- @include journal/lib/requeue
 --- @include tasks/lib/finalize_task
 -- `flows` is what get_flows() of flows/lib/propagate_completion returns.
 local function make_retry(flow, flows)
@@ -60,6 +61,11 @@ local function make_retry(flow, flows)
     local first = option(task, OPTION.FALLBACK_FOR)
     first = first and load_record(first)
     return not first or first.state == STATE.FAILED
+  end
+
+  local function keeps_its_end(task, is_partial)
+    if has_flag(task, FLAG.DROPPED) then return true end
+    return is_partial and not option(task, OPTION.CALLBACK) and ended_by_itself(task)
   end
 
   -- Whether a retry keeps an edge of a task. It does not for children that were told of the end and
@@ -129,7 +135,7 @@ local function make_retry(flow, flows)
       .. FLAG.NEEDED_BY_OTHERS
       .. FLAG.NEEDS_OTHERS
       .. FLAG.HAS_CHECKPOINT
-      .. FLAG.HAS_STEPS
+      .. FLAG.HAS_JOURNAL
       .. FLAG.HAS_CHILDREN
       .. FLAG.HAS_PENDING_PARENTS
       .. FLAG.REPORTED_SPENDING
@@ -146,7 +152,7 @@ local function make_retry(flow, flows)
     task.crashes = 0
     task.fence = '0'
     task.mailbox = '-'
-    if has_checkpoint(task) then clear_failed_waits(task) end
+    note_requeue(task)
     task.text = string.sub(task.text, 1, args_end(task)) -- without the old outcome
     redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
@@ -175,8 +181,9 @@ local function make_retry(flow, flows)
   -- A callback starts anew at each end of its flow, and what it spawns and publishes then is no
   -- repetition.
   function retry.reset_callback(task, flags)
-    redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id, KEYS[1] .. 'steps:' .. task.id)
-    save_checkpoint(task, 'round', task.version)
+    redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id)
+    remove_flag(task, FLAG.HAS_CHECKPOINT)
+    restart_journal(task)
     reset_to_waiting(task, flags)
   end
 
@@ -184,7 +191,7 @@ local function make_retry(flow, flows)
   -- propagated again.
   local function reset(task, is_partial)
     local callback = option(task, OPTION.CALLBACK)
-    local stays = is_partial and not callback and ended_by_itself(task)
+    local stays = keeps_its_end(task, is_partial)
     persist_task(task.id)
     clear_edge_progress(task.id)
     local fallback_id = stays and option(task, OPTION.FALLBACK)

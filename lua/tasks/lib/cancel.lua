@@ -21,6 +21,11 @@ end
 -- Cancels an unfinished task. Returns what tasks/cancel_task returns; the caller writes counters
 -- and events.
 local function cancel_task(task, reason)
+  if has_flag(task, FLAG.CLEANS_UP) then return { 'cleans-up', task.state } end
+  local has_journal = has_flag(task, FLAG.HAS_JOURNAL)
+  if has_journal then
+    redis.pcall('HSET', KEYS[1] .. 'journal:' .. task.id, 'cancel_reason', reason)
+  end
   if task.state == STATE.RUNNING then
     if not has_flag(task, FLAG.CANCEL_REQUESTED) then
       add_flag(task, FLAG.CANCEL_REQUESTED)
@@ -30,6 +35,10 @@ local function cancel_task(task, reason)
     end
     request_cancel(task, reason)
     return { 'requested', task.worker }
+  end
+  if has_journal and get_clean_up_run().begin(task, FLAG.CANCEL_REQUESTED, reason) then
+    if has_flag(task, FLAG.NEEDS_OTHERS) then get_retention().cancel_children(task) end
+    return { 'cleans-up', task.state }
   end
   remove_from_backlog(task)
   end_task(task, STATE.CANCELLED, reason_json('cancelled', reason), reason)

@@ -20,7 +20,7 @@ reject-now or shed-now.
 -- The parameters of create_tasks.
 local on_full, has_asked_other_shards, make_room
 -- What collect_all has gathered.
-local records, large_args -- keys and values for MSET
+local new_records, large_args -- keys and values for MSET
 local room_left -- by queue, see room_in
 local reply
 local handled -- id -> the digest of its content, or true
@@ -227,9 +227,9 @@ local function add_record(group, id, args, size)
   if group.mailbox ~= '' then
     status = status .. ' 0 0 0 0 - ' .. group.mailbox .. ' ' .. FLAG.NONE
   end
-  local at = #records
-  records[at + 1] = KEYS[1] .. 't:' .. id
-  records[at + 2] = status .. '\n' .. group.spec .. '\n' .. body
+  local at = #new_records
+  new_records[at + 1] = KEYS[1] .. 't:' .. id
+  new_records[at + 2] = status .. '\n' .. group.spec .. '\n' .. body
   group.ids[#group.ids + 1] = id
   group.bytes = group.bytes + size
   handled[id] = group.digest or true
@@ -288,7 +288,7 @@ end
 
 -- Collects all records and statuses anew. Returns the name of a queue that is full, or nil.
 local function collect_all(groups, existing)
-  records = {}
+  new_records = {}
   large_args = {}
   room_left = {}
   reply = { 'ok' }
@@ -379,9 +379,9 @@ local function write_groups(groups)
     return reply
   end
   -- one write for all, which fails if any of them exists; only then it is checked which
-  if #records > 0 and redis.call('MSETNX', unpack(records)) == 0 then
+  if #new_records > 0 and redis.call('MSETNX', unpack(new_records)) == 0 then
     collect_all(groups, find_existing(groups))
-    if #records > 0 then redis.call('MSET', unpack(records)) end
+    if #new_records > 0 then redis.call('MSET', unpack(new_records)) end
   end
   written = true
   if #large_args > 0 then redis.call('MSET', unpack(large_args)) end

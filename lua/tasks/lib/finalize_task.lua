@@ -20,6 +20,7 @@ them, see tasks/lib/retention.
 --- @include lib/clock
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
+--- @include tasks/lib/suspend
 local ended_ids = {} -- for LIST ended, see tasks/lib/ended
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
@@ -76,6 +77,7 @@ local function store_plan_outcome(plan, id, state, task)
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
   redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
   if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
+  if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end -- its item is done
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)
   redis.pcall(
     'HINCRBY',
@@ -95,7 +97,7 @@ local function clean_up_options(task)
   if option(task, OPTION.QUEUE_TIMEOUT) then
     redis.call('ZREM', KEYS[1] .. 'due', DUE.QUEUE_TIMEOUT .. task.id)
   end
-  if option(task, OPTION.TOTAL_TIMEOUT) then
+  if option(task, OPTION.TOTAL_TIMEOUT) or has_flag(task, FLAG.CLEANS_UP) then
     redis.call('ZREM', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)
   end
   local made_by = option(task, OPTION.SCHEDULE)
@@ -198,6 +200,9 @@ local function end_task(task, state, outcome, detail)
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)
     store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task)
+    local has_open_waits = has_checkpoint(task)
+      and redis.pcall('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') == 1
+    if has_open_waits then get_waits().withdraw(task) end
   end
 
   task.state = state
@@ -216,22 +221,8 @@ local function end_task(task, state, outcome, detail)
   add_event(task.id, is_skipped and 'skipped' or counter, task, detail)
 end
 
---- @include tasks/lib/suspend
 local function reason_json(reason, message)
   return cjson.encode({ type = reason, message = message, reason = reason })
-end
-
--- Ends a task that would run again, if it was cancelled or its total timeout passed while it ran.
--- Returns whether it has ended. `message` goes into the record of a cancelled task.
-local function end_if_cancelled(task, message)
-  if has_flag(task, FLAG.CANCEL_REQUESTED) then
-    end_task(task, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')
-  elseif has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then
-    end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
-  else
-    return false
-  end
-  return true
 end
 
 -- Removes a task from where it waited: its ready list's counters, a delay, a limit, or other tasks.
@@ -248,6 +239,29 @@ local function remove_from_backlog(task)
   change_counter(task.queue, 'bytes', -task_bytes(task))
   redis.call('ZREM', KEYS[1] .. 'due', task.id)
   if task.state == STATE.READY and get_limits().any_set() then get_limits().remove_waiting(task) end
+end
+
+local function get_clean_up_run()
+  --- @include tasks/lib/clean_up_run
+  return clean_up_run
+end
+
+-- Ends a task that would run again, if it was cancelled or its total timeout passed while it ran,
+-- unless it has to clean up. Returns whether it has ended. `message` goes into the record of a
+-- cancelled task.
+local function end_if_cancelled(task, message)
+  if not has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
+    return false
+  end
+  if get_clean_up_run().grant(task) then return false end
+  if has_flag(task, FLAG.CLEANS_UP) then
+    get_clean_up_run().finish(task, false)
+  elseif has_flag(task, FLAG.CANCEL_REQUESTED) then
+    end_task(task, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')
+  else
+    end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
+  end
+  return true
 end
 --- @include tasks/lib/cancel
 --- @include flows/lib/propagate_completion

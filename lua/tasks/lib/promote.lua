@@ -70,7 +70,13 @@ local function run_due()
   end
 
   local function pass_total_timeout(task)
-    if string.find(STATE.READY .. STATE.SCHEDULED .. STATES.BLOCKED, task.state, 1, true) then
+    if has_flag(task, FLAG.CLEANS_UP) then
+      -- Its worker limits a run that has begun, and without the timer there is no further one.
+      if task.state == STATE.RUNNING or has_ended(task) then return end
+      remove_from_backlog(task)
+      get_clean_up_run().finish(task, false)
+    elseif string.find(STATE.READY .. STATE.SCHEDULED .. STATES.BLOCKED, task.state, 1, true) then
+      if get_clean_up_run().begin(task, FLAG.TOTAL_TIMEOUT_PASSED, 'deadline') then return end
       remove_from_backlog(task)
       end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
     elseif task.state == STATE.RUNNING then

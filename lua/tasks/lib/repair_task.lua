@@ -20,6 +20,7 @@ local function repair_running(task)
     end)
   elseif
     has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED)
+    and not has_flag(task, FLAG.CLEANS_UP)
     and redis.call('SISMEMBER', KEYS[1] .. 'cancels', task.id) == 0
   then
     report_problem(task.id, task, 'its cancel request was missing', 'requested again', function()
@@ -58,7 +59,7 @@ end
 
 local function repair_total_timeout(task)
   local total_ms = option(task, OPTION.TOTAL_TIMEOUT)
-  if not total_ms or has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then return end
+  if not total_ms or has_any_flag(task, FLAG.TOTAL_TIMEOUT_PASSED .. FLAG.CLEANS_UP) then return end
   if zset_has('due', DUE.TOTAL_TIMEOUT .. task.id) then return end
   local what = 'the end of its total timeout was not set'
   report_problem(task.id, task, what, 'timeout restarted', function()

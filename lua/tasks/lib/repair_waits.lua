@@ -65,6 +65,7 @@ local function repair_wait_edges(task, wait)
     elseif
       other and has_flag(other, FLAG.RETRY_PROPAGATES)
       or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1
+      or wait.conditions and will_propagate(id)
     then
       propagating = propagating + 1
     end
@@ -84,8 +85,12 @@ local function repair_wait_for_tasks(task, wait)
   end
   local open, propagating = repair_wait_edges(task, wait)
   if not open then return end
-  if open + propagating == 0 then
+  local may_stay_open = wait.conditions and #wait.ids - 1 or 0
+  if open + propagating <= may_stay_open then
     return resume_task(task, 'the tasks that it waited for had ended')
+  end
+  if wait.conditions then
+    open, propagating = 1, 0 -- the first that ends resumes it
   end
   local stored = tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'open') or '')
     or 0
@@ -116,19 +121,16 @@ local function repair_suspended(task)
   elseif wait.kind == 'time' and not ends_at then
     resume_task(task, 'it slept without a wake-up time')
   end
-  if wait.kind == 'signal' and not zset_has('signal-waiters:' .. wait.name, task.id) then
-    local what = 'the signal that it waited for would not have woken it'
-    report_problem(task.id, task, what, 'registered', function()
-      redis.call(
-        'ZADD',
-        KEYS[1] .. 'signal-waiters:' .. wait.name,
-        string.format('%.0f', now_us),
-        task.id
-      )
-    end)
-  elseif wait.kind == 'tasks' then
-    repair_wait_for_tasks(task, wait)
+  for _, signal in ipairs(get_waits().open_conditions(task, wait, 'signal')) do
+    local waiters = 'signal-waiters:' .. signal.name
+    if not zset_has(waiters, task.id) then
+      local what = 'the signal that it waited for would not have woken it'
+      report_problem(task.id, task, what, 'registered', function()
+        redis.call('ZADD', KEYS[1] .. waiters, string.format('%.0f', now_us), task.id)
+      end)
+    end
   end
+  if wait.ids then repair_wait_for_tasks(task, wait) end
 end
 
 local function fail_orphan(task, what)
@@ -257,8 +259,9 @@ end
 local function repair_signal_waiter(subject)
   local id, name = string.match(subject, '^([^ ]+) (.*)$')
   local task = load_record(id)
-  local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
-  if wait and wait.kind == 'signal' and wait.name == name then return end
+  local wait = task and get_waits().get(task)
+  if wait and wait.conditions and task.state ~= STATE.SUSPENDED then return end -- see its next wait
+  if wait and get_waits().open_conditions(task, wait, 'signal', name)[1] then return end
   if not zset_has('signal-waiters:' .. name, id) then return end
   local what = 'it listened for a signal that it did not wait for'
   report_problem(id, task, what, 'removed', function()

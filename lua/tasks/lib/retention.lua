@@ -10,8 +10,8 @@ can run again, because each run asks for them again.
   HASH spawned:<id>    see tasks/lib/spawn; while its children are being cancelled, cancel_at and
                        cancel_until are positions in needs:<id>
 
-The flags NEEDED_BY_OTHERS, NEEDS_OTHERS, PURGED, CANCELLED_WITH_PARENT and RELEASED_NEEDS belong
-here.
+The flags NEEDED_BY_OTHERS, NEEDS_OTHERS, PURGED, CANCELLED_WITH_PARENT, RELEASED_NEEDS,
+HAS_REMOTE_KEYS and OUTCOME_USED belong here.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest,
 when no caller has unsaved records any more: as far as lib/work allows, and DUE.RETENTION continues.
@@ -33,13 +33,15 @@ local function result_ttl_ms(task, text)
   local least_s = 5
   -- A large result that somebody waits for must last as long as the message in the mailbox.
   if task.mailbox ~= '-' and string.find(text, '\n@%d') then least_s = 60 end
-  local default_s = has_flag(task, FLAG.HAS_STEPS) and 86400 or 600
+  local has_steps = has_flag(task, FLAG.HAS_JOURNAL)
+    and redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_steps') == 1
+  local default_s = has_steps and 86400 or 600
   return 1000 * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or default_s))
 end
 
 -- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
 local function on_task_keys(id, command, ...)
-  local KINDS = { 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }
+  local KINDS = { 'p:', 'o:', 'budget:', 'checkpoint:', 'journal:', 'output:', 'spawned:' }
   for _, kind in ipairs(KINDS) do
     redis.call(command, KEYS[1] .. kind .. id, ...)
   end
@@ -71,7 +73,7 @@ local function write_expiring_record(task, text, ttl_ms)
     or has_any_flag(
       task,
       FLAG.HAS_CHECKPOINT
-        .. FLAG.HAS_STEPS
+        .. FLAG.HAS_JOURNAL
         .. FLAG.NEEDS_OTHERS
         .. FLAG.HAS_BUDGET
         .. FLAG.HAS_OUTPUT
@@ -185,7 +187,7 @@ local function get_retention()
       key('pending-parents:', id),
       key('spawned:', id),
       key('needed-by:', id),
-      key('steps:', id)
+      key('journal:', id)
     )
     if task then remember_given_id(task, 0) end
   end
@@ -294,14 +296,47 @@ local function get_retention()
     return true
   end
 
-  -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
-  local function release_page(holder)
+  -- Forbids the rewind of an ended task, for a holder that has gone on and leaves no other trace.
+  -- The children of `except_parent` are left out, since its journal tells which it has waited for.
+  function retention.note_use(id, except_parent)
+    if is_on_other_shard(id) then return send_to_shard(id, 'used', id, except_parent or '') end
+    local task = redis.call('EXISTS', key('journal:', id)) == 1 and load_record(id)
+    if not task or not has_ended(task) then return end
+    if except_parent and option(task, OPTION.SPAWNED_BY) == except_parent then return end
+    write_flag(task, FLAG.OUTCOME_USED)
+  end
+
+  -- Notes that another shard has a spawned:<id> for a task, a record that was just read.
+  function retention.note_remote_keys(task)
+    write_flag(task, FLAG.HAS_REMOTE_KEYS)
+  end
+
+  local function can_rewind_success(task)
+    return not option(task, OPTION.FLOW)
+      and redis.pcall('HEXISTS', key('journal:', task.id), 'has_steps') == 1
+  end
+
+  -- Whether a task may release others as soon as it has ended. A release makes other shards forget
+  -- its children and messages, which a rewind would then repeat.
+  local function releases_at_once(task)
+    if task.state ~= STATE.SUCCEEDED then return false end
+    return not (has_flag(task, FLAG.HAS_REMOTE_KEYS) and can_rewind_success(task))
+  end
+
+  -- Releases a page of the tasks that `holder` needed. `task` is its record, if this shard has one.
+  -- Returns whether none is left.
+  local function release_page(holder, task)
+    local has_succeeded = task and task.state == STATE.SUCCEEDED
     -- the other half is for their reviews
     local size = math.max(1, math.floor(work_left / WORK.PER_TRANSITION / 2))
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
+      local needed_as = has_succeeded and redis.pcall('ZSCORE', key('needed-by:', id), holder)
+      if tonumber(needed_as) == NEEDED_AS.OTHER then retention.note_use(id, holder) end
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then
-        send_to_shard(id, 'forget', holder)
+        -- That shard's entry `published` may still be on its way.
+        local may_need_keys = has_succeeded and releases_at_once(task) and can_rewind_success(task)
+        send_to_shard(id, may_need_keys and 'release-needs' or 'forget', holder)
       else
         retention.review(id)
       end
@@ -317,14 +352,13 @@ local function get_retention()
     local parents =
       redis.pcall('ZCOUNT', key('needed-by:', task.id), NEEDED_AS.CHILD, NEEDED_AS.CHILD)
     if parents == 1 then return true end
-    if task.state == STATE.SUCCEEDED then return false end
+    if releases_at_once(task) then return false end
     if flow_state(task) then return true end
     -- a purge has kept it
     if redis.call('ZSCORE', KEYS[1] .. 'dead', task.id) and needed_by(task) then return true end
-    if has_flag(task, FLAG.PURGED) or task.state == STATE.CANCELLED and expires_at(task) <= now then
-      return false
-    end
-    if task.state == STATE.CANCELLED then
+    if has_flag(task, FLAG.PURGED) then return false end
+    if task.state ~= STATE.FAILED then
+      if expires_at(task) <= now then return false end
       redis.call(
         'ZADD',
         KEYS[1] .. 'due',
@@ -345,6 +379,11 @@ local function get_retention()
     write_expiring_record(task, format_record(task), left_ms)
   end
 
+  local function get_round_sweeper()
+    --- @include journal/lib/earlier_rounds
+    return forget_earlier_rounds
+  end
+
   -- Returns whether all is done for this task.
   local function review_task(id, cancel)
     local task = load_record(id)
@@ -356,12 +395,16 @@ local function get_retention()
       redis.call('SET', key('t:', id), format_record(task))
     end
     if has_flag(task, FLAG.NEEDS_OTHERS) and not cancel_page(task, cancel) then return false end
-    if not has_ended(task) then return true end
+    if not has_ended(task) then
+      if redis.pcall('HEXISTS', key('spawned:', id), 'needs_left') ~= 1 then return true end
+      local sweep = get_round_sweeper()
+      return sweep(task)
+    end
     if has_flag(task, FLAG.NEEDS_OTHERS) then
       redis.call('ZREM', KEYS[1] .. 'due', DUE.RETENTION .. id)
       if still_needs_others(task) then return true end
-      if task.state ~= STATE.SUCCEEDED then write_flag(task, FLAG.RELEASED_NEEDS) end
-      if not release_page(id) then return false end
+      if not releases_at_once(task) then write_flag(task, FLAG.RELEASED_NEEDS) end
+      if not release_page(id, task) then return false end
     end
     set_lifetime(task)
     return true
@@ -369,7 +412,7 @@ local function get_retention()
 
   local function continue_later(id, wake)
     redis.call('ZADD', KEYS[1] .. 'due', now, DUE.RETENTION .. id)
-    persist(id)
+    if redis.call('PTTL', key('t:', id)) >= 0 then persist(id) end
     local task = wake and load_record(id)
     if task then add_markers(task.queue, '*', 1) end
   end

@@ -65,16 +65,25 @@ local function take_signal_for_node(task, name)
   return value
 end
 
+-- Returns by name the number of the last kept signal that a handler has had.
+local function signal_positions(task)
+  local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
+  local success, positions = pcall(cjson.decode, stored or '{}')
+  return success and type(positions) == 'table' and positions or {}
+end
+
+-- Notes that a handler has had a kept signal. The caller writes the record.
+local function consume_signal(task, name, number, positions)
+  positions[name] = number
+  save_checkpoint(task, 'signals', cjson.encode(positions))
+end
+
 -- Returns the value of the next kept signal for a wait, as JSON, or nil. The caller writes the
 -- record.
 local function take_signal(task, wait)
   if wait.is_node then return take_signal_for_node(task, wait.name) end
-  local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
-  local success, positions = pcall(cjson.decode, stored or '{}')
-  if not success or type(positions) ~= 'table' then positions = {} end
+  local positions = signal_positions(task)
   local value, number = next_signal(wait.name, positions[wait.name])
-  if not value then return nil end
-  positions[wait.name] = number
-  save_checkpoint(task, 'signals', cjson.encode(positions))
+  if value then consume_signal(task, wait.name, number, positions) end
   return value
 end

@@ -1,27 +1,33 @@
 --[[
 tasks/lib/spawn: makes the child of a running task once, however often its handler asks for it.
 
-Shared by tasks/spawn and flows/add_tasks. A request is "<id>|<fence> <child> <mode> <digest>
-<key>": the parent's claim, the child's id, a SPAWN_MODE, and a digest of the child's name and
-arguments. A "!" after the mode says that another task with the child's unique key is an error, and
-does not count as the child.
+Shared by tasks/spawn and flows/add_tasks. A request has these lines:
+
+  <id>|<fence> <child> <mode> <digest>
+      the parent's claim, the child's id, a SPAWN_MODE, and a digest of the child's name and
+      arguments. A "!" after the mode says that another task with the child's unique key is an
+      error, and does not count as the child
+  the label of this write, see journal/lib/writes
+  the header of the spawn's entry in the journal; empty if the caller appends the entry itself
+  the child's key
 
 HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives as long as
 the parent's record, whatever becomes of the children: see tasks/lib/retention. A child needs the
 tasks whose budgets it counts against (OPTION.INHERITED_BUDGETS), so these stay for as long as it
-can run.
+can run. With the field rewound, the journal tells which of the children were dropped.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard
 it checks the claim, notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the
 child's shard it makes the child. There the field parent of spawned:<parent> stands for the parent:
 "running", or "cancelled" once that entry has come.
 ]]
+--- @include journal/lib/entries
+--- @include journal/lib/writes
 --- @include lib/clock
 --- @include shards/lib/outbox
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/record
 --- @include tasks/lib/retention
---- @include tasks/lib/suspend
 -- Returns the parent of a claim that is held.
 local function find_parent(member)
   local id = string.sub(member, 1, LENGTH.ID)
@@ -49,9 +55,10 @@ local function take_cancelled_child(id)
     return
   end
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return end
+  --- @include tasks/lib/remove_edge
   for parent in string.gmatch(option(child, OPTION.DEPENDS_ON) or '', '[^,]+') do
-    get_waits().remove_edge(parent, id .. EDGE_ON.SUCCESS .. EDGE_POLICY.FAIL)
-    get_waits().remove_edge(parent, id .. EDGE_ON.SUCCESS .. EDGE_POLICY.FAIL .. '0')
+    remove_edge(parent, id .. EDGE_ON.SUCCESS .. EDGE_POLICY.FAIL)
+    remove_edge(parent, id .. EDGE_ON.SUCCESS .. EDGE_POLICY.FAIL .. '0')
   end
   redis.call('DEL', KEYS[1] .. 't:' .. id)
   return child
@@ -68,7 +75,8 @@ local function continue_child(old)
       .. FLAG.HAS_CHECKPOINT
       .. FLAG.NEEDED_BY_OTHERS
       .. FLAG.NEEDS_OTHERS
-      .. FLAG.HAS_STEPS
+      .. FLAG.HAS_REMOTE_KEYS
+      .. FLAG.HAS_JOURNAL
       .. FLAG.REPORTED_SPENDING
       .. FLAG.HAS_BUDGET
       .. FLAG.HAS_OUTPUT
@@ -76,32 +84,38 @@ local function continue_child(old)
     for letter in string.gmatch(old.flags, KEPT_FLAGS) do
       add_flag(child, letter)
     end
+    --- @include journal/lib/requeue
+    note_requeue(child)
   end
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
 end
 
 -- Returns the parts of a request by name.
 local function read_spawn_request(text)
-  local member, id, mode, strict, digest, key =
-    string.match(text, '^(%S+) (%S+) (%l)(!?) (%S+) (.*)$')
+  local member, id, mode, strict, digest, label, header, key =
+    string.match(text, '^(%S+) (%S+) (%l)(!?) (%S+)\n([^\n]*)\n([^\n]*)\n(.*)$')
   return {
     member = member,
     id = id,
     is_attached = mode == SPAWN_MODE.ATTACHED,
     rejects_duplicate = strict == '!',
     digest = digest,
+    label = label,
+    header = header,
+    key = key,
     hash = KEYS[1] .. 'spawned:' .. string.sub(member, 1, LENGTH.ID),
     field = 'k:' .. key,
   }
 end
 
 -- Gives a new child the time of its creation, and keeps the tasks whose budgets it spends.
-local function complete_child(id)
+local function complete_child(id, is_attached)
   local child = load_record(id)
   if not child then return end
   local is_queued = child.state == STATE.READY or child.state == STATE.SCHEDULED
   if is_queued and child.since == '0' then
     child.since = now -- its id cannot tell this, because that has the time of its parent
+    if is_attached then add_flag(child, FLAG.NEEDED_BY_OTHERS) end -- it saves `need` a write
     redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
   end
   for owner in string.gmatch(option(child, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
@@ -121,11 +135,11 @@ local function create_child(request, parent, create, old)
 
   local child_id = holder or request.id
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. child_id)
-  if not holder then complete_child(child_id) end
-  -- The parent is read again, because it has a new flag if the child waits for it.
-  parent = load_record(parent.id) or parent
+  if not holder then complete_child(child_id, request.is_attached) end
+  -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
+  if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
   get_retention().need(parent, request.is_attached and child_id, not holder)
-  return reply
+  return reply, child_id
 end
 
 -- Notes a child that its own shard will create. `known_id` is the child of an earlier request.
@@ -133,17 +147,13 @@ local function announce_remote_child(request, parent, known_id)
   if known_id and known_id ~= request.id then return { 'different', known_id } end
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. request.id)
   get_retention().need(parent, request.id, request.is_attached)
+  get_retention().note_remote_keys(parent)
   send_to_shard(request.id, 'spawning', parent.id)
   return { 'elsewhere' }
 end
 
--- Returns the reply of tasks/spawn. The function `create` makes the child, and returns {"ok"},
--- {"ok", <ENQUEUED>} or a refusal. The caller calls flush_changes().
-local function spawn_child(request_text, create)
-  local request = read_spawn_request(request_text)
-  local parent = find_parent(request.member)
-  if not parent then return { 'stale' } end
-  if has_flag(parent, FLAG.CANCEL_REQUESTED) then return { 'cancelled' } end
+-- Returns the reply of tasks/spawn, and the child's id if it exists on this shard now.
+local function find_or_create_child(request, parent, create)
   local known = redis.call('HGET', request.hash, request.field) or ''
   local known_digest, known_id = string.match(known, '^(%S+) (%S+)$')
   if known_id and known_digest ~= request.digest then return { 'different', known_id } end
@@ -156,8 +166,28 @@ local function spawn_child(request_text, create)
     return announce_remote_child(request, parent, known_id)
   end
   if not known_id then return create_child(request, parent, create) end
-  if known_id ~= request.id then return { 'ok', ENQUEUED.DUPLICATE .. known_id } end
+  if known_id ~= request.id then return { 'ok', ENQUEUED.DUPLICATE .. known_id }, known_id end
   local cancelled_child = take_cancelled_child(known_id)
   if cancelled_child then return create_child(request, parent, create, cancelled_child) end
-  return { 'ok', ENQUEUED.CREATED }
+  -- A parent that was rewound after its success has released the child.
+  if request.is_attached then get_retention().need(parent, known_id, true) end
+  return { 'ok', ENQUEUED.CREATED }, known_id
+end
+
+-- Returns the reply of tasks/spawn. The function `create` makes the child, and returns {"ok"},
+-- {"ok", <ENQUEUED>} or a refusal.
+local function spawn_child(request_text, create)
+  local request = read_spawn_request(request_text)
+  local parent = find_parent(request.member)
+  if not parent then return { 'stale' } end
+  if has_flag(parent, FLAG.CANCEL_REQUESTED) then return { 'cancelled' } end
+  local write = read_write(request.member, request.label)
+  if write.follows_hole then return { 'hole' } end
+  local reply, child_id = find_or_create_child(request, parent, create)
+  if child_id and request.header ~= '' and not write.is_repeat then
+    count_write(write)
+    local body = cjson.encode({ id = child_id, key = request.key, digest = request.digest })
+    append_entries(parent.id, { request.header .. '\n' .. body }, 1)
+  end
+  return reply
 end

@@ -2,10 +2,10 @@
 tasks/lib/suspend: lets a task wait for tasks, an approval, a signal or a time, without a worker.
 
 A handler's wait is JSON in checkpoint:<id>, field wait:
-{"kind":"tasks|approval|signal|time","key":<text>,
+{"kind":"tasks|approval|signal|time|first","key":<text>,
 "ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of
 the task; by default it is the key. An approval also has "request":<text>, which a person's answer
-may name, and "proposal":<JSON as text>. The result goes to the field w:<id>, and the handler is run
+may name, and "proposal":<JSON as text>. The result goes to the journal, and the handler is run
 again from its start. A node of a flow that only waits has no handler: its OPTION.WAITS_FOR says for
 what (see WAITS_FOR), and the result ends it; if nothing comes within its OPTION.RUN_TIMEOUT, it
 fails. What resumes a suspended task:
@@ -19,6 +19,7 @@ fails. What resumes a suspended task:
             tasks/lib/signal_queue
   time      DUE.WAIT_TIMEOUT, which is also the timeout of the other waits; the field until says
             when
+  first     whichever of several of these comes first, see tasks/lib/wait_conditions
 
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
@@ -35,15 +36,18 @@ Nearly every script includes this and few calls need it, so it is made on first 
 local function make_waits()
   --- @include flows/lib/cycle
   --- @include tasks/lib/signal_queue
+  --- @include tasks/lib/wait_conditions
   --- @include shards/lib/remote_waits
-  local WAITS_MAX = 1000
-  local NO_EDGE = string.rep('0', LENGTH.ID) .. EDGE_ON.ALWAYS .. EDGE_POLICY.IGNORE
+  --- @include journal/lib/entries
+  --- @include tasks/lib/remove_edge
   local NOTHING_CAME = '{"value":null}'
   local waits = {
     NO_EDGE = NO_EDGE,
+    remove_edge = remove_edge,
     find_path = find_path,
     keep_signal = keep_signal,
     take_signal = take_signal,
+    open_conditions = open_conditions,
     continue_long_search = continue_long_search,
     add_remote = add_remote,
     take_remote = take_remote,
@@ -64,19 +68,35 @@ local function make_waits()
     }
   end
 
+  local function are_ids(ids)
+    if type(ids) ~= 'table' then return false end
+    for _, id in ipairs(ids) do
+      if type(id) ~= 'string' or #id ~= LENGTH.ID then return false end
+    end
+    return true
+  end
+
+  local function is_valid_single_wait(wait)
+    if wait.kind == 'tasks' then return are_ids(wait.ids) end
+    if wait.kind == 'signal' then return type(wait.name) == 'string' end
+    return wait.kind == 'approval' or wait.kind == 'time'
+  end
+
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
     local success, wait = pcall(cjson.decode, text)
     spend_work(WORK.PER_TRANSITION * math.floor(#text / 8192))
     if not success or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
     if type(wait.id) ~= 'string' then wait.id = wait.key end
-    if wait.kind == 'approval' or wait.kind == 'time' then return wait end
-    if wait.kind == 'signal' then return type(wait.name) == 'string' and wait or nil end
-    if wait.kind ~= 'tasks' or type(wait.ids) ~= 'table' then return nil end
-    for _, id in ipairs(wait.ids) do
-      if type(id) ~= 'string' or #id ~= LENGTH.ID then return nil end
+    if wait.kind == 'first' then
+      if not are_valid_conditions(wait.conditions) then return nil end
+      spend_work(2 * #wait.conditions)
+      if wait.ids == nil then return wait end
+      return are_ids(wait.ids) and wait or nil
     end
-    return wait
+    wait.conditions = nil
+    if wait.kind ~= 'tasks' then wait.ids = nil end
+    return is_valid_single_wait(wait) and wait or nil
   end
 
   -- Returns what a suspended task waits for, with `is_node` for a node without a handler; nil when
@@ -93,13 +113,6 @@ local function make_waits()
       return { kind = 'signal', key = '', name = name, is_node = true }
     end
     return read_wait(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') or '')
-  end
-
-  -- The edge is overwritten and not taken out, because flows/lib/propagate_completion may be in the
-  -- middle of the list.
-  function waits.remove_edge(parent, edge)
-    local at = redis.call('LPOS', KEYS[1] .. 'children:' .. parent, edge, 'RANK', -1)
-    if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent, at, NO_EDGE) end
   end
 
   -- Whether the present wait of a handler names another task.
@@ -131,7 +144,7 @@ local function make_waits()
   local function unwatch(task, wait, all)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     local watched, ids = unpack(redis.call('HMGET', key, 'watched', 'unwatch'))
-    if wait and wait.kind == 'tasks' and redis.call('HDEL', key, 'open', 'watched') > 0 then
+    if wait and wait.ids and redis.call('HDEL', key, 'open', 'watched') > 0 then
       ids = table.concat(wait.ids, '', 1, math.min(#wait.ids, tonumber(watched) or #wait.ids))
     end
     if not ids then return true end
@@ -153,9 +166,15 @@ local function make_waits()
     return true
   end
 
-  -- Removes all that would resume the task. Only if it ends may some of its edges go later.
-  function waits.remove(task, goes_on)
+  -- Withdraws the waits that have stayed open while a task ran.
+  function waits.withdraw(task)
     local wait = waits.get(task)
+    if wait and wait.conditions then replace_conditions(task, wait, {}) end
+  end
+
+  -- Removes all that would resume the task, except the conditions in `still_open`. Only if it ends
+  -- may some of its edges go later.
+  local function remove_wait(task, wait, goes_on, still_open)
     if task.state == STATE.SUSPENDED then change_counter(task.queue, 'suspended', -1) end
     redis.call('ZREM', KEYS[1] .. 'due', DUE.WAIT_TIMEOUT .. task.id)
     if not option(task, OPTION.FLOW) then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
@@ -165,22 +184,49 @@ local function make_waits()
     if wait and wait.kind == 'signal' then
       redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id)
     end
-    if wait and wait.kind == 'tasks' then unwatch(task, wait, goes_on) end
+    if wait and wait.ids then unwatch(task, wait, goes_on) end
     if has_checkpoint(task) then
       redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until')
     end
+    if wait and wait.conditions then
+      wait.ids = nil
+      replace_conditions(task, wait, still_open or {})
+    end
   end
 
-  -- Stores `outcome` as the result of a wait, and makes the task ready at the head of its list.
-  function waits.resume(task, wait, outcome)
-    waits.remove(task, true)
-    if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
-    if wait and (wait.kind == 'approval' or wait.kind == 'signal') then
-      local answer = string.sub(outcome, 3, 7) -- the first key of the JSON: value or error
-      local has_ever_failed = answer == 'error'
-        or redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1
-      if has_ever_failed then save_checkpoint(task, 'answer', answer) end
+  function waits.remove(task)
+    remove_wait(task, waits.get(task))
+  end
+
+  -- Adds the outcome of a handler's wait to the journal. The caller writes the record.
+  local function store_wait_outcome(task, wait, outcome)
+    if wait.is_alternative and outcome ~= timeout_outcome(wait) then
+      local name = wait.kind == 'signal' and wait.name or wait.key
+      local winner = ',"kind":' .. cjson.encode(wait.kind) .. ',"name":' .. cjson.encode(name)
+      outcome = string.sub(outcome, 1, -2) .. winner .. '}'
     end
+    local header = cjson.encode({
+      kind = 'wait',
+      id = wait.id,
+      status = string.find(outcome, '^{"error"') and 'failed' or 'succeeded',
+      parallel = wait.parallel,
+      after = wait.after,
+      ended_ms = now,
+    })
+    append_entries(task.id, { header .. '\n' .. outcome }, 1)
+    add_flag(task, FLAG.HAS_JOURNAL)
+  end
+
+  -- Stores `outcome` as the result of a wait or of one of its conditions, and makes the task ready
+  -- at the head of its list. Without an outcome, the next run looks for itself.
+  function waits.resume(task, wait, outcome)
+    local stored = waits.get(task)
+    local still_open = stored and stored.conditions
+    if still_open and wait then still_open = without_call(still_open, wait.id) end
+    remove_wait(task, stored, true, still_open)
+    -- The outcomes of other tasks are read and stored by the next run.
+    local has_outcome = outcome and wait and (wait.kind ~= 'tasks' or outcome ~= NOTHING_CAME)
+    if has_outcome then store_wait_outcome(task, wait, outcome) end
     task.state = STATE.READY
     task.version = task.version + 1
     task.since = now
@@ -188,6 +234,29 @@ local function make_waits()
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
     add_event(task.id, 'resumed', task, wait and wait.kind or '')
+  end
+
+  -- Answers one of the open_conditions of a handler's wait. `number` is that of a kept signal.
+  function waits.answer(task, wait, condition, outcome, number)
+    if task.state ~= STATE.SUSPENDED then
+      return hold_answer(task, wait, condition, outcome, number)
+    end
+    if number then consume_signal(task, condition.name, number, signal_positions(task)) end
+    waits.resume(task, condition, outcome)
+  end
+
+  function waits.peek_signal(task, wait, name)
+    return peek_signal(wait, name, signal_positions(task))
+  end
+
+  -- Resumes a task with conditions, because the task `ended_id` has ended.
+  local function resume_for_task(task, wait, ended_id)
+    local only_call = wait.conditions[1]
+    if #without_call(wait.conditions, only_call.id) > 0 then only_call = nil end
+    -- No condition names a fallback that has ended in place of its task.
+    local met = open_conditions(task, wait, 'tasks', ended_id or '')[1] or only_call
+    -- A ctx.wait_for may need more tasks than this one, so it keeps its deadline.
+    waits.resume(task, { kind = 'tasks', id = met and met.is_alternative and met.id })
   end
 
   local function write_suspended(task, wait)
@@ -244,13 +313,14 @@ local function make_waits()
   end
 
   -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one
-  -- more open task. Returns "came" when all have ended, "waits", or "dependency-cycle" and the
+  -- more open task. Returns "came" when enough have ended, "waits", or "dependency-cycle" and the
   -- path.
   local function wait_for_tasks(task, wait, watched)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     local last = watched + page_size(#wait.ids - watched)
     local has_more_pages = last < #wait.ids
     local unfinished = unfinished_of({ unpack(wait.ids, watched + 1, last) })
+    if wait.conditions and #unfinished < last - watched then return 'came' end
     local open = #unfinished
     if has_more_pages then open = open + 1 end
     if watched > 0 then
@@ -258,6 +328,7 @@ local function make_waits()
       open = open + math.max(0, open_before - 1) -- one of these stood for this page
     end
     if open == 0 then return 'came' end
+    if wait.conditions then open = 1 end -- the first that ends resumes it
     local path = cycle_through(task, unfinished)
     if path then return 'dependency-cycle', path end
 
@@ -286,7 +357,7 @@ local function make_waits()
     local wait = watched and waits.get(task)
     -- the due member of a timeout continues by itself
     if task.state ~= STATE.SUSPENDED then unwatch(task) end
-    if not wait or wait.kind ~= 'tasks' then return nil end
+    if not wait or not wait.ids then return nil end
     local status, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
     if status == 'came' then waits.task_ended(task) end
     return path
@@ -305,15 +376,42 @@ local function make_waits()
     )
   end
 
+  local function set_deadline(task, until_ms)
+    redis.call('ZADD', KEYS[1] .. 'due', until_ms, DUE.WAIT_TIMEOUT .. task.id)
+    save_checkpoint(task, 'until', until_ms)
+  end
+
+  local function suspend_until_first(task, wait)
+    begin_conditions(task, wait, waits.get(task))
+    local met, outcome, number = first_met(task, wait)
+    if met or #wait.conditions == 0 then
+      if number then consume_signal(task, met.name, number, signal_positions(task)) end
+      waits.resume(task, met, outcome)
+      return 'ok'
+    end
+    if wait.ids then
+      local status, path = wait_for_tasks(task, wait, 0)
+      if path then return status, path end
+      if status == 'came' then
+        resume_for_task(task, wait)
+        return 'ok'
+      end
+    end
+    local timed = next_to_time_out(wait)
+    if timed then set_deadline(task, timed.until_ms) end
+    write_suspended(task, wait)
+    return 'ok'
+  end
+
   -- Suspends a task whose claim has ended, for at most `timeout_ms` unless that is 0. Returns "ok",
   -- or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
   function waits.suspend(task, timeout_ms, body)
     local wait = read_wait(body)
-    local key = KEYS[1] .. 'checkpoint:' .. task.id
-    local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
-    if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
+    if not wait then return 'senseless-wait' end
     local outcome = nil
     unwatch(task, nil, true) -- it may have been requeued just after it was cancelled
+    if wait.conditions then return suspend_until_first(task, wait) end
+    if has_checkpoint(task) then waits.withdraw(task) end
     if wait.kind == 'tasks' then
       local status, path = wait_for_tasks(task, wait, 0)
       if path then return status, path end
@@ -329,11 +427,7 @@ local function make_waits()
       return 'ok'
     end
     save_checkpoint(task, 'wait', body)
-    if timeout_ms > 0 then
-      local over = string.format('%.0f', now + timeout_ms)
-      redis.call('ZADD', KEYS[1] .. 'due', over, DUE.WAIT_TIMEOUT .. task.id)
-      save_checkpoint(task, 'until', over)
-    end
+    if timeout_ms > 0 then set_deadline(task, string.format('%.0f', now + timeout_ms)) end
     write_suspended(task, wait)
     return 'ok'
   end
@@ -357,13 +451,15 @@ local function make_waits()
   end
 
   -- One of the tasks that it waits for has ended.
-  function waits.task_ended(task)
+  function waits.task_ended(task, ended_id)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     if task.state ~= STATE.SUSPENDED or redis.call('HEXISTS', key, 'open') == 0 then return end
     -- a damaged count resumes it: it looks at the tasks itself, and waits again for the rest
     if (tonumber(redis.pcall('HINCRBY', key, 'open', -1)) or 0) > 0 then return end
+    local wait = waits.get(task)
+    if wait and wait.conditions then return resume_for_task(task, wait, ended_id) end
     redis.call('HDEL', key, 'open', 'watched')
-    waits.resume(task, waits.get(task), NOTHING_CAME)
+    waits.resume(task, wait, NOTHING_CAME)
   end
 
   function waits.time_out(task)
@@ -373,7 +469,8 @@ local function make_waits()
     if wait and wait.kind == 'tasks' and not unwatch(task, wait) then
       return continue_later(task, DUE.WAIT_TIMEOUT)
     end
-    waits.resume(task, wait, wait and wait.kind == 'time' and NOTHING_CAME or '{"error":"timeout"}')
+    if wait and wait.conditions then wait = next_to_time_out(wait) end
+    waits.resume(task, wait, wait and timeout_outcome(wait))
   end
 
   return waits

@@ -29,6 +29,7 @@ from coordq.work.tasks.calls.code_versions import list_code_versions, register_c
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.shards.api import flush_outboxes
+from coordq.work.tasks.stored_waits import CONDITIONS_MAX
 
 durable = coordq.Agent("durable")
 
@@ -47,6 +48,25 @@ async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -
     await ctx.wait_approval("go", proposal=value[:250_000])
     await ctx.wait_signal(ctx.queue)
     await ctx.checkpoint(value)
+
+
+@durable.task
+async def first_of(ctx: coordq.Context[Any], things: dict[str, Any]) -> None:
+    """Waits for the first of several things."""
+    await ctx.wait_first(**things, timeout=HOUR_S)
+
+
+@durable.task
+async def long_round(ctx: coordq.Context[Any], amount: int, value: str) -> None:
+    """Continues as new after many steps and children."""
+    if not amount:
+        return
+    children = []
+    for _ in range(amount):
+        await ctx.step("step", ctx.spend, 1)
+        children.append(await ctx.spawn("echo", queue=ctx.queue))
+    await ctx.wait_for(children)
+    await ctx.continue_as_new({"amount": 0, "value": value})
 
 
 @durable.task
@@ -121,9 +141,46 @@ async def durable_task(run: ScenarioRun) -> None:
     await run.work(durable)
     _ = [item async for item in task.stream(children=True)]
     await run.client.tasks.logs(task.id)
+    await run.client.tasks.preview_retry(task.id, from_step="step-0")
+    await run.client.tasks.retry(task.id, from_step="step-0")
+    await task.cancel()
     task = await run.client.tasks.enqueue("steps", args | {"child": "other"}, queue=run.name)
     await run.work(durable)
     await task.cancel()
+
+
+@with_values
+async def wait_first(run: ScenarioRun) -> None:
+    """Many tasks that each wait for the most signals, approvals or tasks that one call takes."""
+    tasks = run.client.tasks
+    names = [f"{run.name}.{index}" for index in range(CONDITIONS_MAX)]
+    others = await tasks.enqueue_many([("other", {}) for _ in names], queue=run.name)
+
+    async def suspend(**things: Any) -> list[Any]:
+        items: Any = [("first_of", {"things": things}) for _ in run.batch[:SMALL_PAGE]]
+        handles = await tasks.enqueue_many(items, queue=run.name)
+        await run.work(durable)
+        return list(handles)
+
+    await suspend(signals=names)
+    await tasks.signal(names[-1], run.value(60_000))
+    await suspend(tasks=[other.id for other in others])
+    await others[-1].cancel()
+    waiting = await suspend(approvals={name: run.value(2500) for name in names})
+    await tasks.approvals()
+    await tasks.approve(waiting[0].id, key=names[-1])
+    await tasks.cancel_many(queue=run.name)
+    # Those whose winner was the cancelled task have failed.
+    await run.client.dead_letters.purge(everything=True, queue=run.name)
+
+
+@with_values
+async def continue_as_new(run: ScenarioRun) -> None:
+    """A task with a budget that leaves a long journal and many children behind."""
+    args = {"amount": len(run.batch), "value": run.value(990_000)}
+    task = await run.client.tasks.enqueue("long_round", args, queue=run.name, budget=1e6)
+    await run.work(durable)
+    await task.result()
 
 
 @with_values

@@ -23,6 +23,9 @@
 | `descendant` | no task starts after the task that it descends from was cancelled |
 | `answer` | an answer belongs to one question; each participant's answer to a turn is kept |
 | `step` | a stored step does not run again, and every run gets its result |
+| `step-retry` | a step has its own attempts, and the handler gets only the error of the last |
+| `replay` | all runs get the same results and errors, in the same order |
+| `compensation` | a compensation that has begun is completed, and its task fails |
 | `approval` | a request takes one answer, which goes to the one call that made the request |
 | `output` | a reader that reconnects has, after the drops, exactly the text of the stored steps |
 | `budget` | spending is booked once, at the latest with its step; no step begins at the cap |
@@ -86,6 +89,7 @@ from chaos.checks.limits import check_limits
 from chaos.checks.memory import check_memory
 from chaos.checks.messages import check_messages
 from chaos.checks.plans import check_plans
+from chaos.checks.sagas import check_sagas
 from chaos.checks.sessions import check_sessions
 from chaos.checks.spawned_tasks import check_spawned_tasks
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
@@ -336,6 +340,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_spawned_tasks,
     check_answers,
     check_agent_runs,
+    check_sagas,
     check_limits,
     check_messages,
     check_deliveries,

@@ -66,7 +66,7 @@ class Review(NamedTuple):
     items: Sequence[Sequence[Any]]
     """Of the stream: kind, task, step, index, chunk."""
     steps: Sequence[Sequence[Any]]
-    """Task, step, result, cost."""
+    """Of those that have succeeded: task, step, result, cost of one attempt."""
     results: Mapping[str, Sequence[str]]
     """Of the tasks that have succeeded: what they have emitted outside steps."""
     spent: float

@@ -13,6 +13,7 @@ from chaos.history.agent_run_history import KINDS, AgentRun, read_agent_run_line
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
 from chaos.history.order_history import OrderHistory
+from chaos.history.saga_history import Saga, read_saga_line
 from chaos.history.state_history import StateHistory
 from coordq.base.ids import shard_of
 from coordq.base.terminal import CONTINUATION
@@ -99,6 +100,7 @@ class History:
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
     orders: OrderHistory = field(default_factory=OrderHistory)
+    sagas: dict[str, Saga] = field(default_factory=dict)
     agent_runs: dict[str, AgentRun] = field(default_factory=dict)
     """By the id of the task that has the budget."""
     state: StateHistory = field(default_factory=StateHistory)
@@ -178,7 +180,7 @@ def _tracebacks(log: Path) -> Iterator[str]:
     for marked in log.read_text(errors="replace").splitlines():
         line = marked.removeprefix(CONTINUATION)
         if line == marked:
-            of_handler = " failed on attempt " in line
+            of_handler = " failed on attempt " in line or " failed in step " in line
         if line.startswith("Traceback "):
             inside = not of_handler
         elif inside and not line.startswith(" "):
@@ -212,7 +214,7 @@ def _read_producers(history: History, records: Iterable[list[str]]) -> None:
                 history.bus.read(line)
 
 
-def _read_runs(history: History, records: Iterable[list[str]]) -> None:
+def _read_runs(history: History, records: Iterable[list[str]]) -> None:  # noqa: C901 - a case for each line
     for line in records:
         match line:
             case ["run-began", task_id, fence, _, ms]:
@@ -229,6 +231,8 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:
                 history.resource_answers.append((task_id, int(fence), intern(answer)))
             case [kind, *_] if kind in KINDS:
                 read_agent_run_line(history.agent_runs, line)
+            case "saga-attempt" | "saga-outcome", *_:
+                read_saga_line(history.sagas, line)
             case _:
                 history.orders.read(line)
                 history.bus.read(line)

@@ -38,6 +38,9 @@ A handler of `agent_runs`; each line has <research> <ms> after its kind
     budget-set <cap>
     output-refused <code>
     run-reviewed <items, steps, results and spending, JSON>
+A handler of `sagas`
+    saga-attempt <id> <ms> <step> <fence> <attempt> <max attempts>
+    saga-outcome <id> <ms> <step> <status> <fence> <attempt> <position>
 A listener
     voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>

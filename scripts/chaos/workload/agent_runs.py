@@ -2,8 +2,9 @@
 
 A `research` has steps in sequence, in parallel and inside another, and two `assistant` children, of
 which one may be on another shard. Each step spends, emits some words that no other execution has,
-and returns them. Some steps fail halfway. The run then asks for three approvals under one key: two
-have the same proposal, and that of the third changes with the attempt.
+and returns them. Some attempts fail halfway, and one step fails in all its attempts, so that the
+run falls back to another. The run then asks for three approvals under one key: two have the same
+proposal, and that of the third changes with the attempt.
 
 Its `reviewer` stands for the user. It is not a child, so it has no part in the budget or the
 output. It reads for a moment, saves its cursor, and continues on whichever worker gets it next. It
@@ -26,10 +27,11 @@ from chaos.workload.orders import POLL_S
 from chaos.workload.tasks import AGENT_RUN, AMPLE_BUDGET
 from coordq import Agent, Snooze, allow_blocking_waits
 from coordq.base.ids import child_id
-from coordq.errors import Conflict, NotFound, WaitTimeout
+from coordq.errors import BudgetExceeded, Conflict, CoordqError, NotFound, WaitTimeout
 from coordq.work.handlers.context import Context
 
 STEP_COST: Final = 10
+SOMETIMES: Final = 1 / 3
 WORD_S: Final = 0.04
 """The time between two words, in which a fault may hit a step."""
 READ_S: Final = 0.5
@@ -54,7 +56,14 @@ class _Run:
         self._root = root
         self._serials = count(1)
 
-    async def step(self, step_id: str, *, may_fail: bool = False, inner: str = "") -> list[str]:
+    async def step(
+        self,
+        step_id: str,
+        *,
+        failure_rate: float = 0,
+        max_attempts: int | None = None,
+        inner: str = "",
+    ) -> list[str]:
         """Calls the step that coordq should know by this id. `inner` is a step inside it."""
         key = step_id.rpartition("/")[2].partition("#")[0]
         called_ms = monotonic_ms()
@@ -70,13 +79,22 @@ class _Run:
                 await asyncio.sleep(WORD_S)
             if inner:
                 await self.step(inner)
-            if may_fail and random.randrange(3) == 0:
+            if random.random() < failure_rate:
                 raise ModelError(step_id)
             return words
 
-        words = await self._ctx.step(key, execute)
+        words = await self._ctx.step.options(max_attempts=max_attempts)(key, execute)
         self._record("step-returned", step_id, json.dumps(words))
         return words
+
+    async def exhaust(self, step_id: str) -> None:
+        """Calls a step that always fails, and returns so that its fallback is no clean-up."""
+        try:
+            await self.step(step_id, failure_rate=1, max_attempts=2)
+        except BudgetExceeded:
+            raise
+        except (ModelError, CoordqError):  # a full Redis refuses its words
+            return
 
     async def ask(self, number: int, proposal: Any) -> None:
         """Waits for an approval. `number` is its place in the handler."""
@@ -115,12 +133,15 @@ def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
             await ctx.spawn("assistant", {"root": me}, **AGENT_RUN),
             await ctx.spawn("assistant", {"root": me}, unique=me, **AGENT_RUN),
         ]
-        await asyncio.gather(run.step("search#1", may_fail=True), run.step("fetch#1"))
+        await asyncio.gather(run.step("search#1", failure_rate=SOMETIMES), run.step("fetch#1"))
         await ctx.wait_for(children)
-        draft = await run.step("draft#1", may_fail=True, inner="draft#1/quote#1")
+        await run.exhaust("first-model#1")
+        draft = await run.step("draft#1", failure_rate=SOMETIMES, inner="draft#1/quote#1")
         for number, proposal in enumerate((draft, draft, [*draft, ctx.attempt])):
             await run.ask(number, proposal)
-        await run.step("publish#1", may_fail=True)
+        if ctx.attempt == 1 and random.random() < SOMETIMES:
+            raise ModelError("outside the steps, which changes the third proposal")
+        await run.step("publish#1", failure_rate=SOMETIMES)
         recorder.run_ended(ctx)
         return headings
 
@@ -129,7 +150,7 @@ def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
         """Has two steps, and emits nothing outside them."""
         run = _Run(ctx, recorder, root)
         for number in (1, 2):
-            await run.step(f"read#{number}", may_fail=number == 2)
+            await run.step(f"read#{number}", failure_rate=SOMETIMES if number == 2 else 0)
         recorder.run_ended(ctx)
         return []
 
@@ -206,9 +227,9 @@ class _Review:
         results = {}
         for task_id in (self._root, *(await self._tasks.children(self._root)).values()):
             steps += [
-                [task_id, f"{step.key}#{step.occurrence}", step.result, step.cost]
+                [task_id, f"{step.key}#{step.occurrence}", step.result, step.cost / step.attempt]
                 for step in await self._tasks.steps(task_id)
-                if step.key != _ENQUEUE
+                if step.key != _ENQUEUE and step.status == "succeeded"
             ]
             if (task := await self._tasks.get(task_id)).state == "succeeded":
                 results[task_id] = task.result or []

@@ -15,6 +15,7 @@ from chaos.workload.handlers import Recorder, recording_agent
 from chaos.workload.listeners import catalog_agent, listening_agents
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
 from chaos.workload.polls import add_polls, poll_agents
+from chaos.workload.sagas import add_sagas
 from coordq import Agent
 from coordq.work.handlers.context import Context
 
@@ -28,6 +29,7 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_reviews(agent, recorder)
     add_polls(agent, recorder)
     add_agent_runs(agent, recorder)
+    add_sagas(agent, recorder)
     add_reviewers(agent, recorder)
     add_container_tasks(agent, recorder, folder)
     _add_price(agent, recorder, version)

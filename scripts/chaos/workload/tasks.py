@@ -40,7 +40,8 @@ RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
 
 SHARES: Final = {
-    "quick": 569,  # does nothing
+    "quick": 557,  # does nothing
+    "booking": 12,  # handles the errors of its steps, see `sagas`
     "research": 6,  # has steps, output, approvals and a budget, see `agent_runs`
     "sleep": 80,  # waits asynchronously
     "blocking": 30,  # blocks a thread
@@ -147,6 +148,7 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
     "limited": lambda rng, *_: _limited(rng),
     "cancelled": lambda rng, *_: _cancelled(rng),
     "research": lambda rng, *_: _research(rng),
+    "booking": lambda *_: PlannedTask("booking", options=PERSISTENT),
     "order": lambda *_: PlannedTask("order", options=PERSISTENT),
     "cancelled_order": lambda *_: PlannedTask("cancelled_order", options=PERSISTENT),
     "poll": lambda *_: PlannedTask("poll", options=PERSISTENT),

@@ -65,7 +65,7 @@ async def slow(ctx: coordq.Context, text: str) -> str:
 @helper.task
 async def interview(ctx: coordq.Context) -> str:
     first = await ctx.wait_signal("a2a.input", key="Name?")
-    second = await ctx.wait_signal("a2a.input")
+    second = (await ctx.wait_first(signals=["hang-up", "a2a.input"], timeout=3600)).value
     return f"{first['text']} {second['age']}"
 
 

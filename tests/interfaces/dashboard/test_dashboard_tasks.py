@@ -12,6 +12,7 @@ import pytest
 
 import coordq
 from coordq import Client
+from coordq.testing import run_burst
 from tests.fixtures.commands import end
 from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
@@ -74,6 +75,28 @@ def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> 
     expect(tab.toast).to_contain_text("Cancelled 60 tasks.")
     assert {handle.get().state for handle in counted} == {"cancelled"}
     assert other.get().state == late.get().state == "ready"
+
+
+def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
+    """A failed step has its errors, and the question says what will run again."""
+    agent = coordq.Agent("a")
+
+    @agent.task(max_attempts=1)
+    def job(ctx: coordq.Context[Client]) -> None:
+        ctx.step("fetch", str, "page")
+        ctx.step("parse", json.loads, ctx.step("draft", str, "no JSON"))
+
+    handle = job.enqueue(client)
+    run_burst(client, agent)
+    tab.open(f"/tasks/show?id={handle.id}")
+    expect(tab.content).to_contain_text("Attempt 1: JSONDecodeError")
+
+    tab.button("Retry from here draft").click()
+    expect(tab.page.locator("dialog")).to_contain_text("Steps that run again: draft, parse.")
+    tab.button("Retry from this step").click()
+
+    expect(tab.page.locator(".byline .state")).to_have_text("ready")
+    assert [step.key for step in client.tasks.steps(handle.id)] == ["fetch"]
 
 
 def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> None:

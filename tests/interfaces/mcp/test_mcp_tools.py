@@ -15,7 +15,7 @@ import coordq
 from coordq import Client
 from coordq.coordination.memory.records import ExpertVote
 from coordq.errors import AskFailed
-from coordq.testing import InProcessWorker
+from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.commands import Shell
 from tests.interfaces.mcp.support import TOKENS, MCPServerProcess
 from tests.pages import read_page
@@ -505,3 +505,27 @@ def test_an_unsafe_or_senseless_server_does_not_start(
 
     assert (result.exit_code, expected in result.stderr) == (2, True), result.stderr
     assert "x" * 20 not in result.stderr
+
+
+async def test_the_result_names_the_step_that_is_retrying(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """A model has no `coordq show` to read the traceback with."""
+    agent = coordq.Agent("stepper")
+
+    def fetch() -> None:
+        raise ConnectionError("no answer")
+
+    @agent.task(queue="steps", backoff=coordq.Backoff.sequence([3600]))
+    async def job(ctx: coordq.Context) -> None:
+        await ctx.step("fetch", fetch)
+
+    task_id = job.enqueue(client).id
+    run_burst(client, agent, queues=["steps"])
+    async with server.connect("ada") as call:
+        answer = await call("task_result", id=task_id)
+
+    (step,) = answer["failed_steps"]
+    assert "Step 'fetch' is retrying" in answer["why"]
+    assert step["errors"] == ["ConnectionError: no answer"]
+    assert "in fetch" in step["last_traceback"]

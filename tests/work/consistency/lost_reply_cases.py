@@ -14,9 +14,12 @@ from coordq.work.tasks.calls import heartbeat as work_heartbeat
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.events.model import add_event as note
+from coordq.work.tasks.journal.calls import append, read_page
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.listing import calls as listing
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.queues import calls as queue_calls
+from coordq.work.tasks.rewind.calls import rewind_task
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
 from tests.work.tasks.retention.spawn_helpers import spawn_call
 
@@ -263,6 +266,23 @@ def requeue(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert (shard.queue().ready, shard.event_kinds(task_id).count("requeued")) == (1, 1)
 
     return calls.requeue_tasks([task_id]), check
+
+
+@case
+def rewind(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task is rewound once, and the caller learns that it was."""
+    task_id = shard.enqueue()
+    held = shard.claim_only()
+    step = Entry("step", "draft#1", "succeeded", number=1)
+    shard.run(append(held.key, WriteLabel(1), [step]))
+    shard.finish_one(held, "failed")
+
+    def check(reply: Any) -> None:
+        entries, _ = shard.run(read_page(task_id))
+        assert [entry.kind for entry in entries] == ["step", "rewind"]
+        assert (reply, shard.queue().ready) == (("ok", ""), 1)
+
+    return rewind_task(shard.task(task_id), step), check
 
 
 @case

@@ -7,13 +7,15 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
-from coordq.work.tasks.calls import approvals_and_signals, steps, task_data
+from coordq.work.tasks.calls import approvals_and_signals, task_data
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
 from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
+from coordq.work.tasks.journal import calls as journal
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.output import calls as output
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, node
@@ -66,7 +68,7 @@ def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert stored
         assert shard.run(reading) == [("r", -1, [b'["s#1",0,7]'])]
 
-    return output.emit(held.key, 1, "s#1", 0, b"7"), check
+    return output.emit(held.key, WriteLabel(1), "s#1", 0, b"7"), check
 
 
 @case
@@ -77,7 +79,7 @@ def read_output(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(pages: Any) -> None:
         assert pages == [None]
-        shard.run(output.emit(held.key, 1, "", 0, b"7"))
+        shard.run(output.emit(held.key, WriteLabel(1), "", 0, b"7"))
         assert shard.execute("LLEN", f"{shard.root}mailbox:box") == 1
 
     return output.read_output("box", [output.OutputPosition(held.id, 0, "r", -1)]), check
@@ -168,30 +170,30 @@ def flow_stuck(shard: ShardClient) -> tuple[Call[Any], Check]:
     return causes.mark_stuck(made.id, moved, causes.Blocker("sign", "a waits")), check
 
 
-STEP = steps.StoredStep("plan", 1, 1, 0.5, 0, "", b"1")
+STEP = Entry("step", "draft#1", "succeeded", body=b"1", number=1)
 
 
 @case
-def store_step(shard: ShardClient) -> tuple[Call[Any], Check]:
+def journal_append(shard: ShardClient) -> tuple[Call[Any], Check]:
     """There is one step."""
     held = shard.claim_by_id(shard.enqueue())
 
     def check(stored: Any) -> None:
-        assert (stored, shard.run(steps.get_steps(held.id, 0))) == (True, ([STEP], False))
+        assert (stored, shard.run(journal.read_page(held.id, 0))) == ([], ([STEP], False))
 
-    return steps.store_step(held.key, STEP), check
+    return journal.append(held.key, WriteLabel(1), [STEP]), check
 
 
 @case
-def get_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+def journal_read(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
     held = shard.claim_by_id(shard.enqueue())
-    shard.run(steps.store_step(held.key, STEP))
+    shard.run(journal.append(held.key, WriteLabel(1), [STEP]))
 
     def check(page: Any) -> None:
         assert page == ([STEP], False)
 
-    return steps.get_steps(held.id, 0), check
+    return journal.read_page(held.id, 0), check
 
 
 @case

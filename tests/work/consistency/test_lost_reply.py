@@ -67,7 +67,7 @@ def test_a_lost_request_is_sent_again(
 
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     """A new script has to pass the same test."""
-    folders = "tasks", "claims", "schedules", "flows", "limits"
+    folders = "tasks", "claims", "schedules", "flows", "limits", "journal"
 
     assert uncovered_scripts(CASES, shard, *folders) == set()
 

@@ -36,7 +36,7 @@ from tests.work.shard_client import claim_request, error_body, task_request
 pytestmark = pytest.mark.integration
 
 CRASHES_MAX = 3
-AFTER = {"release": TaskState.READY, "suspend": TaskState.SUSPENDED}
+AFTER = {"continue": TaskState.READY, "release": TaskState.READY, "suspend": TaskState.SUSPENDED}
 REFUNDED = {"snooze", "reroute", "rate-limited", "release", "suspend"}
 BODIES = {"suspend": b'{"kind":"approval","key":"k"}', "rate-limited": b"remote"}
 """Of runs that end by waiting, for an answer and for a limit; others end with an error."""
@@ -169,6 +169,9 @@ class QueueMachine(ModelMachine):
         """Apply an outcome to the model."""
         if kind in REFUNDED:
             model.attempt -= 1
+        if kind == "continue":
+            model.attempt = 0
+            model.crashes = 0
         if kind == "succeeded":
             self.end(model, TaskState.SUCCEEDED)
         elif kind == "failed":

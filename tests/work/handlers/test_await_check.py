@@ -155,7 +155,12 @@ async def keeps_the_wait(ctx: Context, method: str) -> None:
 
 @agent.task
 async def works_beside_a_wait(ctx: Context) -> str:
-    pause = asyncio.create_task(asyncio.wait_for(ctx.sleep(0.01), 60))
+    wait = ctx.sleep(0.01)
+
+    async def in_another_task() -> None:
+        await asyncio.create_task(wait)
+
+    pause = asyncio.create_task(in_another_task())
     result = await ctx.step("pack", str, "packed")
     await pause
     return str(result)

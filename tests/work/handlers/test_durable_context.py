@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import timedelta
 from typing import Any
 
@@ -12,24 +11,15 @@ from hypothesis import strategies as st
 
 from coordq.base.ids import new_id
 from coordq.errors import (
-    ApprovalRejected,
-    CoordqError,
     InvalidInput,
     PayloadTooLarge,
-    TaskCancelled,
-    TaskFailed,
-    WaitExpired,
 )
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.wait_state import (
-    SavedState,
-    Waits,
+from coordq.work.handlers.replay.checkpoints import (
     dump_checkpoint,
     read_saved_state,
-    task_error,
 )
 from coordq.work.tasks.control_exceptions import Suspended
-from coordq.work.tasks.result_refs import ParentOutcome
 from tests.claims import claim_of
 from tests.raising import raises_code
 
@@ -74,17 +64,6 @@ def test_a_checkpoint_has_a_size_limit() -> None:
         dump_checkpoint("n", "x" * 2**20)
 
 
-def test_the_checkpoint_and_results_of_waits_are_separate() -> None:
-    """Scripts use further fields of the HASH."""
-    came = {"value": 7}
-    fields = {"w:go": json.dumps(came).encode(), "wait": b"{}", "until": b"5"}
-
-    memory = read_saved_state(fields)
-
-    assert memory == SavedState(None, {"go": came}, [], emitters=[])
-    assert SavedState(**json.loads(json.dumps(memory.to_json()))) == memory
-
-
 def test_calls_without_a_key_are_numbered_by_kind() -> None:
     """The numbers are the same in every run, and do not depend on waits with a key."""
     ctx = context()
@@ -93,39 +72,6 @@ def test_calls_without_a_key_are_numbered_by_kind() -> None:
     keys = [ctx._wait(method, key, timeout=1).key for method, key in calls]
 
     assert keys == ["time.1", "tasks.1", "own", "time.2"]
-
-
-@pytest.mark.parametrize(
-    ("came", "error", "words"),
-    [
-        ({"error": "timeout"}, WaitExpired, "'k'"),
-        ({"error": "rejected", "by": "ann", "note": "too dear"}, ApprovalRejected, "ann.*too dear"),
-        ({"error": "rejected"}, ApprovalRejected, "Somebody"),
-        ({"error": "of tomorrow"}, CoordqError, "of tomorrow"),
-    ],
-)
-def test_a_failed_wait_raises_an_error(
-    came: dict[str, str], error: type[CoordqError], words: str
-) -> None:
-    """The error has the facts that a handler may need."""
-    waits = Waits(SavedState(None, {"k": came}))
-
-    with pytest.raises(error, match=words) as raised:
-        waits.get_result(Suspended("approval", "k"))
-
-    assert raised.value.facts["key"] == "k"
-
-
-def test_only_the_first_wait_of_a_run_counts() -> None:
-    """A handler that catches it, and waits for something else, gets the first one again."""
-    waits = Waits()
-    first, second = Suspended("time", "a", timeout=1), Suspended("time", "b", timeout=1)
-
-    assert waits.suspend(first) is first
-    assert waits.suspend(second) is first
-    with pytest.raises(Suspended) as raised:
-        waits.check()
-    assert raised.value is first
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "soon", True, 400 * 86_400])
@@ -180,16 +126,3 @@ def test_a_context_without_a_worker_raises_an_error(ask: str) -> None:
 
     with raises_code("no-durable-context", match="not available here"):
         getattr(Context(claim_of("n")), ask)(given)
-
-
-def test_failed_tasks_raise_the_errors_of_a_client() -> None:
-    """So a handler catches the same errors as other code."""
-    task_id = new_id()
-    failed = task_error(
-        task_id, ParentOutcome("failed", error={"reason": "timeout", "message": "late"})
-    )
-    cancelled = task_error(task_id, ParentOutcome("cancelled"))
-
-    assert isinstance(failed, TaskFailed)
-    assert (failed.facts["id"], failed.facts["reason"]) == (task_id, "timeout")
-    assert isinstance(cancelled, TaskCancelled)

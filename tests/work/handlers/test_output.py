@@ -22,6 +22,7 @@ from coordq.base.ids import new_id, shard_of
 from coordq.engine import keys
 from coordq.errors import ClientClosed, PayloadTooLarge, TaskNotFound, WaitTimeout
 from coordq.testing import FakeContext, InProcessWorker
+from coordq.work.tasks.journal.model import WriteLabel
 from coordq.work.tasks.output import calls, watcher
 from tests.pages import DOCS
 from tests.raising import raises_code
@@ -126,6 +127,7 @@ def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
     client: Client,
 ) -> None:
     """Stored inner steps keep theirs; an unfinished one loses them, even if it is not called."""
+    tries = []
 
     async def handler(ctx: Context) -> None:
         async def say(word: str) -> None:
@@ -134,8 +136,9 @@ def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
 
         async def outer() -> None:
             await ctx.step("inner", say, "inner ")
-            await ctx.emit(f"try{ctx.attempt} ")
-            if ctx.attempt == 1:
+            tries.append(ctx.fence)
+            await ctx.emit(f"try{len(tries)} ")
+            if len(tries) == 1:
                 await ctx.step("broken", say, "half")
 
         await ctx.emit("title ")
@@ -151,22 +154,25 @@ def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
     assert (items[1].step, items[-1].state) == ("outer#1/inner#1", "succeeded")
 
 
-def test_a_step_that_is_retried_in_the_same_run_and_emits_nothing(client: Client) -> None:
-    """The drop does not depend on a new chunk."""
+def test_a_step_that_fails_or_is_cancelled_loses_its_chunks(client: Client) -> None:
+    """A reader must not see half an answer before that of the fallback."""
 
-    def handler(ctx: Context[Client]) -> None:
-        words = ["wrong"]
+    async def handler(ctx: Context) -> None:
+        async def say(timeout: asyncio.Timeout | None) -> None:
+            await ctx.emit("wrong")
+            assert timeout is not None
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
 
-        def say() -> None:
-            if words:
-                ctx.emit(words.pop())
-                raise ConnectionError
+        with suppress(AssertionError):
+            await ctx.step.options(max_attempts=1)("say", say, None)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                await ctx.step("say", say, timeout)
+        await ctx.step("fallback", asyncio.sleep, 0)
 
-        for _ in range(2):
-            with suppress(ConnectionError):
-                ctx.step("say", say)
-
-    assert [one.kind for one in read(start(client, handler))] == ["chunk", "drop", "end"]
+    kinds = [item.kind for item in read(start(client, handler))]
+    assert kinds == ["chunk", "drop", "chunk", "drop", "end"]
 
 
 @pytest.mark.parametrize(
@@ -318,12 +324,14 @@ def test_a_write_counts_once_and_only_under_its_claim(client: Client) -> None:
     """A repeated or delayed call must not drop the chunks that came after it."""
     handle = client.tasks.enqueue("manual", queue="nobody")
     claim = client.tasks.claim(handle.id, me="test")
-    first, second, third = (calls.emit(claim.key, n + 1, "s#1", n, b"%d" % n) for n in range(3))
+    first, second, third = (
+        calls.emit(claim.key, WriteLabel(n + 1, n), "s#1", n, b"%d" % n) for n in range(3)
+    )
 
     with ThreadPoolExecutor() as pool:
         for call in first, second, first:
             assert all(pool.map(client.engine.run, [call] * 8))
-    assert not client.engine.run(calls.emit(f"{handle.id}|1", 9, "s#1", 0, b'"stale"'))
+    assert not client.engine.run(calls.emit(f"{handle.id}|1", WriteLabel(9), "s#1", 0, b'"stale"'))
     client.engine.run(third)
 
     assert [one.chunk for one in islice(handle.stream(), 3)] == [0, 1, 2]
@@ -381,7 +389,9 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
                 if at:
                     await asyncio.to_thread(server.restart)
                 for claim in claims:
-                    await client.engine.run(calls.emit(claim.key, at + 1, "", at, b"%d" % at))
+                    await client.engine.run(
+                        calls.emit(claim.key, WriteLabel(at + 1, at), "", at, b"%d" % at)
+                    )
                 assert {one.chunk for one in await waiting} == {at}
                 assert 1 <= str(server.ask("CLIENT", "LIST")).count("coordq-output") <= 2
 

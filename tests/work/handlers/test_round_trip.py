@@ -20,8 +20,8 @@ from typing_extensions import TypedDict
 
 from coordq.errors import InvalidArguments, InvalidInput, is_error
 from coordq.fleet.bus import model as bu_model
+from coordq.work.handlers.replay.checkpoints import dump_checkpoint
 from coordq.work.handlers.signature import Signature
-from coordq.work.handlers.wait_state import dump_checkpoint
 from coordq.work.tasks.payload import dump_args
 from tests.raising import raises_code
 

@@ -241,7 +241,7 @@ def test_it_is_a_dead_letter(shard: ShardClient, reason: str) -> None:
     sentence = explain(shard, task_id)
 
     assert sentence.startswith(f"It is a dead letter ({reason}) after attempt 1 and 0 crashes")
-    assert f"coordq queue dead-letter requeue {task_id}" in sentence
+    assert f"coordq retry {task_id}" in sentence
 
 
 def test_it_was_cancelled(shard: ShardClient) -> None:

@@ -96,6 +96,8 @@ class MessageClaim:
     version: int = 0
     has_checkpoint: bool = False
     saved_state: None = None
+    has_journal: bool = False
+    history: None = None
 
     @property
     def session_speaker(self) -> SessionSpeaker | None:

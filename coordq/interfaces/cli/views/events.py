@@ -117,6 +117,7 @@ def _suspended(event: Event) -> str:
         "approval": "an approval",
         "signal": f"the signal {name!r}",
         "time": "its time",
+        "first": "the first of several things",
     }
     return f"waits for {reasons.get(kind, event.detail or 'something')}, without using a slot"
 
@@ -132,6 +133,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "retrying": lambda event: _after_delay(event, "failed, retried"),
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
+    "continued": lambda _: "continues as new: ready",
     "released": _released,
     "crashed": lambda event: _by_worker(
         event, "{worker} crashed while running it: ready, one more crash counted"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
+from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.views.events import STYLES, sentence
 from coordq.interfaces.cli.views.table import (
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.audit.calls import AuditFinding
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
-    from coordq.work.tasks.calls.steps import StepRecord
     from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
     from coordq.work.tasks.spec import TaskSpec
@@ -76,10 +77,14 @@ def note(error: dict[str, Any] | None, worker: str | None) -> str:
 
 def error_line(error: dict[str, Any]) -> str:
     """Returns an error on one line: `timeout: TimeoutError: took too long`."""
+    from coordq.work.tasks.model import describe_failed_step
+
     reason = error.get("reason")
     kind = error.get("type")
     head = ": ".join(dict.fromkeys(str(word) for word in (reason, kind) if word))
-    return one_line(f"{head}: {error.get('message', '')}")
+    step = describe_failed_step(error)
+    source = f" ({step})" if step else ""
+    return one_line(f"{head}: {error.get('message', '')}{source}")
 
 
 def task_fields(task: Task) -> Fields:
@@ -98,7 +103,7 @@ def task_fields(task: Task) -> Fields:
         ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
-        ("attempt", task.format_attempt()),
+        ("attempt", _attempt(task)),
         ("version", str(task.version)),
     ]
     headers = {key: value for key, value in spec.headers.items() if not key.startswith("coordq-")}
@@ -119,6 +124,12 @@ def task_fields(task: Task) -> Fields:
         "cancel": "requested" if task.cancel_requested else "",
     }
     return fields + [(name, text) for name, text in optional.items() if text]
+
+
+def _attempt(task: Task) -> str:
+    if not task.attempt and task.format_failed_step():
+        return "none used; each step counts its own"
+    return task.format_attempt()
 
 
 def print_approval(request: ApprovalRequest) -> None:
@@ -148,7 +159,22 @@ def step_line(step: StepRecord) -> str:
     number = f" #{step.occurrence}" if step.occurrence > 1 else ""
     took = format_duration(round(step.duration_ms))
     cost = f"  cost {step.cost:,.15g}" if step.cost else ""
-    return f"{one_line(step.key)}{number}  {took}  attempt {step.attempt}{cost}"
+    attempt = f"  attempt {step.attempt}" if step.attempt else ""
+    status = "" if step.status == "succeeded" else f"  {one_line(step.status)}"
+    return f"{one_line(step.key)}{number}  {took}{attempt}{cost}{status}"
+
+
+def step_lines(step: StepRecord) -> Iterator[str]:
+    """Yields a step and its errors. Unless it has succeeded, also each different traceback."""
+    yield step_line(step)
+    tracebacks = set()
+    for error in step.errors:
+        attempt = f"attempt {error['attempt']}: " if error["attempt"] else ""
+        yield f"  {one_line(attempt + error_line(error))}"
+        traceback = printable(str(error["traceback"] or ""), keep="\n")
+        if step.status != "succeeded" and traceback not in tracebacks:
+            tracebacks.add(traceback)
+            yield from (f"    {line}" for line in traceback.splitlines())
 
 
 def _schedule(spec: TaskSpec) -> str:

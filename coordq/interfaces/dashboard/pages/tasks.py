@@ -23,7 +23,7 @@ from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
 OUTPUT_S: Final = 0.3
@@ -78,13 +78,17 @@ def _task(visit: Visit) -> Context:
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
     is_waiting = not task.state.ended and task.state != "running"
+    timeline = _timeline(visit, task)
+    # Of a failed task with steps, the reason tells whether a plain retry would help.
+    may_need_rewind = task.state == "failed" and timeline["timeline"].total
+    needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
     return {
         "task": task,
-        "why": client.tasks.why(task.id) if is_waiting or rq_jobs.is_job(task) else "",
+        "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
         "budgets": client.tasks.budgets(task.id),
         "log": client.tasks.logs(task.id),
-    } | _timeline(visit, task)
+    } | timeline
 
 
 def _timeline(visit: Visit, task: Task) -> Context:
@@ -172,6 +176,8 @@ def _cancel(visit: Visit) -> str:
     done = visit.client.tasks.cancel(
         _task_id(visit, cancel=True), reason=f"cancelled by {visit.user}"
     )
+    if done.requested and done.worker is None:
+        return "The task ends after its clean-up steps."
     if done.requested:
         return f"Asked the worker {done.worker} to stop the task."
     return "Cancelled the task." if done.state == "cancelled" else f"The task has {done.state}."
@@ -179,6 +185,22 @@ def _cancel(visit: Visit) -> str:
 
 def _retry(visit: Visit) -> str:
     return f"The task is {visit.client.tasks.retry(_task_id(visit, cancel=False)).state} again."
+
+
+def _ask_rewind(visit: Visit) -> Question:
+    preview = visit.client.tasks.preview_retry(visit.params["id"], from_step=visit.params["step"])
+    title = f"Retry from the step {preview.from_step}?"
+    return Question(title, str(preview), "Retry from this step", {"version": str(preview.version)})
+
+
+def _rewind(visit: Visit) -> str:
+    version = visit.params["version"]
+    task = visit.client.tasks.retry(
+        visit.params["id"],
+        from_step=visit.params["step"],
+        expected_version=int(version) if version.isdecimal() else None,
+    )
+    return f"The task is {task.state} again."
 
 
 def _ask_cancel_many(visit: Visit) -> Question:
@@ -207,5 +229,6 @@ PAGES: Final = (
 ACTIONS: Final = {
     "cancel-task": Action(_cancel, _ask_cancel),
     "retry-task": Action(_retry),
+    "rewind-task": Action(_rewind, _ask_rewind),
     "cancel-tasks": Action(_cancel_many, _ask_cancel_many),
 }

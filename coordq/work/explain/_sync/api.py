@@ -10,9 +10,9 @@ from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
-from coordq.errors import FlowNotFound, TaskNotFound
+from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants
-from coordq.work.explain.sentences import explain_suspended, explain_waiting
+from coordq.work.explain.sentences import explain_step_retries, explain_suspended, explain_waiting
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.limits._sync.api import list_limits
@@ -22,8 +22,10 @@ from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal._sync.api import get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues._sync.stats import read_workers
+from coordq.work.tasks.rewind._sync.api import read_advice
 
 
 def explain_task(engine: Engine, task_id: str) -> str:
@@ -49,7 +51,21 @@ def explain_task(engine: Engine, task_id: str) -> str:
     )
     is_ready = details.task.state is TaskState.READY
     claimants = active_claimants(engine) if is_ready else set()
-    return explain(details, workers, claimants=claimants, stopped=parse_read_only(stopped))
+    advice = read_advice(engine, task_id) if details.task.state.ended else ""
+    read_only = parse_read_only(stopped)
+    sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
+    return sentence + _explain_step_retries(engine, details.task)
+
+
+def _explain_step_retries(engine: Engine, task: Task) -> str:
+    """Names the steps that need another attempt. The task's error may be of one that is over."""
+    if task.state.ended or not task.format_failed_step():
+        return ""
+    try:
+        steps = get_steps(engine, task.id, load_blobs=False)
+    except (TaskNotFound, UnrecognizedData):
+        return ""
+    return explain_step_retries(task, steps)
 
 
 def _explain_flow(engine: Engine, flow_id: str) -> str:

@@ -18,6 +18,7 @@ from coordq.base.wording import join_names
 from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, NodeView
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.stored_waits import open_conditions
 
 NAMED_MAX: Final = 3
 WORDS_MAX: Final = 600
@@ -60,15 +61,19 @@ def describe_wait(view: FlowView, node: NodeView, fields: Mapping[str, bytes]) -
     if node.kind == "signal":
         return f"waits for a signal since {since}"
     wait = parse_object(fields.get("wait", b"{}"))
-    kind = wait.get("kind")
-    if kind == "approval":
-        key = wait.get("key")
-        return f"waits for the approval {key!r} since {since}: `coordq approve {node.id}`"
-    if kind == "signal":
-        return f"waits for the signal {wait.get('name')!r} since {since}"
-    if kind == "tasks" and "until" not in fields:
-        return f"waits for {_keys_of(view, wait.get('ids', ()))} since {since}"
-    return None
+    causes = []
+    advice = ""
+    for condition in open_conditions(wait):
+        if condition.get("kind") == "approval":
+            causes.append(f"the approval {condition.get('key')!r}")
+            advice = f": `coordq approve {node.id}`"
+        elif condition.get("kind") == "signal":
+            causes.append(f"the signal {condition.get('name')!r}")
+    if wait.get("ids") and "until" not in fields:
+        causes.append(_keys_of(view, wait["ids"]))
+    if not causes:
+        return None
+    return f"waits for {' or '.join(causes[:NAMED_MAX])} since {since}{advice}"
 
 
 def _keys_of(view: FlowView, ids: Iterable[str]) -> str:

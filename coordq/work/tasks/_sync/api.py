@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from datetime import timedelta
@@ -58,10 +59,11 @@ if TYPE_CHECKING:
     from coordq.work.claims._sync.api import ClaimedTask
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
-    from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing._sync.search import TaskSearch
     from coordq.work.tasks.output._sync.streams import OutputStreams
     from coordq.work.tasks.output.model import OutputItem
+    from coordq.work.tasks.rewind.model import RewindPreview
     from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
 R = TypeVar("R")
@@ -69,6 +71,7 @@ CLAIM_LEASE_S: Final = 60.0
 COUNT_MAX: Final = 5_000
 CANCEL_PASSES: Final = 3
 CANCEL_PAGES_MAX: Final = 5000
+_log: Final = logging.getLogger("coordq.tasks")
 
 
 class TaskHandle(Generic[R]):
@@ -315,18 +318,22 @@ class TasksAPI(APIBase):
         return explain_task_or_job(self._engine, task_id)
 
     def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
-        """Returns the steps that a task has completed, in the order of their completion.
+        """Returns the steps of a task that have ended or are being retried, oldest first.
 
         `load_blobs` and the errors are those of `get`.
         """
-        stored = operations.get_steps(self._engine, queries.check_task_id(task_id))
-        if not load_blobs:
-            return [step.record(step.body) for step in stored]
-        return [step.record(blobs.load(self._engine, step.body)) for step in stored]
+        task_id = queries.check_task_id(task_id)
+        with features.loading:
+            from coordq.work.tasks.journal._sync.api import get_steps
+
+        return get_steps(self._engine, task_id, load_blobs=load_blobs)
 
     def children(self, task_id: str) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
-        return operations.get_children(self._engine, queries.check_task_id(task_id))
+        with features.loading:
+            from coordq.work.tasks.journal._sync.api import get_children
+
+        return get_children(self._engine, queries.check_task_id(task_id))
 
     def budgets(self, task_id: str) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
@@ -517,26 +524,54 @@ class TasksAPI(APIBase):
 
     # -- change --------------------------------------------------------------------------------
 
-    def retry(self, task_id: str, *, budget: float | None = None) -> Task:
+    def preview_retry(self, task_id: str, *, from_step: str) -> RewindPreview:
+        """Returns what `retry` with this `from_step` would do, or raises its errors."""
+        with features.loading:
+            from coordq.work.tasks.rewind._sync.api import plan_rewind
+        return (plan_rewind(self._client, task_id, from_step)).preview
+
+    def retry(
+        self,
+        task_id: str,
+        *,
+        budget: float | None = None,
+        from_step: str | None = None,
+        expected_version: int | None = None,
+    ) -> Task:
         """Makes a failed, cancelled or scheduled task ready now.
 
-        A failed flow goes on with its node. A logged warning says if a flow does not go on at once.
+        A failed flow goes on with its node. A logged warning says if a flow does not go on at once,
+        or if the task gets its error again unless you give `from_step`.
 
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
                 budget has stopped are retried too.
+            from_step: Runs this step again, and everything after it: "draft", or "draft#2" if
+                several steps have that key. The task must have ended, and may have succeeded.
+                Children that were spawned after the step are cancelled first.
+            expected_version: With `from_step`, the `version` from `preview_retry`.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
-            Conflict: The task is in another state.
-            InvalidOption: `budget` is given, but the task has no budget of its own.
+            Conflict: The task has another state or version. With `from_step`, also if another task
+                or a flow has used its outcome.
+            InvalidOption: `budget` is given, but the task has no budget of its own; or `from_step`
+                does not name exactly one step.
         """
         with features.loading:
             from coordq.work.tasks._sync import budgets
             from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
             from coordq.work.tasks.dead_letters.calls import RETRYABLE
+            from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
         queries.check_task_id(task_id)
+        if from_step is not None:
+            rewind(self._client, task_id, from_step, version=expected_version, budget=budget)
+            return self.get(task_id, load_blobs=False)
+        if expected_version is not None:
+            raise InvalidOption("expected_version needs from_step.", option="expected_version")
+        if advice := read_advice(self._engine, task_id):
+            _log.warning("Task %s may only fail again. %s", task_id, advice)
         if budget is not None:
             budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
         (answer,) = requeue_and_warn(self._engine, [task_id], RETRYABLE)

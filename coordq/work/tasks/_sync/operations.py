@@ -9,13 +9,11 @@ from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.call import BLOCK_S, Call, blocking
 from coordq.engine.sync_engine import Engine
-from coordq.work.tasks.calls import approvals_and_signals, queries, steps
+from coordq.work.tasks.calls import approvals_and_signals, queries
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
-from coordq.work.tasks.model import task_not_found
 from coordq.work.tasks.shards._sync.api import enqueue_one, enqueue_rest, read_backlog
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 
@@ -115,31 +113,6 @@ def collect_results(
 
 
 # -- inspect -----------------------------------------------------------------------------------
-
-
-def get_steps(engine: Engine, task_id: str) -> list[steps.StoredStep]:
-    """Reads all steps of a task. Raises TaskNotFound, UnrecognizedData."""
-    stored_steps: list[steps.StoredStep] = []
-    more = True
-    while more:
-        page, more = engine.run(steps.get_steps(task_id, len(stored_steps)))
-        stored_steps += page
-    return stored_steps
-
-
-def get_children(engine: Engine, task_id: str) -> dict[str, str]:
-    """Reads the ids of a task's children, sorted by their keys. Raises TaskNotFound."""
-    shard = shard_of(task_id)
-    root = keys.root(engine.namespace, shard)
-    fields = scan_pairs(engine, shard, "HSCAN", keys.spawned(root, task_id))
-    if not engine.execute(shard, "EXISTS", keys.task(root, task_id)):
-        raise task_not_found(task_id)
-    children = {  # the fields of children are `k:<key>`, with `<digest> <id>`
-        field.removeprefix("k:"): value.decode(errors="replace").rpartition(" ")[2]
-        for field, value in fields.items()
-        if field.startswith("k:")
-    }
-    return {key: children[key] for key in sorted(children, key=lambda key: (len(key), key))}
 
 
 def list_approvals(engine: Engine, task_id: str) -> list[approvals_and_signals.ApprovalRequest]:

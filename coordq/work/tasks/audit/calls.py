@@ -46,7 +46,7 @@ _KINDS_BY_PREFIX: Final = {
     "limit-waiting:": "park",
     "checkpoint:": "saved",
     "budget:": "budget",
-    "steps:": "steps",
+    "journal:": "journal",
     "output:": "output",
     "pending-parents:": "need",
     "children:": "children",

@@ -49,6 +49,7 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
 
     The reply is the id after which the next page begins ("" at the end), and the requests.
     """
+    from coordq.work.tasks.stored_waits import open_conditions
 
     def read(reply: Any) -> tuple[str, list[ApprovalRequest]]:
         requests = []
@@ -56,20 +57,24 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
             with suppress(*READ_ERRORS):  # the audit reports a damaged record
                 task_id = task.decode()
                 spec = read_spec(line)
-                wait = parse_object(text)
-                proposal = read_json(wait.get("proposal", "null").encode())
-                request = ApprovalRequest(
-                    id=wait.get("request", task_id),
-                    task_id=task_id,
-                    task_name=spec.name,
-                    key=wait.get("key", ""),
-                    proposal=wait.get("message") or proposal,
-                    tenant=spec.tenant,
-                    flow_id=spec.flow,
-                    since_ms=since_ms,
-                    deadline_ms=until_ms or None,
-                )
-                requests.append(request)
+                stored = parse_object(text)
+                for wait in open_conditions(stored):
+                    if wait.get("kind") != "approval" and not spec.waits_for:
+                        continue
+                    proposal = read_json(wait.get("proposal", "null").encode())
+                    deadline_ms = until_ms if wait is stored else int(wait.get("until_ms", 0))
+                    request = ApprovalRequest(
+                        id=wait.get("request", task_id),
+                        task_id=task_id,
+                        task_name=spec.name,
+                        key=wait.get("key", ""),
+                        proposal=wait.get("message") or proposal,
+                        tenant=spec.tenant,
+                        flow_id=spec.flow,
+                        since_ms=since_ms,
+                        deadline_ms=deadline_ms or None,
+                    )
+                    requests.append(request)
         return reply[0].decode(errors="replace"), requests
 
     return Call("tasks/list_approvals", shard, (first, last), read)
@@ -129,6 +134,12 @@ def resolve_approval(
                     f"{meant}: read it again with `coordq task approvals`.",
                     id=task_id,
                     key=reply[1].decode(),
+                )
+            case b"several":
+                raise Conflict(
+                    f"Task {task_id} waits for the first of several approvals. Name one by its key "
+                    "or its request, which `coordq task approvals` lists.",
+                    id=task_id,
                 )
             case b"state":
                 state = BY_LETTER[reply[1].decode()].value

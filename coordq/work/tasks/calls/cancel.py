@@ -16,14 +16,14 @@ class Cancellation:
 
     id: str
     state: TaskState
-    """Cancelled; running, when its worker was asked to stop it; or the state in which it had ended
-    before."""
+    """Cancelled; running, when its worker was asked to stop it; ready or scheduled, when it runs
+    again for its clean-up steps; or the state in which it had ended before."""
     worker: str | None = None
 
     @property
     def requested(self) -> bool:
-        """Whether it is running and its worker was asked to stop it."""
-        return self.state is TaskState.RUNNING
+        """Whether it ends later, because a worker has to stop it or run its clean-up steps."""
+        return not self.state.ended
 
 
 def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[Cancellation]:
@@ -35,7 +35,7 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
                 return Cancellation(task_id, TaskState.CANCELLED)
             case b"requested":
                 return Cancellation(task_id, TaskState.RUNNING, reply[1].decode())
-            case b"ended":
+            case b"ended" | b"cleans-up":
                 return Cancellation(task_id, BY_LETTER[reply[1].decode()])
             case b"foreign":
                 raise unrecognized_record(task_id)

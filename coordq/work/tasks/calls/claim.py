@@ -16,7 +16,8 @@ from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_reco
 from coordq.work.tasks.spec import TaskSpec, read_spec
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.wait_state import SavedState
+    from coordq.work.handlers.replay.checkpoints import SavedState
+    from coordq.work.tasks.journal.history import JournalHistory
 
 LEASE_MS: Final = 10_000
 FIRST_CLAIM_VERSION: Final = 2
@@ -51,6 +52,11 @@ class Claim:
     """Bytes of its record."""
     holds_slots: bool = field(default=False, compare=False)
     """Whether it counts against a limit of concurrency."""
+    has_journal: bool = field(default=False, compare=False)
+    history: JournalHistory | None = field(default=None, compare=False)
+    """What its journal says, once that was read."""
+    stop_reason: str = field(default="", compare=False)
+    """If this run is only for the task's clean-up steps, why: cancelled or deadline."""
 
     @property
     def name(self) -> str:
@@ -154,7 +160,13 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         total_left_ms=_total_left_ms(more[0]) if more else None,
         size=len(record),
         holds_slots=FLAG.HOLDS_SLOTS in flags,
+        has_journal=FLAG.HAS_JOURNAL in flags,
+        stop_reason=_stop_reason(flags) if FLAG.CLEANS_UP in flags else "",
     )
+
+
+def _stop_reason(flags: str) -> str:
+    return "cancelled" if FLAG.CANCEL_REQUESTED in flags else "deadline"
 
 
 def _total_left_ms(lines: bytes) -> int | None:

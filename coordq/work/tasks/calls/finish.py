@@ -23,6 +23,7 @@ LETTERS: Final = {
     "release": OUTCOME.RELEASE,
     "cancelled": OUTCOME.CANCELLED,
     "suspend": OUTCOME.SUSPEND,
+    "continue": OUTCOME.CONTINUE,
     "rate-limited": OUTCOME.RATE_LIMITED,
     "reroute": OUTCOME.REROUTE,
 }
@@ -37,12 +38,13 @@ class TaskOutcome:
     list), cancelled or suspend (it waits, and holds no slot). Snooze, release and suspend do not
     count as an attempt. rate-limited is a snooze that also pauses a limit for the whole fleet;
     `body` names the limit. reroute is a snooze that workers of one code version may cut short;
-    `body` is an error that names it in "rerouted_to"."""
+    `body` is an error that names it in "rerouted_to". continue starts the task again, with `body`
+    as its arguments."""
     id: str
     fence: int
     body: bytes = b""
     """JSON: the result, or the error as {"type", "message", "traceback", "reason"}; for suspend
-    what it waits for: {"kind": "tasks" | "approval" | "signal" | "time", "key", "ids", "name"}.
+    what it waits for, see `stored_waits.py`.
     For snooze and release it is text, which completes "It was put back, because ..."."""
     delay_ms: int = 0
     """For retry, snooze and rate-limited the delay; for suspend the timeout, 0 for none, or how
@@ -51,6 +53,12 @@ class TaskOutcome:
     """What the run cost, in units of quotas; None: the cost that the task declared."""
     condition_values: str = ""
     """For succeeded: which conditions hold for the result, if the worker has evaluated them."""
+    last_write: int = 0
+    """The serial of the last write that Redis has confirmed to the run."""
+    is_of_step: bool = False
+    """For retry: whether a step has failed, which uses none of the task's attempts."""
+    has_clean_up: bool | None = None
+    """Whether the handler has clean-up steps left; None: as after its previous run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +81,14 @@ def finish(
     """
     args: list[Argument] = list((request or NO_CLAIM).args)
     for outcome in outcomes:
-        letter = LETTERS[outcome.kind]
+        kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
+        if outcome.units is not None or outcome.last_write or outcome.has_clean_up is not None:
+            units = "-" if outcome.units is None else format_decimal(outcome.units)
+            kind = f"{kind} {units} {outcome.last_write}"
+            if outcome.has_clean_up is not None:
+                kind += f" {outcome.has_clean_up:d}"
         args += (
-            letter if outcome.units is None else f"{letter} {format_decimal(outcome.units)}",
+            kind,
             f"{outcome.id}|{outcome.fence}",
             outcome.condition_values or outcome.delay_ms,
             outcome.body,

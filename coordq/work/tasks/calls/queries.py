@@ -50,6 +50,10 @@ class RetentionStatus:
     """Whether it is deleted as soon as it is not needed."""
     outcome_only: bool = False
     """Whether it has released the tasks that it needed, and so cannot run again."""
+    was_awaited: bool = False
+    """Whether other tasks or a flow have been told of its end."""
+    was_used: bool = False
+    """Whether a plan or a task that needed it has gone on since its end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +135,8 @@ def _retention_status(reply: Any) -> RetentionStatus:
         first.decode(errors="replace"),
         purged=FLAG.PURGED.encode() in flags,
         outcome_only=FLAG.RELEASED_NEEDS.encode() in flags,
+        was_awaited=FLAG.END_PROPAGATED.encode() in flags,
+        was_used=FLAG.OUTCOME_USED.encode() in flags,
     )
 
 

@@ -8,22 +8,24 @@ from typing import Any, Final
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
+from coordq.work.tasks.journal.calls import was_written
+from coordq.work.tasks.journal.model import NOT_COUNTED, WriteLabel
 
 LINES_MAX: Final = 200
 LINE_MAX: Final = 4096
 """Characters of one log line; the rest is cut off, and a note says so."""
 
 
-def checkpoint(claim_key: str, state: bytes, *, forget_steps: bool = False) -> Call[bool]:
+def checkpoint(claim_key: str, state: bytes, label: WriteLabel = NOT_COUNTED) -> Call[bool]:
     """Replaces a task's checkpoint. The reply is False when the claim is lost.
 
     Args:
         claim_key: The claim, as `id|fence`.
         state: JSON of at most 1 MiB, for later runs.
-        forget_steps: Whether to delete the stored steps.
+        label: The place among the run's writes. The reply raises WritesLost if one is missing.
     """
-    args = claim_key, state, "forget" if forget_steps else "keep"
-    return Call("tasks/checkpoint", shard_of(claim_key), args, lambda reply: reply == 1)
+    args = claim_key, str(label), state
+    return Call("tasks/checkpoint", shard_of(claim_key), args, was_written)
 
 
 def start_suspect(claim_key: str) -> Call[bool]:

@@ -151,12 +151,17 @@ async def requeue_and_warn(
     """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
     answers = await engine.run(calls.requeue_tasks(ids, states=states))
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
-        with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
-            with features.loading:
-                from coordq.work.flows.lookup import get_flow_view
-            flow = await get_flow_view(engine, flow_id, nodes=False)
-            _log.warning("A node of flow %r runs again by itself. %s", flow.name, _advice(flow))
+        await warn_about_flow(engine, flow_id)
     return [answer for answer, _ in answers]
+
+
+async def warn_about_flow(engine: AsyncEngine, flow_id: str) -> None:
+    """Logs what becomes of a flow that does not go on with its requeued node at once."""
+    with suppress(FlowNotFound, UnrecognizedData):  # the node is requeued all the same
+        with features.loading:
+            from coordq.work.flows.lookup import get_flow_view
+        flow = await get_flow_view(engine, flow_id, nodes=False)
+        _log.warning("A node of flow %r runs again by itself. %s", flow.name, _advice(flow))
 
 
 def _advice(flow: FlowView) -> str:

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 from coordq.base.content_hash import short_hash
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.work.tasks.journal.calls import was_written
+from coordq.work.tasks.journal.model import WriteLabel
 from coordq.work.tasks.output.model import OUTPUT_MAX
 
 
@@ -25,18 +27,18 @@ OutputPage = tuple[str, int, list[bytes]]
 """The new `state` and `spawned`, and the items."""
 
 
-def emit(claim_key: str, serial: int, step: str, index: int, chunk: bytes) -> Call[bool]:
+def emit(claim_key: str, label: WriteLabel, step: str, index: int, chunk: bytes) -> Call[bool]:
     """Sets a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
     args: NamedArguments = {
         "member": claim_key,
-        "serial": serial,
+        "write": str(label),
         "step": json.dumps(step),
         "index": index,
         "chunk": chunk,
         "digest": short_hash(chunk),
         "most": OUTPUT_MAX,
     }
-    return named_call("tasks/emit", shard_of(claim_key), args, bool)
+    return named_call("tasks/emit", shard_of(claim_key), args, was_written)
 
 
 def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[OutputPage | None]]:

@@ -20,7 +20,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE, Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed
-from coordq.work.tasks.operations import get_children
+from coordq.work.tasks.journal.api import get_children
 from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_output
 
 POSITIONS_PER_CALL: Final = 100

@@ -22,6 +22,8 @@ DUE_MARGIN_S: Final = 0.001
 PLAIN_COST: Final = 1
 MEDIUM_COST: Final = 3
 HIGH_COST: Final = 6
+WAIT_BYTES_PER_COST: Final = 512
+"""A wait costs more with each of its conditions, for which its size is a measure."""
 
 EndedRun = tuple[ActiveClaim, TaskOutcome]
 """A claim whose handler has ended, with the outcome that Redis does not have yet."""
@@ -31,7 +33,9 @@ def redis_cost(ended: EndedRun) -> int:
     """Returns an outcome's cost. A success that no flow, parent, limit or key awaits is plain."""
     active, outcome = ended
     spec = active.claim.spec
-    if spec.limits or active.claim.holds_slots or outcome.kind == "suspend":
+    if outcome.kind == "suspend":
+        return min(OUTCOMES_MAX, HIGH_COST + len(outcome.body) // WAIT_BYTES_PER_COST)
+    if spec.limits or active.claim.holds_slots or outcome.kind == "continue":
         return HIGH_COST
     if outcome.kind != "succeeded" or spec.flow or spec.parent or spec.unique:
         return MEDIUM_COST

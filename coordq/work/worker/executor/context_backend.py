@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import logging
 import math
 import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
-from functools import cached_property
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+
+from pydantic_core import to_json
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook
@@ -24,7 +27,6 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.errors import (
     BlobStoreUnavailable,
-    BudgetExceeded,
     CoordqError,
     RedisUnreachable,
     StaleClaim,
@@ -32,20 +34,21 @@ from coordq.errors import (
 )
 from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks, spawn_digest
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.handlers.wait_state import dump_pending_result
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
-from coordq.work.tasks.calls.steps import StoredStep
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.journal import calls as journal
+from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
-from coordq.work.worker.executor.execution import SUSPENDED
+from coordq.work.worker.executor.execution import SUSPENDED, WRITES_LOST
 from coordq.work.worker.executor.run_threads import RunThreads
 from coordq.work.worker.executor.spending import SpendingRecorder
 
@@ -63,9 +66,19 @@ OUTAGE_PAUSE_S: Final = 0.5
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
 
+_log: Final = logging.getLogger("coordq.worker")
+
 
 class ContextBackend:
-    """See `ContextBackendProtocol`. stop: called with a claim's member and the reason."""
+    """Implements `ContextBackendProtocol`.
+
+    Its calls wait for the end of an outage. If they raised, a handler could take that for the
+    failure of a step, and run a fallback.
+
+    Args:
+        stop: Stops the run of a claim, given its key and a reason.
+        is_running: Returns whether the run of a claim has not ended, given its key.
+    """
 
     def __init__(
         self,
@@ -73,6 +86,7 @@ class ContextBackend:
         threads: RunThreads,
         *,
         stop: Callable[[str, str], Any],
+        is_running: Callable[[str], bool],
     ) -> None:
         self._get = engine
         self._stop = stop
@@ -80,8 +94,7 @@ class ContextBackend:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._pid = os.getpid()
-        self.spending = SpendingRecorder(lambda: self._engine)
-        self.book_spending, self.check_budget = self.spending.try_to_book, self.spending.check
+        self.spending = SpendingRecorder(lambda: self._engine, is_running)
 
     @cached_property
     def _engine(self) -> AsyncEngine:
@@ -91,116 +104,166 @@ class ContextBackend:
     def _task_builder(self) -> TaskBuilder:
         return TaskBuilder(self._engine.shards)
 
-    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
-        """Save a state. If the claim is lost, the run is stopped instead."""
-        call = task_data.checkpoint(claim.key, body, forget_steps=forget_steps)
-        if not await self._engine.run(call):
+    # -- writes --------------------------------------------------------------------------------
+
+    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+        """Adds entries to the task's journal."""
+        make_call = partial(journal.append, claim.key, entries=entries)
+        budgets = await self._write(claim, label, make_call)
+        if budgets is None:
+            await self._lost(claim)
+        self.spending.note_budgets(claim, budgets)
+
+    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
+        """Saves a state."""
+        if not await self._write(claim, label, partial(task_data.checkpoint, claim.key, body)):
             await self._lost(claim)
 
-    async def save_pending_result(self, claim: Any, body: bytes, /) -> None:
-        """Save a result that has yet to be validated. It replaces the handler's checkpoint."""
-        stored = await blobs.store(
-            self._engine, claim.id, body, f"The result of task {claim.name!r}"
-        )
-        await self.checkpoint(claim, dump_pending_result(stored))
-
-    async def load_blob(self, text: bytes, /) -> bytes:
-        """Return a stored value, which is read from the blob store if it is large."""
-        return await blobs.load(self._engine, text)
-
-    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
-        """The steps that earlier runs have stored."""
-        return await operations.get_steps(self._engine, claim.id)
-
-    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        """Store a step, after an outage if need be. If the claim is lost, stop the run."""
-        what = f"The result of step {step.key!r}"
-        body = await _outlast_outage(blobs.store, self._engine, claim.id, step.body, what)
-        if not await _outlast_outage(self.spending.book, claim, step._replace(body=body)):
-            await self._lost(claim)
-
-    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
-        """Store a chunk, after an outage if need be. If the claim is lost, stop the run."""
+    async def emit(
+        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
+    ) -> None:
+        """Stores a chunk of output."""
         from coordq.work.tasks.output.calls import emit
 
-        if not await _outlast_outage(self._engine.run, emit(claim.key, serial, step, index, chunk)):
+        make_call = partial(emit, claim.key, step=step, index=index, chunk=chunk)
+        if not await self._write(claim, label, make_call):
             await self._lost(claim)
 
-    def cancel_branches(self, claim: Any, /) -> None:
-        """Cancel what a suspended handler still awaits beside the caller."""
-        self._stop(claim.key, SUSPENDED)
+    async def _write(
+        self, claim: Any, label: WriteLabel, make_call: Callable[[WriteLabel], Call[T]]
+    ) -> T:
+        async def send(label_with_spending: WriteLabel) -> T:
+            return await self._engine.run(make_call(label_with_spending))
 
-    async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
-        """Create a task; returns its id, which follows from parent and key."""
         try:
-            await self.check_budget(claim, f"Task {child.key!r}")
-        except BudgetExceeded:
-            shard = shard_of(claim.id)
-            spawned = keys.spawned(keys.root(self._engine.namespace, shard), claim.id)
-            if not await self._engine.execute(shard, "HEXISTS", spawned, f"k:{child.key}"):
-                raise
-        if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
+            return await _outlast_outage(self.spending.with_write, claim, label, send)
+        except WritesLost:
+            await self._start_again(claim)
+
+    async def spawn(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+    ) -> str:
+        """Creates a task, and returns its id, which follows from its parent and its key."""
+        await _outlast_outage(self.spending.book, claim)
+        remote = [task_id for task_id in child.after if shard_of(task_id) != shard_of(claim.id)]
+        if remote:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
         try:
             with tracing.sending("spawn", _queue_of(child)) as note:
-                task_id = await self._spawn(claim, child, child_id(claim.id, child.key))
+                task_id = await _outlast_outage(self._spawn, claim, label, child, entry)
                 note([task_id])
                 return task_id
+        except WritesLost:
+            await self._start_again(claim)
         except StaleClaim:
             await self._lost(claim)
         except TaskCancelled:
             await self._lost(claim, "cancelled")
 
-    async def _spawn(self, claim: Any, child: SpawnRequest, task_id: str) -> str:
+    async def _spawn(self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry) -> str:
+        task_id = child_id(claim.id, child.key)
+        journaled: dict[str, Any] = {"label": label, "entry": entry}
         if claim.spec.flow and not child.detached:
             from coordq.work.worker.executor.flow_calls import add_node
 
             call = await add_node(self._engine, claim, child, task_id)
-            await self._engine.run(as_spawn(call, claim.key, child, task_id))
+            await self._engine.run(as_spawn(call, claim.key, child, task_id, **journaled))
             return task_id
         name, args, options = _task_without_flow(child)
         options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
         delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
-        order = self._task_builder.build(name, args, options, near=claim.id)
+        request = self._task_builder.build(name, args, options, near=claim.id)
         if not child.after:
-            task_id = child_id(claim.id, child.key, shard_of(order.id))
-        template = order.template.for_child_of(claim.id, claim.spec)
-        order = await blobs.store_args(self._engine, order._replace(id=task_id, template=template))
+            task_id = child_id(claim.id, child.key, shard_of(request.id))
+        template = request.template.for_child_of(claim.id, claim.spec)
+        request = request._replace(id=task_id, template=template)
+        request = await blobs.store_args(self._engine, request)
         if child.after:
             from coordq.work.worker.executor.flow_calls import add_waiting_task
 
-            call = add_waiting_task(order, child, delay_ms=math.ceil(delay_s * 1000))
-            await self._engine.run(as_spawn(call, claim.key, child, task_id))
+            call = add_waiting_task(request, child, delay_ms=math.ceil(delay_s * 1000))
+            await self._engine.run(as_spawn(call, claim.key, child, task_id, **journaled))
             return task_id
-        if shard_of(task_id) != shard_of(claim.id):
-            if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
-                return first
-            await self._flush_outbox(claim.id, [task_id])
+        if shard_of(task_id) == shard_of(claim.id):
+            return await self._enqueue_child(claim, child, request, **journaled)
+        task_id = await self._spawn_on_other_shard(claim, label, child, request)
+        body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
+        await self.append(claim, label, [replace(entry, body=body)])
+        return task_id
+
+    async def _spawn_on_other_shard(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, request: TaskRequest
+    ) -> str:
+        earlier_id = await self._engine.run(announce_spawn(claim.key, child, request.id, label))
+        if earlier_id is not None:
+            return earlier_id
+        await self._flush_outbox(claim.id, [request.id])
+        task_id = await self._enqueue_child(claim, child, request)
+        # Its budgets must learn that it needs them before this task can release them.
+        await self._flush_outbox(request.id, request.template.spec.inherited_budgets)
+        return task_id
+
+    async def _enqueue_child(
+        self, claim: Any, child: SpawnRequest, request: TaskRequest, **journaled: Any
+    ) -> str:
+        task_id = request.id
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain = enqueue(request, on_full=on_full)
             strict = request.template.reject_duplicate
-            return as_spawn(plain, claim.key, child, task_id, strict=strict)
+            return as_spawn(plain, claim.key, child, task_id, strict=strict, **journaled)
 
-        receipt = await operations.enqueue(self._engine, order, make_call)
-        if shard_of(task_id) != shard_of(claim.id):
-            # its budgets must learn that it needs them before this task can release them
-            await self._flush_outbox(task_id, order.template.spec.inherited_budgets)
-        return receipt.id
+        return (await operations.enqueue(self._engine, request, make_call)).id
+
+    # -- other calls ---------------------------------------------------------------------------
+
+    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+        """Returns `body`, or if it is large a reference to it in the blob store."""
+        return await _outlast_outage(blobs.store, self._engine, claim.id, body, what)
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """Returns the JSON for what `store_blob` has returned."""
+        return await _outlast_outage(blobs.load, self._engine, text)
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Raises BudgetExceeded if a budget of the task is used up."""
+        await _outlast_outage(self.spending.check, claim, what)
+
+    def stop(self, claim: Any, reason: str, /) -> None:
+        """Stops the run, as a cancel does."""
+        self._stop(claim.key, reason)
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Cancels what a suspended handler still awaits beside the caller."""
+        self._stop(claim.key, SUSPENDED)
+
+    async def find_missing(self, ids: Sequence[str], /) -> list[str]:
+        """Returns those of the ids for which there is no task."""
+        missing: list[str] = []
+        for page in by_shard(ids):
+            shard = shard_of(page[0])
+            root = keys.root(self._engine.namespace, shard)
+            names = [keys.task(root, task_id) for task_id in page]
+            if await _outlast_outage(self._engine.execute, shard, "EXISTS", *names) < len(page):
+                records = await _outlast_outage(self._engine.execute, shard, "MGET", *names)
+                missing += [
+                    task_id for task_id, record in zip(page, records, strict=True) if not record
+                ]
+        return missing
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
         """Keep tasks while the claim's task can run again. If the claim is lost, stop the run."""
         check_shards_exist(ids, self._engine.shards)
         for page in chunks(ids, SMALL_PAGE):
-            if not await self._engine.run(keep_tasks(claim.key, page)):
+            if not await _outlast_outage(self._engine.run, keep_tasks(claim.key, page)):
                 await self._lost(claim)
         await self._flush_outbox(claim.id, ids)
 
     async def _flush_outbox(self, sender: str, ids: Sequence[str]) -> None:
         """Pass on the outbox from the shard of one task to those of others now."""
         for shard in set(map(shard_of, ids)) - {shard_of(sender)}:
-            await flush_outbox(self._engine, shard_of(sender), shard)
+            await _outlast_outage(flush_outbox, self._engine, shard_of(sender), shard)
 
     async def add_tasks(
         self, claim: Any, nodes: Sequence[CompiledNode], edges: Sequence[GrownEdge], /
@@ -216,16 +279,19 @@ class ContextBackend:
             await self._lost(claim)
 
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
-        """For each task, which one replaces it and how that one ended. Raises TaskNotFound."""
-        stands: dict[str, str] = {}
-        plan = resolve_outcomes(ids, replaced_by=stands)
+        """Returns for each task the id and outcome of it or its fallback. Raises TaskNotFound."""
+        fallbacks: dict[str, str] = {}
+        resolver = resolve_outcomes(ids, replaced_by=fallbacks)
         try:
-            wanted = next(plan)
+            wanted = next(resolver)
             while True:
-                wanted = plan.send(await blobs.read_with_results(self._engine, wanted))
+                records = await _outlast_outage(blobs.read_with_results, self._engine, wanted)
+                wanted = resolver.send(records)
         except StopIteration as end:
-            found: dict[str, ParentOutcome] = end.value
-        return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}
+            outcomes: dict[str, ParentOutcome] = end.value
+        return {
+            task_id: (fallbacks.get(task_id, task_id), outcomes[task_id]) for task_id in outcomes
+        }
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Run a coroutine on the event loop, and wait for it in the calling thread."""
@@ -249,6 +315,15 @@ class ContextBackend:
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
 
+    async def _start_again(self, claim: Any) -> NoReturn:
+        _log.warning(
+            "task %s (%s): Redis has lost writes of this run, as in a failover. The task runs "
+            "again from what is stored",
+            claim.id,
+            claim.name,
+        )
+        await self._lost(claim, WRITES_LOST)
+
     async def _lost(self, claim: Any, reason: str = "lost") -> NoReturn:
         """Stop the run from outside, as every other stop does."""
         self._loop.call_soon(self._stop, claim.key, reason)
@@ -257,11 +332,12 @@ class ContextBackend:
 
 
 async def _outlast_outage(send: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
-    """Repeat a call until it is answered. An error would make the step run, and be paid, again."""
+    """Repeats a call until it is answered."""
     while True:
-        with suppress(RedisUnreachable, BlobStoreUnavailable):
+        try:
             return await send(*args)
-        await asyncio.sleep(OUTAGE_PAUSE_S)
+        except (RedisUnreachable, BlobStoreUnavailable):
+            await asyncio.sleep(OUTAGE_PAUSE_S)
 
 
 def _queue_of(child: SpawnRequest) -> object:

@@ -2,7 +2,8 @@
 
 A run is stopped by cancelling its asyncio task. The first reason counts, except that "lost"
 overrides: when another worker has the claim, there is nothing to report. A handler that goes on
-regardless is cancelled again, every `grace_s` seconds.
+regardless is cancelled again, every `grace_s` seconds. If the stop ends the task, clean-up steps
+get more time: see `handlers/replay/cancellation.py`.
 """
 
 from __future__ import annotations
@@ -18,16 +19,22 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
-from coordq.work.tasks.stored_error import is_own_frame
+from coordq.work.tasks.stored_error import TimedOut, is_own_frame
+from coordq.work.worker.executor.outcomes import attempts_of
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.replay.cancellation import RunCancellation
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
 SUSPENDED: Final = "suspended"
 """The reason for stopping a handler when one of its parallel branches has to wait."""
+WRITES_LOST: Final = "writes-lost"
+"""The reason for stopping a run of which Redis has lost a write."""
+GIVEN_BACK: Final = ("lost", "shutdown", WRITES_LOST)
+"""The reasons after which another run takes over. They also interrupt a clean-up."""
 STUCK_CANCELLATIONS: Final = 3
 """A handler that needs so many is stuck. The second one may only have to end a slow cleanup."""
 
@@ -125,6 +132,10 @@ class Execution:
             self._total_deadline = clock.monotonic() + self.claim.total_left_ms / 1000
         self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self._on_timeout, 0.0)
 
+    def limit_replay(self, seconds: float) -> None:
+        """Stops a clean-up run after this time, if its handler has not come to a new call."""
+        self._timer = self.task.get_loop().call_later(seconds, self.stop, self.claim.stop_reason)
+
     def pause_timeout(self) -> None:
         """Pauses the timeout while the run waits for a free thread."""
         self._queued_at = clock.monotonic()
@@ -161,6 +172,8 @@ class Execution:
     def stop_remaining_threads(self) -> None:
         """Makes the outcome final, and asks the threads that outlive the handler to stop."""
         self.ended = True
+        if cancellation := self.cancellation:
+            cancellation.forbid()
         if self.ctx is not None:
             run_control.stop(self.ctx)
 
@@ -171,16 +184,64 @@ class Execution:
         if reason == SUSPENDED and self.is_current:
             return False  # the exception `Suspended` already ends this asyncio task
         is_first_stop = self.reason is None
-        if is_first_stop or reason == "lost":
+        ends_clean_up = reason in GIVEN_BACK and self.clean_up_left_s() > 0
+        if is_first_stop or ends_clean_up or reason == "lost":
             self.reason = reason
-        if self.ctx is not None:
-            run_control.stop(self.ctx)
-        if is_first_stop:
+        self._tell_handler(reason, is_first_stop=is_first_stop)
+        # A sync handler was cancelled before, and the wait for its thread must go on.
+        is_in_thread = not self.handler.is_async and self.handler.isolation == "none"
+        if is_first_stop or (ends_clean_up and not (is_in_thread and self._cancellations)):
             self._cancel()
         return True
 
+    def _tell_handler(self, reason: str, *, is_first_stop: bool) -> None:
+        # First, because the thread of a sync handler may see `ctx.cancelled` at once.
+        if cancellation := self.cancellation:
+            if is_first_stop:
+                cancellation.note_interrupted_steps()
+            if reason in GIVEN_BACK:
+                cancellation.forbid()
+            elif is_first_stop and self._ends_task(reason):
+                cancellation.allow(may_retry=reason != "timeout")
+        if self.ctx is not None:
+            run_control.stop(self.ctx)
+
+    def _ends_task(self, reason: str) -> bool:
+        if reason != "timeout":
+            return reason != SUSPENDED
+        has_attempts = self.claim.attempt < attempts_of(self.claim, self.handler)
+        return not has_attempts or not self.handler.may_retry(TimedOut())
+
+    @property
+    def cancellation(self) -> RunCancellation | None:
+        """What the handler may do after a stop; None if it cannot have steps."""
+        return None if self.ctx is None else run_control.cancellation(self.ctx)
+
+    @property
+    def earlier_reason(self) -> str:
+        """In a clean-up run, why the task has to stop; otherwise empty."""
+        return "" if self.handler.handles_messages else self.claim.stop_reason
+
+    @property
+    def may_clean_up(self) -> bool:
+        """Whether the handler has to stop, and may still run clean-up steps."""
+        return self.cancellation is not None and self.cancellation.is_open
+
+    def clean_up_left_s(self) -> float:
+        """Returns how long the handler may go on with its clean-up; 0 if none has begun."""
+        return self.cancellation.seconds_left() if self.cancellation else 0.0
+
+    async def wait_for_clean_up(self) -> None:
+        """Waits for the branches of a stopped handler that still clean up."""
+        if self.cancellation is not None:
+            await self.cancellation.wait_for_branches()
+
     def _cancel(self) -> None:
         if self.ended:
+            return
+        if left_s := self.clean_up_left_s():
+            self._stop_timer()
+            self._timer = self.task.get_loop().call_later(left_s, self._cancel)
             return
         if self._cancellations:
             _log.warning("task %s (%s) does not stop", self.claim.id, self.claim.name)

@@ -39,18 +39,19 @@ from coordq.work.handlers.context import (
     ReporterProtocol,
     no_client,
 )
+from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
 from coordq.work.process import logs
 from coordq.work.process.logs import FAILURE_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.control_exceptions import Retry
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, Retry, StepRetry, WaitRefused
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
 from coordq.work.worker.executor import outcomes, result_validation
 from coordq.work.worker.executor.batcher import TaskBatcher
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_backend import ContextBackend
-from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.execution import GIVEN_BACK, WRITES_LOST, Execution
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
@@ -70,6 +71,11 @@ UNKNOWN_SNOOZE_S: Final = 5.0
 # Why a handler cannot use steps, waits and the other durable methods of its context.
 _LISTENER: Final = "a listener is not durable; enqueue a task for this work with ctx.client"
 _BATCHED: Final = "a batch is one run for many tasks; make it a task without batch="
+
+_FIRST_STEP_RETRY: Final = (
+    " (an `except` in the handler gets this error only after the last attempt; for a fallback, use"
+    " ctx.step.options(max_attempts=1))"
+)
 
 _NO_REPORTER: Final = NullReporter()
 """For messages, whose progress nobody reads."""
@@ -178,7 +184,9 @@ class Executor:
         self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
         self._context_backend: ContextBackend | None = None
         if engine is not None:
-            self._context_backend = ContextBackend(engine, self.threads, stop=self.cancel)
+            self._context_backend = ContextBackend(
+                engine, self.threads, stop=self.cancel, is_running=self.is_running
+            )
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
@@ -211,6 +219,10 @@ class Executor:
     def is_running(self, member: str) -> bool:
         """Returns whether the claim with this key runs here."""
         return member in self._running
+
+    def is_cleaning_up(self, member: str) -> bool:
+        """Returns whether the run of a claim was stopped, and has begun its clean-up steps."""
+        return member in self._running and self._running[member].clean_up_left_s() > 0
 
     # Start and end of the worker
 
@@ -308,15 +320,21 @@ class Executor:
                 current_claims.reset(token)
             except ValueError:  # the garbage collector closes an abandoned run in another context
                 pass
-        if run.ctx is None or run.ctx.spent is None or outcome is None:
-            return outcome
-        await self._book_budgets(claim)
-        return replace(outcome, units=run.ctx.spent)
+        if run.ctx is not None:
+            await self._add_writes_and_spending(run, run.ctx, outcome)
+        return outcome
 
-    async def _book_budgets(self, claim: Claim) -> None:
-        """Books a run's spending before its waiters go on. Limits learn it from the outcome."""
-        if self._context_backend and claim.spec.budget_owners(claim.id):
-            await self._context_backend.book_spending(claim)
+    async def _add_writes_and_spending(
+        self, run: Execution, ctx: Context, outcome: TaskOutcome | None
+    ) -> None:
+        if self._context_backend is not None:
+            await self._context_backend.spending.end_run(run.claim)
+        if outcome is not None:
+            outcome.units = ctx.spent
+            # The outcome of an isolated handler has the last write of its process.
+            outcome.last_write = run_control.last_write(ctx) or outcome.last_write
+            if run.handler.isolation == "none":
+                outcome.has_clean_up = run_control.has_clean_up(ctx)
 
     async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
         """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
@@ -338,7 +356,7 @@ class Executor:
         _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
-    async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:
+    async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
         """Runs the handler. The path of a simple handler does nothing that it does not need."""
         handler = mode.handler
         mode.warn_of_missing_caps(run.claim)
@@ -349,8 +367,12 @@ class Executor:
             return await self._call_end_hooks(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
-        timeout_ms = run.timeout_ms
-        if timeout_ms:
+        history = getattr(run.claim, "history", None)  # a message has none
+        if history is not None and run.claim.stop_reason:
+            run.limit_replay(CLEAN_UP_S)
+        elif history is not None and history.stopped_at:
+            return await self.refuse(run.claim, outcomes.cleaned_up(run.claim))
+        elif timeout_ms := run.timeout_ms:
             run.set_timeout(timeout_ms)
         if not mode.is_simple:
             run_handler = self._run_validated if handler.validate_by else self._run_with_middleware
@@ -362,10 +384,13 @@ class Executor:
                 await run_control.check_all_awaited(ctx)
             else:
                 value = await handler.fn(**arguments)
-        except Exception:
+        except Exception as error:
             if run.ctx is not None:
-                await run_control.finish_steps(run.ctx)
+                await run_control.on_error(run.ctx, error)
             raise
+        except (ContinuedAsNew, BaseExceptionGroup) as error:
+            await run_control.on_continue(run.ctx or self._context(run), error)
+            value = None
         # Without a stop or a context, `_returned` has nothing to do and would only cost time.
         is_plain = run.reason is None and run.ctx is None
         return self._succeeded(run, value) if is_plain else await self._returned(run, value)
@@ -393,21 +418,21 @@ class Executor:
         """Runs a handler whose result counts only when a second agent agrees."""
         body = result_validation.saved_result(run.claim)
         was_saved = body is not None
+        last_write = 0
         if body is None:
             outcome = await self._run_with_middleware(run, arguments)
             if outcome is None or outcome.kind != "succeeded":
                 return outcome
             body = outcome.body
+            last_write = outcome.last_write
         run.ended = False  # the validation may take long, and can be cancelled
         run.phase = "rejected"
-        spent = None if run.ctx is None else run.ctx.spent
-        ctx = self._context(run, awaited=True)
-        ctx.spent = spent
-        backend = self._context_backend
-        if backend and not was_saved:
-            await backend.save_pending_result(run.claim, body)
-        elif backend:
-            body = await backend.load_blob(body)
+        ctx = run.ctx or self._context(run)
+        run_control.take_over(ctx, last_write)
+        if not was_saved:
+            await run_control.save_pending_result(ctx, body)
+        elif self._context_backend is not None:
+            body = await self._context_backend.load_blob(body)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
@@ -421,12 +446,14 @@ class Executor:
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
-        if run.reason is not None:
+        if run.reason is not None or run.earlier_reason:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, None)
         if run.ctx is not None:
-            await run_control.finish_output(run.ctx)
+            await run_control.on_return(run.ctx)
+            if arguments := await run_control.next_arguments(run.ctx):
+                return TaskOutcome("continue", run.claim.id, run.claim.fence, arguments)
         return self._succeeded(run, value)
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
@@ -436,14 +463,11 @@ class Executor:
             raise outcomes.result_too_large(run.handler, len(body), max_bytes)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
-    def _context(
-        self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
-    ) -> Context:
+    def _context(self, run: Execution, *, reporter: ReporterProtocol | None = None) -> Context:
         """Creates the context of a run, and stores it in `run.ctx`.
 
         Args:
             reporter: Replaces the executor's reporter, as for a batch.
-            awaited: Whether the context's methods are async even if the handler is not.
         """
         claim = run.claim
         handler = run.handler
@@ -466,7 +490,8 @@ class Executor:
             backend=None if handler.batch else backend,
             on_spend=backend.spending.report if backend else None,
             unavailable_reason=unavailable_reason,
-            asynchronous=handler.is_async or awaited,
+            asynchronous=handler.is_async,
+            handler=handler,
             main_task=run.task,
             max_attempts=outcomes.attempts_of(claim, handler),
         )
@@ -478,19 +503,22 @@ class Executor:
             with features.loading:
                 from coordq.integrations.django.database import refuse_isolation_in_tests
             refuse_isolation_in_tests(run.handler.name)
+        if run.cancellation is not None:
+            run.cancellation.end_replay()  # only the process can tell how far that has come
         targets = self._isolation.targets
         if run.handler.source:
             targets = [run.handler.source]
         elif not targets:
             targets = [_file_of(run.handler)]
         outcome = await run_isolated(
-            run.claim,
+            run,
             replace(self._isolation, targets=targets),
             reporter=self.reporter,
             remaining_s=ctx.remaining(),
             result_max=self._result_max,
-            on_outcome=run.mark_ended,
         )
+        if run.reason is not None:  # its process has dealt with the stop
+            run.undo_cancellation(None)
         if outcome is not None and outcome.units is not None:
             ctx.spend(outcome.units)  # in case the process could not reach Redis
         return outcome
@@ -506,7 +534,9 @@ class Executor:
 
     async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
         """Returns the outcome of a handler that has raised an exception."""
-        if run.reason is not None:
+        if run.reason is not None or run.earlier_reason:
+            if isinstance(error, Exception) and run.clean_up_left_s():
+                _log.error("%s: its clean-up has failed", run, exc_info=error)
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, error)
@@ -519,12 +549,23 @@ class Executor:
     ) -> TaskOutcome | None:
         """Returns the outcome of a run that was told to stop, whatever the handler did about it."""
         run.undo_cancellation(error)
+        await run.wait_for_clean_up()
+        run.reason = run.reason or run.earlier_reason or None
+        if run.reason not in GIVEN_BACK and run.suspension is not None and run.clean_up_left_s():
+            return await self._suspended(run, run.suspension)  # for the retry of a clean-up step
+        return await self._outcome_of_stop(run, error)
+
+    async def _outcome_of_stop(  # noqa: C901 - one case for each reason
+        self, run: Execution, error: asyncio.CancelledError | None
+    ) -> TaskOutcome | None:
         cause: Exception | None = None
         match run.reason:
             case "lost":
                 return None
             case "shutdown":
                 return outcomes.released(run.claim)
+            case reason if reason == WRITES_LOST:
+                return outcomes.released(run.claim, because="Redis had lost writes of its run")
             case None | "suspended" if run.suspension is not None:
                 return await self._suspended(run, error or run.suspension)
             case None:
@@ -540,6 +581,9 @@ class Executor:
             case reason:
                 why = "cancelled while it ran" if reason == "cancelled" else reason
                 outcome = outcomes.cancelled(run.claim, why)
+        is_first_stop = run.reason not in {None, "timeout"} and not run.earlier_reason
+        if is_first_stop and run.ctx is not None and run_control.has_clean_up(run.ctx):
+            return outcome  # the hooks are called after its clean-up run
         return await self._call_end_hooks(run, outcome, cause)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
@@ -550,13 +594,23 @@ class Executor:
         """
         wait = run.suspension
         assert wait is not None
+        if run.ctx is not None:
+            run_control.note_exit(run.ctx, wait)
+            if error is not None and error is not wait:
+                run_control.note_exit(run.ctx, error)
         run.mark_ended()
+        if isinstance(wait, WaitRefused):
+            outcome = self._error_outcome(run, wait.error, "exception")
+            return await self._call_end_hooks(run, outcome, wait.error)
         # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
         was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
         if was_caught:
             _log.warning(
                 "%s: it caught the exception that suspends it, so its result is ignored", run
             )
+        if isinstance(wait, StepRetry):
+            outcome = outcomes.of_step_retry(run.claim, wait)
+            return await self._call_end_hooks(run, outcome, wait.error)
         if run.handler.hooks.has_run_hooks and run.ctx is not None:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
         return outcomes.suspended(run.claim, wait)
@@ -597,19 +651,26 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
     if outcome.kind == "retry":
         level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
         consequence = f"retry in {format_duration(outcome.delay_ms)}"
+    attempt = f"on attempt {claim.attempt} of {outcomes.attempts_of(claim, run.handler)}"
+    hint = ""
+    if "step" in error:
+        attempt = f"in step {error['step']!r} on attempt {error['attempt']}"
+    if outcome.is_of_step:
+        attempt += f" of {error['max_attempts']}"
+        hint = _FIRST_STEP_RETRY if error["attempt"] == 1 else ""
     # Not made at import: an application's dictConfig disables the loggers that exist by then.
     logger = logging.getLogger(FAILURE_LOGGER)
     logger.addFilter(logs.add_trace_fields)
     logger.log(
         level,
-        "%s %s (%s) failed on attempt %d of %d, %s: %s",
+        "%s %s (%s) failed %s, %s: %s%s",
         "message" if run.handler.handles_messages else "task",
         printable(str(claim.id)),
         claim.name,
-        claim.attempt,
-        outcomes.attempts_of(claim, run.handler),
+        attempt,
         consequence,
         printable(f"{error['type']}: {error['message']}"),
+        hint,
         exc_info=error.exc_info if frames and level > logging.INFO else None,
         extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
     )

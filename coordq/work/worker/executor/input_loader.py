@@ -17,13 +17,15 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
 from coordq.work.flows.resolve_inputs import InputResolver, Records, resolve
-from coordq.work.handlers.wait_state import read_saved_state
+from coordq.work.handlers.replay.checkpoints import read_saved_state
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal.api import get_history
 from coordq.work.tasks.result_refs import INPUTS_PREFIX
+from coordq.work.tasks.shards.api import flush_outboxes
 
 
 @dataclass(slots=True)
@@ -65,7 +67,7 @@ class _PendingClaim:
 
 def needs_inputs(claim: Claim) -> bool:
     """Returns whether inputs or saved state must be loaded before a claim can run."""
-    return claim.has_checkpoint or claim.args.startswith((INPUTS_PREFIX, MARK))
+    return claim.has_journal or claim.has_checkpoint or claim.args.startswith((INPUTS_PREFIX, MARK))
 
 
 class InputLoader:
@@ -84,6 +86,12 @@ class InputLoader:
             UnrecognizedData: If the arguments or the saved state are damaged.
             CoordqError: If Redis or the blob store fails.
         """
+        if claim.has_journal:
+            claim = replace(claim, history=await get_history(self._engine, claim.id))
+        history = claim.history
+        if history and history.round and history.length == 1 and self._engine.shards > 1:
+            # Other shards must forget the last round before they hear of this one.
+            await flush_outboxes(self._engine, shard_of(claim.id))
         if claim.args.startswith(MARK):  # the arguments are in the blob store
             claim = replace(claim, args=await blobs.load(self._engine, claim.args, patient=False))
         loop = asyncio.get_running_loop()

@@ -14,18 +14,20 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import blocking_waits, metrics, tracing
+from coordq.base import blocking_waits, clock, metrics, tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
-from coordq.work.handlers.wait_state import SavedState
+from coordq.work.handlers.replay.checkpoints import SavedState
 from coordq.work.process import exit_deadline, logs
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.journal.api import get_history
 from coordq.work.tasks.spec import read_spec
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
@@ -41,6 +43,9 @@ if TYPE_CHECKING:
     from coordq.work.tasks.progress import Progress
 
 THREADS: Final = 4
+INTERRUPT_AFTER_S: Final = 0.5
+"""How long a sync handler has to notice a stop, before CancelledError is raised in it."""
+POLL_S: Final = 0.01
 
 
 class _ParentPipe:
@@ -50,6 +55,8 @@ class _ParentPipe:
         self._sock = sock
         self._lock = threading.Lock()
         self._pid = os.getpid()
+        self.on_stop: Callable[[str], object] | None = None
+        """Gets the reason when the worker stops the run. It is set when the run begins."""
 
     def send(self, *message: Any) -> None:
         if os.getpid() != self._pid:
@@ -64,19 +71,54 @@ class _ParentPipe:
         self.send("log", line)
 
 
-def _read_job(sock: socket.socket) -> dict[str, Any]:
-    with sock.makefile("rb") as stream:
-        (size,) = LENGTH.unpack(stream.read(LENGTH.size))
-        _kind, job = json.loads(stream.read(size))
-    return dict(job)
+def _read_message(sock: socket.socket) -> Any:
+    """Returns the content of the worker's next message. Raises OSError if the socket is closed."""
+    (size,) = LENGTH.unpack(_read_exactly(sock, LENGTH.size))
+    _kind, content = json.loads(_read_exactly(sock, size))
+    return content
 
 
-def _die_with_worker(sock: socket.socket) -> None:
-    """Kills this process and all that it has started, once the worker closes the socket."""
-    with contextlib.suppress(OSError):
-        while sock.recv(1):
-            pass
+def _read_exactly(sock: socket.socket, size: int) -> bytearray:
+    # Not with `sock.makefile`, which would keep the socket open in forks.
+    received = bytearray()
+    while len(received) < size:
+        part = sock.recv(size - len(received))
+        if not part:
+            raise ConnectionError("the worker has closed the socket")
+        received += part
+    return received
+
+
+def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
+    """Kills this process and all that it has started, once the worker closes the socket.
+
+    Until then it passes on the worker's stop. Before the run has begun, that kills it too.
+    """
+    with contextlib.suppress(OSError, ValueError, RuntimeError):
+        while (reason := _read_message(sock)) is not None and pipe.on_stop is not None:
+            pipe.on_stop(reason)
     os.killpg(0, signal.SIGKILL)
+
+
+async def _stop(executor: Executor, claim: Claim, pipe: _ParentPipe, reason: str) -> None:
+    """Stops the run, and asks the worker for more time if the handler begins to clean up."""
+    executor.cancel(claim.key, reason)
+    interrupt_at = clock.monotonic() + INTERRUPT_AFTER_S
+    needs_interrupt = not executor.handlers[claim.name].is_async
+    while executor.is_running(claim.key):
+        if executor.is_cleaning_up(claim.key):
+            pipe.send("cleans-up")
+            return
+        if needs_interrupt and clock.monotonic() >= interrupt_at:
+            needs_interrupt = False
+            # A signal also ends a blocking call, such as a sleep or a read.
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+        await asyncio.sleep(POLL_S)
+
+
+def _raise_cancelled(*_: object) -> None:
+    if blocking_waits.current_claims.get():  # otherwise the handler has just ended
+        raise asyncio.CancelledError
 
 
 async def _run(
@@ -96,8 +138,14 @@ async def _run(
         result_max=job["result_max"],
         engine=lambda: clients.get(True).engine,
     )
-    executor.threads.stop_waiting()  # the worker ends this process before it reports the outcome
+    executor.threads.waits_only_for_clean_up = True
+    if job["has_journal"]:
+        claim.history = await get_history(clients.get(True).engine, claim.id)
     await executor.boot()
+    loop = asyncio.get_running_loop()
+    pipe.on_stop = lambda reason: asyncio.run_coroutine_threadsafe(
+        _stop(executor, claim, pipe, reason), loop
+    )
     outcome = await executor.run(claim)
     await executor.close()
     await clients.close()
@@ -119,6 +167,7 @@ def _claim(job: dict[str, Any]) -> Claim:
         args=job["args"].encode(),
         key=job["member"],
         saved_state=saved_state,
+        stop_reason=job["stop_reason"],
     )
 
 
@@ -137,7 +186,7 @@ def _load(targets: Sequence[str], name: str) -> Handler:
 def _outcome_message(outcome: TaskOutcome | None) -> tuple[Any, ...]:
     if outcome is None:
         return ("lost",)
-    return "outcome", outcome.kind, outcome.body.decode(), outcome.delay_ms, outcome.units
+    return "outcome", asdict(outcome) | {"body": outcome.body.decode()}
 
 
 def _run_and_report(
@@ -173,11 +222,11 @@ def main() -> None:
     forks.close_in_forks(sock)
     forks.install()
     exit_deadline.set_alarm_on_parent_exit()
-    job = _read_job(sock)
+    job = _read_message(sock)
     if job["logs"]:
         logs.configure(**job["logs"], everything=True)
-    BackgroundTasks.start_thread(_die_with_worker, sock)
     pipe = _ParentPipe(sock)
+    BackgroundTasks.start_thread(_die_with_worker, sock, pipe)
     sys.path[:] = job["path"]
     _change_directory(job["import_cwd"])
     try:
@@ -190,6 +239,7 @@ def main() -> None:
         _run_and_report(job, pipe, handler, ThreadPool(THREADS))
         return
     # A sync handler gets the main thread, which signal handlers and some libraries need.
+    signal.signal(signal.SIGURG, _raise_cancelled)
     threads = ThreadPool(1)
     work = threads.adopt_thread()
     loop_thread = BackgroundTasks.start_thread(_run_and_report, job, pipe, handler, threads)

@@ -8,6 +8,8 @@ never pickle; each message begins with its length.
 The process leads a process group, which is killed when the task is stopped or has ended, so nothing
 that it started stays behind. It kills its group itself when the worker's end of the socket closes:
 when the worker dies, its isolated tasks die as well. Its stdout and stderr are the worker's.
+
+A stop that ends the task is first passed on to a handler with a context, for its clean-up steps.
 """
 
 from __future__ import annotations
@@ -19,12 +21,13 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import metrics, tracing
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.blocking_waits import report_wait
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
@@ -39,10 +42,13 @@ from coordq.work.worker.executor.outcomes import Crashed
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import ReporterProtocol
+    from coordq.work.worker.executor.execution import Execution
 
 FRAME_MAX: Final = 256 * 1024 * 1024
 EXIT_S: Final = 2.0
 """How long the process may take to exit after it has sent the outcome."""
+REACT_S: Final = 3.0
+"""How long it may take after a stop to end, or to begin its clean-up steps."""
 LENGTH: Final = struct.Struct(">I")
 _ROOT: Final = str(Path(__file__).resolve().parents[4])
 # Finds coordq where the worker found it, also in a checkout that is not installed.
@@ -80,20 +86,16 @@ def frame(message: list[Any]) -> bytes:
 
 
 async def run_isolated(
-    claim: Claim,
+    run: Execution,
     isolation: Isolation,
     *,
     reporter: ReporterProtocol,
     remaining_s: float | None,
     result_max: int,
-    on_outcome: Callable[[], None],
 ) -> TaskOutcome | None:
     """Runs a claim's task in a new process. Returns its outcome, or None for a lost claim.
 
     When it is cancelled, it kills the process and its whole group.
-
-    Args:
-        on_outcome: Called before the wait for the process to exit, which is no part of the run.
 
     Raises:
         Crashed: If the process has ended without an outcome.
@@ -117,10 +119,12 @@ async def run_isolated(
     writer: asyncio.StreamWriter | None = None
     try:
         reader, writer = await asyncio.open_connection(sock=ours)
-        writer.write(frame(["job", _job(claim, isolation, remaining_s, result_max)]))
-        outcome = await _listen(reader, claim, reporter, process)
+        writer.write(frame(["job", _job(run.claim, isolation, remaining_s, result_max)]))
+        listening = BackgroundTasks.start_awaited(_listen(reader, run, reporter, process))
+        outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
-            on_outcome()
+            run.ended = True  # the wait for its exit is no part of the run
+        if outcome is not None and run.reason is None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(process.wait(), EXIT_S)
         return outcome
@@ -129,6 +133,28 @@ async def run_isolated(
             writer.close()
         kill_group(process.pid)
         await process.wait()
+
+
+async def _await_outcome(
+    run: Execution, listening: asyncio.Future[TaskOutcome | None], writer: asyncio.StreamWriter
+) -> TaskOutcome | None:
+    """Returns what `listening` returns. After a stop, the process may first clean up."""
+    try:
+        await asyncio.wait([listening])
+    except asyncio.CancelledError:
+        if not run.may_clean_up or not run.handler.signature.shape.wants_context:
+            raise
+        writer.write(frame(["stop", run.reason]))
+        with run.no_repeated_cancellation():
+            await asyncio.wait([listening], timeout=REACT_S)
+            if left_s := run.clean_up_left_s():
+                await asyncio.wait([listening], timeout=left_s + EXIT_S)
+        if not listening.done() or listening.exception():
+            raise
+    finally:
+        if not listening.done():
+            await cancel_and_wait(listening)
+    return listening.result()
 
 
 def _job(
@@ -147,6 +173,8 @@ def _job(
         "args": claim.args.decode(),
         "member": claim.key,
         "saved_state": claim.saved_state.to_json() if claim.saved_state else None,
+        "stop_reason": claim.stop_reason,
+        "has_journal": claim.has_journal,
         "result_max": result_max,
         "targets": list(isolation.targets),
         "import_cwd": working_directory.at_import or isolation.cwd,
@@ -162,7 +190,7 @@ def _job(
 
 async def _listen(  # noqa: C901 - one case for each message
     reader: asyncio.StreamReader,
-    claim: Claim,
+    run: Execution,
     reporter: ReporterProtocol,
     process: asyncio.subprocess.Process,
 ) -> TaskOutcome | None:
@@ -172,19 +200,21 @@ async def _listen(  # noqa: C901 - one case for each message
             case ["progress", fields]:
                 progress = read_progress(fields)
                 if progress is not None:
-                    reporter.progress(claim, progress)
+                    reporter.progress(run.claim, progress)
             case ["log", line]:
-                reporter.log(claim, line)
+                reporter.log(run.claim, line)
             case ["wait", change, queue]:
                 report_wait(change, queue)
             case ["metrics", changes]:
                 metrics.add_changes(changes)
             case ["unloadable", text]:
                 raise InvalidInput(text, code="invalid-agent")
+            case ["cleans-up"] if run.cancellation is not None:
+                run.cancellation.start_clock()
             case ["lost"]:
                 return None
-            case ["outcome", kind, body, delay_ms, units]:
-                return TaskOutcome(kind, claim.id, claim.fence, body.encode(), delay_ms, units)
+            case ["outcome", fields]:
+                return TaskOutcome(**fields | {"body": fields["body"].encode()})
     raise Crashed(await process.wait())
 
 

@@ -13,7 +13,7 @@ from coordq.base.durations import format_duration
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import DependencyContainer
-from coordq.work.tasks.control_exceptions import ControlException
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, ControlException
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.run_threads import RunThreads
 
@@ -126,11 +126,12 @@ class MiddlewareChain:
             await run_control.check_all_awaited(ctx)
         except asyncio.CancelledError:
             # Dependencies and middleware must stay open while a thread uses them.
+            await run.wait_for_clean_up()
             await self._threads.wait(run)
             raise
         except Exception as error:
             # Hooks may still use the context, or call the handler again.
-            await run_control.finish_steps(ctx, reopen=run.handler.hooks.has_run_hooks)
+            await run_control.on_error(ctx, error, reopen=run.handler.hooks.has_run_hooks)
             wait = run_control.stop_reason(ctx)
             if wait is None:
                 raise
@@ -142,7 +143,15 @@ class MiddlewareChain:
 
     async def _call(self, handler: Handler, ctx: Context, arguments: dict[str, Any]) -> Any:
         positional = (ctx,) if handler.signature.shape.wants_context else ()
-        if handler.is_async:
-            return await handler.fn(*positional, **arguments)
-        value = await self._threads.call(handler.fn, *positional, **arguments)
-        return await value if inspect.isawaitable(value) else value
+        try:
+            if handler.is_async:
+                return await handler.fn(*positional, **arguments)
+            if positional:
+                value = await self._threads.call(run_control.call_sync, ctx, handler.fn, arguments)
+            else:
+                value = await self._threads.call(handler.fn, **arguments)
+            return await value if inspect.isawaitable(value) else value
+        except (ContinuedAsNew, BaseExceptionGroup) as error:
+            # For middleware and dependencies it has returned, so a transaction is committed.
+            await run_control.on_continue(ctx, error)
+            return None

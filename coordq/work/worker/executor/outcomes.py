@@ -14,21 +14,26 @@
 A stored error has a type, a message, a traceback and a `reason`. The part of a reason before the
 first colon is stable and meant for programs: exception, timeout, dependency, rejected, crashed,
 invalid-arguments, input-not-found, result-not-json, result-too-large, result-count, cancelled,
-deadline, and the code of any other error of coordq that a retry cannot repair.
+deadline, step-failed, and the code of any other error of coordq that a retry cannot repair.
 """
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from coordq.base.content_hash import digest
 from coordq.base.json_fields import read_json
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, PayloadTooLarge, is_error
+from coordq.errors import (
+    CoordqError,
+    InvalidArguments,
+    InvalidInput,
+    PayloadTooLarge,
+    Refused,
+    is_error,
+)
 from coordq.work.handlers.middleware import AttemptError
-from coordq.work.handlers.wait_state import REPLAYED
+from coordq.work.handlers.replay.final_errors import causes, is_final
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -38,10 +43,18 @@ from coordq.work.tasks.control_exceptions import (
     Reject,
     Retry,
     Snooze,
+    StepRetry,
     Suspended,
 )
 from coordq.work.tasks.spec import MAX_ATTEMPTS
-from coordq.work.tasks.stored_error import Cancelled, TotalTimeoutExceeded, error_body, own_frames
+from coordq.work.tasks.stored_error import (
+    ORIGIN,
+    Cancelled,
+    TotalTimeoutExceeded,
+    error_body,
+    own_frames,
+)
+from coordq.work.tasks.stored_waits import dump_wait
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
@@ -50,21 +63,6 @@ if TYPE_CHECKING:
 Chance = Callable[[], float]
 """Returns a random number from 0 to 1, for the jitter of a backoff."""
 REASON_MAX: Final = 500
-FINAL_CODES: Final = (
-    "ambiguous-key",
-    "blob-lost",
-    "blocking-wait",
-    "budget-exceeded",
-    "hop-limit-exceeded",
-    "inside-step",
-    "no-blob-store",
-    "no-durable-context",
-    "not-awaited",
-    "question-cycle",
-    "result-not-json",
-    "spawn-key-reused",
-)
-"""The codes of errors that a retry cannot repair."""
 
 
 class Crashed(Exception):
@@ -94,20 +92,19 @@ def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
 
 def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     """Returns an outcome that frees the task's slot until its wait ends or times out."""
-    body = {
-        "kind": wait.kind,
-        "key": wait.key,
-        "ids": wait.ids,
-        "name": wait.name,
-        "id": wait.id,
-        "occurrence": wait.occurrence,
-    }
-    if wait.kind == "approval":
-        body |= {"request": digest(claim.id, wait.id), "proposal": wait.proposal}
-    text = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+    text = dump_wait(wait, claim.id, claim.history)
     # 0 means no timeout, so the shortest real one is 1 ms.
     limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
+
+
+def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
+    """Returns an outcome that runs the task again for one of its steps, at no attempt."""
+    if isinstance(retry.error, Snooze | RateLimited):
+        return _postponed(claim, retry.error, raised_by=f"its step {retry.key!r}")
+    facts = {"step": retry.key, "attempt": retry.attempt, "max_attempts": retry.max_attempts}
+    body = error_body(retry.error, "exception", **facts)
+    return TaskOutcome("retry", claim.id, claim.fence, body, _ms(retry.delay_s), is_of_step=True)
 
 
 def released(claim: Claim, *, because: str = "its worker process was shutting down") -> TaskOutcome:
@@ -134,14 +131,15 @@ def of_error(
     chance: Chance = random.random,
 ) -> TaskOutcome:
     """Returns the outcome of a run that raised an exception."""
-    error = _decisive(error)
-    if isinstance(error, Snooze | RateLimited):
-        return _postponed(claim, error)
+    raised = error
+    error = _decisive(raised)
     if isinstance(error, Reject):
         return failed(claim, error, f"rejected: {error.reason}" if error.reason else "rejected")
-    final_reason = _final_reason(error)
+    final_reason = _final_reason(error) or _final_reason(raised)
     if final_reason:
         return failed(claim, error, final_reason)
+    if isinstance(error, Snooze | RateLimited):
+        return _postponed(claim, error)
     if isinstance(error, Retry):
         reason = f"exception: {error.reason}" if error.reason else "exception"
     is_permanent = not isinstance(error, ControlException) and not handler.may_retry(error)
@@ -153,10 +151,12 @@ def of_error(
     return TaskOutcome("retry", claim.id, claim.fence, error_body(error, reason), _ms(after))
 
 
-def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
+def _postponed(
+    claim: Claim, error: Snooze | RateLimited, raised_by: str = "its handler"
+) -> TaskOutcome:
     """Returns an outcome that postpones the task. `RateLimited` also pauses a limit."""
     if isinstance(error, Snooze):
-        return snoozed(claim, error.seconds, because="its handler raised Snooze")
+        return snoozed(claim, error.seconds, because=f"{raised_by} raised Snooze")
     if error.key:
         try:
             limit = encode_limit_name(error.key)
@@ -167,7 +167,7 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
     else:
         limit = next(iter(claim.spec.limits), "")
     if not limit:
-        return snoozed(claim, error.seconds, because="its handler raised RateLimited")
+        return snoozed(claim, error.seconds, because=f"{raised_by} raised RateLimited")
     return TaskOutcome("rate-limited", claim.id, claim.fence, limit.encode(), _ms(error.seconds))
 
 
@@ -178,7 +178,9 @@ def _decisive(error: BaseException) -> BaseException:
     """
     if not isinstance(error, BaseExceptionGroup):
         return error
-    group = error.subgroup(lambda inner: bool(_final_reason(inner)))
+    group = error.subgroup(
+        lambda inner: not isinstance(inner, BaseExceptionGroup) and bool(_final_reason(inner))
+    )
     if group is None:
         group = error.subgroup(ControlException)
     if group is None:
@@ -192,11 +194,12 @@ def _final_reason(error: BaseException) -> str:
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
-    is_replayed = hasattr(error, REPLAYED)  # it is stored, so each retry would raise it again
-    if not isinstance(error, CoordqError):
-        return "exception" if is_replayed else ""
-    is_final = is_replayed or isinstance(error, PayloadTooLarge) or is_error(error, *FINAL_CODES)
-    return error.code if is_final else ""
+    if not is_final(error):
+        return ""
+    if isinstance(error, CoordqError):
+        return error.code
+    is_from_step = any("step" in vars(cause).get(ORIGIN, ()) for cause in causes(error))
+    return "step-failed" if is_from_step else "exception"
 
 
 def result_too_large(handler: Handler, size: int, max_bytes: int) -> PayloadTooLarge:
@@ -209,6 +212,17 @@ def result_too_large(handler: Handler, size: int, max_bytes: int) -> PayloadTooL
         f"{max_bytes:,} are allowed. {advice}.",
         code="result-too-large",
         size=size,
+    )
+
+
+def cleaned_up(claim: Claim) -> Refused:
+    """Returns the error for a retry of a task that has cleaned up after a stop."""
+    return Refused(
+        f"Task {claim.id} cannot continue, because it was stopped and has run its clean-up steps. "
+        f"Use `coordq retry {claim.id} --from STEP` with the first step that they have undone, or "
+        "enqueue it anew.",
+        code="cleaned-up",
+        id=claim.id,
     )
 
 

@@ -91,6 +91,8 @@ class RunThreads:
         self._stuck: dict[Execution, Sequence[Any]] = {}
         """The stuck runs, each with its claim, or with all claims of its batch."""
         self._waits_for_threads = True
+        self.waits_only_for_clean_up = False
+        """For an isolated process, whose threads end with it before its outcome is reported."""
 
     # -- starting calls ------------------------------------------------------------------------
 
@@ -151,7 +153,13 @@ class RunThreads:
         try:
             with run.no_repeated_cancellation():
                 while self._waits_for_threads and self._calls_holding_up(run):
-                    if run not in self._stuck and clock.monotonic() >= stuck_at:
+                    if self.waits_only_for_clean_up:
+                        if not run.may_clean_up:
+                            self.stop_waiting()
+                    elif run.clean_up_left_s():
+                        stuck_at = clock.monotonic() + STUCK_AFTER_S
+                        self._stuck.pop(run, None)
+                    elif run not in self._stuck and clock.monotonic() >= stuck_at:
                         self._mark_stuck(run)
                     await asyncio.sleep(POLL_S)
         finally:

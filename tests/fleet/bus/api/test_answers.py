@@ -17,7 +17,7 @@ from coordq.fleet.bus.calls.publish import Reply
 from coordq.fleet.bus.request_reply import ReplyCollector
 from coordq.fleet.bus.sessions._sync.api import Session
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
-from coordq.work.handlers.wait_state import SavedState, Waits
+from coordq.work.handlers.replay.checkpoints import Checkpoints, SavedState
 from tests.lua_keys import lua_key
 from tests.raising import raises_code
 
@@ -51,7 +51,7 @@ def test_parts_of_groups_and_attempts_never_mix(answers: list[tuple[str, str]], 
 
 def test_a_run_that_continues_from_a_checkpoint_repeats_what_came_after_it() -> None:
     """Its first message is not the first one of the task, although it says the same."""
-    first, second = Waits(), Waits(SavedState(state=1))
+    first, second = Checkpoints(), Checkpoints(SavedState(state=1))
     first.state_was_read = second.state_was_read = True
     before = first.next_message("t.x", "tick")
     first.set_state(1)

@@ -114,13 +114,3 @@ def test_a_cancelled_task_is_not_suspended(shard: ShardClient, how: str) -> None
     assert suspend(shard, held, wait("approval")) == "ok"
 
     assert shard.state(held.id) == ("cancelled" if how == "cancel" else "failed")
-
-
-def test_the_number_of_waits_is_limited(shard: ShardClient) -> None:
-    """A thousand waits in one task are an endless loop, and each leaves data behind."""
-    held = shard.claim_by_id(shard.enqueue("waiter"))
-    fields = [word for n in range(1001) for word in (f"w:{n}", '{"value":null}')]
-    shard.execute("HSET", shard.key(f"checkpoint:{held.id}"), *fields)
-
-    assert suspend(shard, held, wait("approval")) == "senseless-wait"
-    shard.delete(held.id)

@@ -53,7 +53,7 @@ def test_the_last_task_resumes_it(shard: ShardClient, ids: tuple[str, ...]) -> N
     assert shard.state(waiter) == "suspended"
 
     shard.cancel(ids[-1])
-    assert (shard.state(waiter), wait_result(shard, waiter)) == ("ready", {"value": None})
+    assert (shard.state(waiter), wait_result(shard, waiter)) == ("ready", None)
 
 
 def test_the_last_page_resumes_it_if_all_have_ended(
@@ -65,7 +65,7 @@ def test_the_last_page_resumes_it_if_all_have_ended(
 
     settle(shard)
 
-    assert (shard.state(waiter), wait_result(shard, waiter)) == ("ready", {"value": None})
+    assert (shard.state(waiter), wait_result(shard, waiter)) == ("ready", None)
 
 
 def test_a_later_page_finds_a_cycle(shard: ShardClient, ids: tuple[str, ...]) -> None:

@@ -159,7 +159,7 @@ def test_the_start_of_a_wait_and_the_end_of_the_last_child(
             *(partial(ShardClient.finish_one, held=child) for child in children),
         )
 
-        assert (shard.state(held.id), wait_result(shard, held.id)) == ("ready", {"value": None})
+        assert (shard.state(held.id), wait_result(shard, held.id)) == ("ready", None)
         shard.finish_one(shard.claim_only(served=("waiter",)))
 
 

@@ -40,7 +40,7 @@ def end_child(shard: ShardClient, task_id: str, kind: str = "succeeded") -> None
 def tasks(shard: ShardClient) -> tuple[dict[str, Any], Callable[[Claim], None], Any]:
     """The end of a task."""
     task_id = child(shard)
-    return wait("tasks", ids=(task_id,)), lambda _: end_child(shard, task_id), NOTHING
+    return wait("tasks", ids=(task_id,)), lambda _: end_child(shard, task_id), None
 
 
 def approval(shard: ShardClient) -> tuple[dict[str, Any], Callable[[Claim], None], Any]:
@@ -117,7 +117,7 @@ def test_a_finished_wait_leaves_nothing_behind(shard: ShardClient, kind: Any) ->
         for name in left
         if name.startswith(("pending-parents:", "children:", "signal-waiters:"))
     } == set()
-    assert shard.execute("HKEYS", shard.key(f"checkpoint:{held.id}")) == [b"w:k"]
+    assert shard.execute("HKEYS", shard.key(f"checkpoint:{held.id}")) == []
 
 
 @every_kind
@@ -186,7 +186,7 @@ def test_ended_tasks_are_not_waited_for(shard: ShardClient) -> None:
 
     held = suspended_task(shard, wait("tasks", ids=(done, new_id())))
 
-    assert (shard.state(held.id), wait_result(shard, held.id)) == ("ready", NOTHING)
+    assert (shard.state(held.id), wait_result(shard, held.id)) == ("ready", None)
 
 
 def test_several_tasks_may_wait_for_one(shard: ShardClient) -> None:
@@ -228,7 +228,7 @@ def test_the_first_wait_does_not_end_the_second(shard: ShardClient) -> None:
 
     assert shard.state(held.id) == "ready"
     assert wait_result(shard, held.id, "one") == {"error": "timeout"}
-    assert wait_result(shard, held.id, "two") == NOTHING
+    assert wait_result(shard, held.id, "two") is None
 
 
 @pytest.mark.parametrize("first", ["child", "waiter"])
@@ -244,7 +244,7 @@ def test_both_outcomes_may_come_in_one_call(shard: ShardClient, first: str) -> N
     done = shard.finish(*(outcomes if first == "child" else reversed(outcomes)))
 
     assert done.statuses == ("ok", "ok")
-    assert (shard.state(waiting), wait_result(shard, waiting)) == ("ready", NOTHING)
+    assert (shard.state(waiting), wait_result(shard, waiting)) == ("ready", None)
 
 
 @pytest.mark.parametrize("first", ["child", "waiter"])

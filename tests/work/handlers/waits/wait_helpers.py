@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from coordq import Client
 from coordq.work.tasks.calls.approvals_and_signals import (
     SignalResult,
     resolve_approval,
@@ -12,13 +13,25 @@ from coordq.work.tasks.calls.approvals_and_signals import (
 )
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal.calls import read_page
+from coordq.work.tasks.journal.history import JournalHistory
+from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
 
 def wait(kind: str, key: str = "k", *, ids: tuple[str, ...] = (), name: str = "") -> dict[str, Any]:
     """What a handler waits for."""
     return {"kind": kind, "key": key, "ids": ids, "name": name}
+
+
+def condition(kind: str, name: str, **fields: Any) -> dict[str, Any]:
+    """One of several things that a handler waits for."""
+    return {"kind": kind, "id": name, "key": name, "name": name, **fields}
+
+
+def first_of(*conditions: dict[str, Any]) -> dict[str, Any]:
+    """A wait that any of its conditions ends."""
+    return {"kind": "first", "key": "k", "conditions": conditions}
 
 
 def suspend(shard: ShardClient, held: Claim, what: dict[str, Any], *, timeout_ms: int = 0) -> str:
@@ -44,10 +57,13 @@ def suspended_task(
 
 
 def wait_result(shard: ShardClient, task_id: str, key: str = "k") -> Any:
-    """The result of a wait; None: it has none."""
-    (fields,) = shard.run(get_checkpoints(shard.shard, [task_id]))
-    text = fields.get(f"w:{key}")
-    return None if text is None else json.loads(text)
+    """The outcome of a wait in the journal, or None. That of tasks is stored by the next run."""
+    entries, has_more = shard.run(read_page(task_id))
+    while has_more:
+        page, has_more = shard.run(read_page(task_id, len(entries)))
+        entries += page
+    entry = JournalHistory(entries).outcomes.get(f"wait {key}")
+    return None if entry is None else json.loads(entry.body)
 
 
 def resolve(shard: ShardClient, task_id: str, *, approved: bool = True, **how: Any) -> None:
@@ -62,3 +78,9 @@ def send_signal_page(
     result = shard.run(send_signal(shard.shard, name, value, ttl=ttl, nonce=nonce))
     assert isinstance(result, SignalResult)
     return result
+
+
+def reach(client: Client, task_id: str, words: str = "It is suspended") -> str:
+    """Waits until `why` says these words about a task, and returns the task's id."""
+    wait_until(lambda: words in client.tasks.why(task_id), what=words)
+    return task_id

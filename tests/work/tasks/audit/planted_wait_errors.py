@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import suspended_task, wait
+from tests.work.handlers.waits.wait_helpers import condition, first_of, suspended_task, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, edit_record, planted_error
 
@@ -184,3 +184,14 @@ def edges_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, st
     """They would take memory for ever."""
     shard.execute("RPUSH", shard.key(f"children:{UNKNOWN_ID}"), f"{UNKNOWN_ID}sf")
     return UNKNOWN_ID, "edges from a missing task"
+
+
+@planted_error
+def missing_waiter_for_one_of_several(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+    """Only the first signal, or the end of a task, would wake it."""
+    children = [shard.enqueue("child"), shard.enqueue("child")]
+    conditions = [condition("signal", name) for name in ("one", "two")]
+    conditions += [condition("tasks", child) for child in children]
+    held = suspended_task(shard, first_of(*conditions) | {"ids": children})
+    shard.execute("DEL", shard.key("signal-waiters:two"))
+    return held.id, "the signal that it waited for would not have woken it"

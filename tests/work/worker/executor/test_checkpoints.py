@@ -14,7 +14,6 @@ from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.result_refs import attach_inputs
 from coordq.work.tasks.task_builder import TaskBuilder
 from tests.fixtures.processes import NewThreadWorker, NewWorker
-from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 from tests.work.worker.executor.suspending_tasks import kinds, lasting
 from tests.work.worker.worker_process import started
@@ -42,9 +41,7 @@ def test_killed_run_continues_after_its_last_checkpoint(
 
 def _state(client: Client, task_id: str) -> bytes | None:
     root = keys.root(client.namespace, 0)
-    state: bytes | None = client.engine.execute(
-        0, "HGET", lua_key(root, "checkpoint:<task_id>", task_id), "state"
-    )
+    state: bytes | None = client.engine.execute(0, "HGET", keys.checkpoint(root, task_id), "state")
     return state
 
 

@@ -17,7 +17,6 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.result_refs import attach_inputs
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from tests.claims import claim_of
-from tests.lua_keys import lua_key
 from tests.servers import Server
 
 
@@ -38,7 +37,7 @@ def claim_with_inputs(inputs: dict[str, Any], **args: Any) -> Claim:
 def claim_with_state(client: Client, **fields: str) -> Claim:
     """Return a claim of a task that has saved these fields."""
     claim = replace(claim_of("n"), has_checkpoint=True)
-    key = lua_key(keys.root(client.namespace, 0), "checkpoint:<task_id>", claim.id)
+    key = keys.checkpoint(keys.root(client.namespace, 0), claim.id)
     flat = [word for name, text in fields.items() for word in (name.replace("_", ":"), text)]
     client.engine.execute(0, "HSET", key, *flat)
     return claim
@@ -90,7 +89,7 @@ def test_inputs_of_many_claims_are_loaded_with_one_request(
 def test_missing_input_affects_only_the_task_that_needs_it(client: Client) -> None:
     """Other claims are loaded, whatever is missing or unreadable."""
     (parent,), gone = succeeded(client, 1), new_id()
-    fine = claim_with_state(client, state='{"at":3}', w_go='{"value":7}', wait="{}", until="5")
+    fine = claim_with_state(client, state='{"at":3}', wait="{}", until="5")
     unreadable = claim_with_state(client, state="not JSON")
     claims = [
         claim_with_inputs({"n": gone}),
@@ -103,10 +102,7 @@ def test_missing_input_affects_only_the_task_that_needs_it(client: Client) -> No
 
     assert is_error(missing, "input-not-found")
     assert isinstance(invalid, UnrecognizedData)
-    assert (with_state.saved_state.state, dict(with_state.saved_state.results)) == (
-        {"at": 3},
-        {"go": {"value": 7}},
-    )
+    assert with_state.saved_state.state == {"at": 3}
     assert with_input.args == b'{"n":0}'
 
 
@@ -118,8 +114,8 @@ def test_plain_task_needs_no_inputs() -> None:
 
 
 def test_large_saved_states_are_read_completely(client: Client) -> None:
-    """A wait whose result was on a missed page would be repeated."""
-    fields = {f"w_{number}": json.dumps({"value": "x" * 1000}) for number in range(2000)}
+    """A step on a missed page would keep the chunks of its failed attempt."""
+    fields = {f'o_"step#{number}"': "1" for number in range(2000)}
     claims = [claim_with_state(client, **fields) for _ in range(2)]
 
-    assert [len(claim.saved_state.results) for claim in loaded(client, claims)] == [2000, 2000]
+    assert [len(claim.saved_state.emitters) for claim in loaded(client, claims)] == [2000, 2000]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
 from coordq.interfaces.cli.shared_options import (
+    confirm,
     confirm_count,
     dry_run_option,
     ids_argument,
@@ -83,7 +85,9 @@ def cancel_command(
 
             running = find_task_of_job(client, task_id, error, cancel=True)
             result = client.tasks.cancel(running, reason=reason)
-        if result.requested:
+        if result.requested and result.worker is None:
+            text = "cancellation requested, it ends after its clean-up steps"
+        elif result.requested:
             text = f"running, cancellation requested from worker {result.worker}"
         elif result.state == "cancelled":
             text = "cancelled"
@@ -99,12 +103,30 @@ def cancel_command(
 @option(
     "--budget UNITS", "Set a new budget, and retry the descendants that ran out of it.", type=float
 )
-def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | None) -> None:
+@click.option(
+    "--from", "--from-step", "from_step", metavar="STEP", help="Repeat this step and all after it."
+)
+@option("--dry-run", "With --from, only print what would run again.", is_flag=True)
+@yes_option
+def retry_command(
+    cli: GlobalOptions,
+    *,
+    ids: tuple[str, ...],
+    budget: float | None,
+    from_step: str | None,
+    dry_run: bool,
+    yes: bool,
+) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
 
     The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
     failed or was stopped on a coordq worker.
+
+    With --from, the task must have ended, and may have succeeded. The command first prints what
+    will run again, and asks you if it runs in a terminal.
     """
+    if dry_run and from_step is None:
+        raise click.UsageError("--dry-run needs --from.")
 
     def retry(client: Client, task_id: str) -> Outcome:
         try:
@@ -121,8 +143,36 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | N
                 state = client.tasks.retry(ended).state.value
         return state, {"state": state, "worker": None}
 
+    change: Callable[[Client, str], Outcome] = retry
+    if from_step is not None:
+        change = partial(_rewind, cli=cli, step=from_step, budget=budget, dry_run=dry_run, yes=yes)
     with printing_warnings(cli):
-        _for_each(cli, ids, retry)
+        _for_each(cli, ids, change)
+
+
+def _rewind(
+    client: Client,
+    task_id: str,
+    *,
+    cli: GlobalOptions,
+    step: str,
+    budget: float | None,
+    dry_run: bool,
+    yes: bool,
+) -> Outcome:
+    """Says what will run again, and then retries a task from a step."""
+    preview = client.tasks.preview_retry(task_id, from_step=step)
+    asks = sys.stdin.isatty() and not yes and not dry_run
+    if asks or not cli.json:
+        for line in str(preview).splitlines():
+            print_text(line, err=cli.json)
+    if dry_run:
+        return "nothing was changed", preview.to_json()
+    confirm(f"Retry task {task_id} from step {preview.from_step!r}?", yes=not asks)
+    task = client.tasks.retry(
+        task_id, budget=budget, from_step=step, expected_version=preview.version
+    )
+    return task.state.value, {"state": task.state.value, "worker": None, **preview.to_json()}
 
 
 def _for_each(

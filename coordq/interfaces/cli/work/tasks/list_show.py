@@ -29,7 +29,7 @@ from coordq.interfaces.cli.views.tasks import (
     TASK_COLUMNS,
     budget_line,
     error_line,
-    step_line,
+    step_lines,
     task_fields,
 )
 from coordq.interfaces.cli.views.verdict import result_lines
@@ -37,6 +37,7 @@ from coordq.interfaces.text_format import value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
 
@@ -146,22 +147,25 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     print_fields(fields)
     print_block("args", value_text(task.args or {}))
     if steps:
-        print_block("steps", "\n".join(map(step_line, steps)))
+        print_block("steps", "\n".join(line for step in steps for line in step_lines(step)))
     if children:
         lines = [f"{child}  {printable(key)}" for key, child in children.items()]
         print_block("children", "\n".join(lines))
     if asked and asked[0].proposal is not None:
         print_block("proposal", value_text(asked[0].proposal))
-    _print_outcome(task)
+    _print_outcome(task, steps)
 
 
-def _print_outcome(task: Task) -> None:
+def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
     if task.state == "succeeded":
         print_block("result", value_text(task.result))
     if task.error:
         print_block("error" if task.state.ended else "earlier error", error_line(task.error))
         is_a_fault = task.error.get("reason") != "budget-exceeded"
-        if is_a_fault and (traceback := task.error.get("traceback")):
+        unsuccessful = [step for step in steps if step.status != "succeeded"]
+        printed = [error["traceback"] for step in unsuccessful for error in step.errors]
+        traceback = task.error.get("traceback")
+        if is_a_fault and traceback and traceback not in printed:
             print_block("traceback", printable(str(traceback), keep="\n"))
 
 

@@ -177,7 +177,7 @@ class Audit:
         for kind, size in (("line", SLOW_PAGE), ("slot", 1), ("park", 1)):
             self._repair([(kind, rest) for rest in indexes.get(kind, ())], size=size)
         self._check_flows(indexes.get("flow", ()))
-        for kind in ("payload", "saved", "need", "spawned", "needs"):
+        for kind in ("payload", "saved", "budget", "journal", "output", "need", "spawned", "needs"):
             for ids in chunks(indexes.get(kind, ())):
                 present = self._command(
                     "EXISTS", *(keys.task(self.root, task_id) for task_id in ids)

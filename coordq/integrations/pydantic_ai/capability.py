@@ -1,0 +1,365 @@
+"""Makes the model calls, tools and output functions of an agent steps of the running task.
+
+The key of a step is `<run>/<turn>/<what>`, such as `writer/2/model` or `writer/2/search[call_7]`.
+The run is the agent's name with its occurrence or its `run_id`, and the turn counts the model's
+responses. Stored tasks depend on these keys, so they must not change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+import pydantic_ai as ai
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.models import Model
+from pydantic_ai.output import OutputContext
+
+from coordq.base.content_hash import digest
+from coordq.base.names import KEY_MAX
+from coordq.errors import ApprovalRejected, InvalidInput
+from coordq.integrations.pydantic_ai import retries
+from coordq.integrations.pydantic_ai.outputs import OutputFunction
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.replay.final_errors import is_marked_final, mark_final
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.tasks.control_exceptions import RateLimited, Suspended
+from coordq.work.worker.executor.executor import current_context
+
+_log: Final = logging.getLogger("coordq.worker")
+_tool_call: Final = ContextVar("coordq_tool_call", default="")
+"""The start of the keys of agents that run inside a tool that is no step."""
+_run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
+
+
+class CoordqDurability(durable.BaseDurabilityCapability[Any]):
+    """A capability that runs an agent's model calls, tools and output functions as steps.
+
+    Outside a task it does nothing. The agent needs a `name`.
+
+    Args:
+        emit: stream the model's text to the task's output. It needs a model that can stream.
+        cost: the units that a response spends of the task's budget. Default: its tokens.
+        approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
+        approval_timeout: seconds, or a timedelta, after which such a wait raises WaitExpired.
+        models: further models by name, for `agent.run(model=name)`.
+        event_stream_handler: gets the agent's events, inside steps.
+        name: begins the keys of the steps. Default: the agent's name.
+    """
+
+    engine_spec = durable.DurabilityEngineSpec(
+        engine_name="coordq",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=durable.JSON_CODEC,
+        serialization_failure=lambda error: InvalidInput(
+            f"The result of a tool cannot be stored as JSON: {error}.", code="result-not-json"
+        ),
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        control_flow_error_types=(Suspended,),
+    )
+
+    def __init__(
+        self,
+        *,
+        emit: bool = True,
+        cost: Callable[[ai.ModelResponse], float] = lambda response: response.usage.total_tokens,
+        approvals: bool = True,
+        approval_timeout: float | timedelta | None = None,
+        models: Mapping[str, Model] | None = None,
+        event_stream_handler: EventStreamHandler[Any] | None = None,
+        name: str | None = None,
+    ) -> None:
+        handler = self._emit_text if emit else event_stream_handler
+        super().__init__(models=models, event_stream_handler=handler, name=name)
+        self._emits = emit
+        self._users_handler = event_stream_handler
+        self._cost = cost
+        self._approvals = approvals
+        self._approval_timeout = approval_timeout
+
+    @property
+    def in_durable_context(self) -> bool:
+        return current_context() is not None
+
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        return self._users_handler is not None or (self._emits and self.in_durable_context)
+
+    def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
+        return _StepBackend(self.name, self._cost, stores_events=self._users_handler is not None)
+
+    def get_default_run_id(self) -> str | None:
+        """Identifies a run by the agent's name and its occurrence, as coordq identifies steps."""
+        ctx = current_context()
+        if ctx is None:
+            return None
+        name = _tool_call.get() + self.name
+        try:
+            waits, step = ctx._checkpoints(), ctx._step  # noqa: SLF001 - both are ours
+            number = waits.count(f"agent {name}", "step", name, inside=step)
+        except InvalidInput as error:
+            raise InvalidInput(
+                f"The agent {self.name!r} runs in several asyncio tasks, or around a checkpoint, "
+                "so a later attempt could mix up its runs. Give each an id that is the same in "
+                'every attempt, such as agent.run(prompt, run_id=f"summary {url}").',
+                code=error.code,
+            ) from None
+        return f"{ctx.idempotency_key}/{name}" + (f"#{number}" if number > 1 else "")
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
+        """Runs the agent with its own count of completed steps."""
+        if not self.in_durable_context:
+            return await super().wrap_run(ctx, handler=handler)
+        try:
+            with set_temporarily(_run_steps, _AgentSteps()), durable.replay_scope():
+                return await super().wrap_run(ctx, handler=handler)
+        except Exception as error:
+            if durable.is_non_retryable(error):
+                mark_final(error)
+            raise
+
+    async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
+        """Runs a tool. If it is no step, agents inside it get its key as their prefix."""
+        is_step = call["tool_def"].durable is not False
+        prefix = "" if is_step else _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
+        try:
+            with set_temporarily(_tool_call, prefix):
+                return await super().wrap_tool_execute(ctx, **call)
+        except InvalidInput as error:
+            if error.code != "inside-step" or not is_step:
+                raise
+            advice = f"The tool {ctx.tool_name!r} is a step: to let it wait, give it durable=False."
+            raise InvalidInput(f"{error.message} {advice}", code=error.code) from error
+
+    async def wrap_output_process(
+        self, ctx: ai.RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any
+    ) -> Any:
+        """Runs an output function, together with the validators of its result, as a step."""
+        task = current_context()
+        function = OutputFunction(ctx, output_context)
+        # How many partial outputs a stream has differs from run to run.
+        if task is None or not function.exists or ctx.partial_output:
+            return await handler(output)
+        call = output_context.tool_call
+        label = f"{function.name}[{call.tool_call_id if call else 'text'}]"
+        operation = _Operation(partial(function.call, partial(handler, output)))
+        stored = await _current_steps().run(task, _key(self.name, ctx, label), operation)
+        return function.load(stored)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: ai.RunContext[Any], *, requests: ai.DeferredToolRequests
+    ) -> ai.DeferredToolResults | None:
+        """Asks for one approval for each call. The model is told of a rejection, with its note."""
+        if not self._approvals or (task := current_context()) is None:
+            return None
+        results = ai.DeferredToolResults()
+        for call in requests.approvals:
+            key = _key(self.name, ctx, f"{call.tool_name}[{call.tool_call_id}]")
+            args = requests.validated_args.get(call.tool_call_id, call.args_as_dict())
+            proposal = {"tool": call.tool_name, "args": args}
+            timeout = self._approval_timeout
+            try:
+                approval = await task.wait_approval(key, proposal=proposal, timeout=timeout)
+                results.approvals[call.tool_call_id] = _approved(approval.value)
+            except ApprovalRejected as error:
+                results.approvals[call.tool_call_id] = ai.ToolDenied(error.message)
+        return results
+
+    async def _emit_text(
+        self, run: ai.RunContext[Any], events: AsyncIterable[ai.AgentStreamEvent]
+    ) -> None:
+        """Streams the model's text to the task's output, and the events to the user's handler."""
+
+        async def emitting() -> AsyncIterator[ai.AgentStreamEvent]:
+            ctx = current_context()
+            async for event in events:
+                if ctx is not None and (text := _text_of(event)):
+                    await ctx.emit(text)
+                yield event
+
+        stream = emitting()
+        if self._users_handler is not None:
+            await self._users_handler(run, stream)
+        # Emit whatever the user's handler has not read.
+        async for _ in stream:
+            pass
+
+
+class _StepBackend(durable.JournalCallableOperationBackend[Any]):
+    """Runs each operation of an agent as a step."""
+
+    def __init__(
+        self, name: str, cost: Callable[[ai.ModelResponse], float], *, stores_events: bool
+    ) -> None:
+        config = durable.RoleBasedOperationConfig[Any](model={}, event={}, capability={}, tool={})
+        super().__init__(agent_name=name, config=config)
+        self._name = name
+        self._cost = cost
+        self._stores_events = stores_events
+
+    def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
+        """Makes the calls of a model report their cost, and has `project` describe each call."""
+
+        async def spending(params: Any) -> Any:
+            result = await operation.handler(params)
+            response = getattr(result, "response", result)
+            if isinstance(response, ai.ModelResponse) and (ctx := current_context()):
+                units = self._cost(response)
+                ctx.spend(units)
+                if not units and not response.usage.total_tokens:
+                    _current_steps().warn_of_missing_usage(ctx, response.model_name)
+            return result
+
+        handler = spending if operation.config_role == "model" else operation.handler
+        return super().bind(replace(operation, handler=handler, cache_identity=self))
+
+    def project(self, params: Any) -> tuple[object, ...]:
+        """Hands `execute` the context of the operation, and its event if it has one."""
+        run = getattr(params, "ctx", None) or params.run_context
+        return run, getattr(params, "event", None)
+
+    async def execute(
+        self,
+        *,
+        operation_id: durable.DurableOperationId,
+        name: str,
+        body: Callable[[], Awaitable[object]],
+        cache_key: tuple[Any, ...],
+        config: Any,
+    ) -> object:
+        """Runs one operation as a step, or returns the result that an earlier attempt stored."""
+        run, event = cache_key
+        ctx = current_context()
+        if ctx is None or (event and not self._stores_events):
+            return await body()
+        label = name.removeprefix(f"{self._name}__")
+        call_id = getattr(event or run, "tool_call_id", None)
+        is_model_request = isinstance(operation_id, durable.ModelRequestId)
+        if is_model_request:
+            label = "model"  # without its name, so that a deploy may change the model
+        elif isinstance(operation_id, durable.ToolsetCallToolId):
+            label = run.tool_name
+        key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
+        operation = _Operation(body, model_run=run if is_model_request else None)
+        return await _current_steps().run(ctx, key, operation)
+
+
+class _AgentSteps:
+    """The steps of one run of an agent.
+
+    Pydantic AI repeats an operation from other asyncio tasks, in which coordq cannot count the
+    occurrences of a key. So a repetition gets a number in its key.
+    """
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._failed_in: dict[str, object] = {}
+        """By key: the asyncio task in which the last operation has failed."""
+        self._has_warned = False
+
+    async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
+        # A hook that retries a tool uses the same key, so that the tool keeps its idempotency key.
+        is_retry = self._failed_in.pop(key, None) is running_task() and not operation.model_run
+        number = self._counts[key] + (0 if is_retry else 1)
+        numbered = key if number == 1 else _short(f"{key} {number}")
+        try:
+            return await ctx.step(numbered, _Operation.run, operation)
+        except BaseException:
+            self._failed_in[key] = running_task()
+            raise
+        finally:
+            self._counts[key] = number
+            durable.record_durable_unit(executed=operation.ran)
+
+    def warn_of_missing_usage(self, ctx: Context, model: str | None) -> None:
+        has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
+        if has_budget and not self._has_warned:
+            self._has_warned = True
+            warning = (
+                f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
+                "Estimate its usage with CoordqDurability(cost=...)"
+            )
+            _log.warning("task %s: %s", ctx.task_id, warning)
+            ctx.log(f"warning: {warning}")
+
+
+def _current_steps() -> _AgentSteps:
+    return _run_steps.get(None) or _AgentSteps()
+
+
+@dataclass(init=False)  # without fields
+class _Operation:
+    """The function of a step. All are equal, so that one after a failure counts as its retry."""
+
+    def __init__(
+        self, body: Callable[[], Awaitable[object]], model_run: ai.RunContext[Any] | None = None
+    ) -> None:
+        self.body = body
+        self.model_run = model_run
+        """The agent's run, if the operation is a request to a model."""
+        self.ran = False
+
+    async def run(self) -> Any:
+        self.ran = True
+        try:
+            return await self.body()
+        except Exception as error:
+            if is_marked_final(error) or await self._is_for_the_agent(error):
+                mark_final(error)
+            elif seconds := retries.rate_limit_s(error):
+                raise RateLimited(seconds) from error
+            raise
+
+    async def _is_for_the_agent(self, error: Exception) -> bool:
+        """Returns whether the agent should get an error at once, without a retry."""
+        if retries.is_permanent(error):
+            return True
+        return self.model_run is not None and await retries.has_fallback(self.model_run, error)
+
+
+def _approved(edited: object) -> ai.ToolApproved | ai.ToolDenied:
+    """Converts the value of an approval to Pydantic AI's answer for a tool call.
+
+    A reviewer who sends a value has not agreed to the original call, so that call never runs.
+    """
+    if edited is None:
+        return ai.ToolApproved()
+    if isinstance(edited, dict) and isinstance(edited.get("args"), dict):
+        return ai.ToolApproved(override_args=edited["args"])
+    return ai.ToolDenied(f"The call did not run. The reviewer asks for this change: {edited!r}")
+
+
+def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:
+    """Returns the key of a step, `<run>/<turn>/<label>`."""
+    if run is None:
+        return _short(f"{agent}/{label}")
+    # An id from `get_default_run_id` is `<idempotency key>/<name>`. Any other is the user's own.
+    prefix, slash, name = (run.run_id or "").partition("/")
+    if not (slash and prefix.startswith("coordq:")):
+        name = f"{agent}[{run.run_id}]"
+    return _short(f"{name}/{run.run_step}/{label}")
+
+
+def _short(key: str) -> str:
+    """Returns the key, or if it is too long its beginning and a hash."""
+    return key if len(key) <= KEY_MAX else f"{key[: KEY_MAX - 25]}~{digest(key)}"
+
+
+def _text_of(event: ai.AgentStreamEvent) -> str:
+    if isinstance(event, ai.PartStartEvent) and isinstance(event.part, ai.TextPart):
+        return event.part.content
+    if isinstance(event, ai.PartDeltaEvent) and isinstance(event.delta, ai.TextPartDelta):
+        return event.delta.content_delta
+    return ""

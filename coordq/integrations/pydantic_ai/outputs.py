@@ -1,0 +1,97 @@
+"""Stores what an output function has returned, and reads it back with its type.
+
+The result of the step is `{"value": ...}`, with `"type"` unless that is plain JSON. It is
+`{"retry": message}` if the function has asked the model for another answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from pydantic import ValidationError
+from pydantic_ai import ModelRetry, RunContext
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.output import OutputContext
+
+from coordq.base.json_fields import read_json
+from coordq.errors import InvalidInput
+from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.step_results import codec_of
+from coordq.work.tasks import type_codec
+
+
+class OutputFunction:
+    """The function, or one of several, that Pydantic AI is about to call with an output."""
+
+    def __init__(self, run: RunContext[Any], output: OutputContext) -> None:
+        self.name = output.function_name or "output"
+        self._functions: list[Callable[..., Any]] = []
+        self._input_types: list[Any] = [output.output_type]
+        with suppress(AttributeError, KeyError):  # see README.md
+            self._find_functions(run, output)
+        self.exists = output.has_function or bool(self._functions)
+
+    def _find_functions(self, run: Any, output: OutputContext) -> None:
+        # Not `agent.output_type`, since a run may have its own.
+        schema = run._output_submitter.ctx.deps.output_schema  # noqa: SLF001
+        call = output.tool_call
+        processor = schema.toolset.processors[call.tool_name] if call else schema.text_processor
+        for member in getattr(processor, "_processors", {"": processor}).values():
+            self._input_types.append(getattr(member, "output_type", None))
+            if function_schema := getattr(member, "_function_schema", None):
+                self._functions.append(function_schema.function)
+            choices = getattr(member, "_choice_values", None) or {}
+            self._functions += filter(callable, choices.values())
+
+    async def call(self, process: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
+        """Processes the output, and returns what the step stores."""
+        try:
+            value = await process()
+        except (ModelRetry, ToolRetryError) as retry:
+            return {"retry": str(retry)}
+        except ValidationError as error:
+            mark_final(error)  # Pydantic AI shows it to the model
+            raise
+        return self._dump(value)
+
+    def load(self, stored: Any) -> Any:
+        """Returns the value that `call` has stored, or raises its ModelRetry."""
+        if "retry" in stored:
+            raise ModelRetry(stored["retry"])
+        if "type" not in stored:
+            return stored["value"]
+        try:
+            return self._codecs()[stored["type"]].load(stored["value"])
+        except (KeyError, ValueError) as error:
+            raise self._not_json("Its type has changed while the task was in flight") from error
+
+    def _dump(self, value: Any) -> dict[str, Any]:
+        for name, codec in self._codecs().items():
+            with suppress(TypeError, ValueError):
+                plain = read_json(codec.dump(value))
+                if codec.load(plain) == value:
+                    return {"type": name, "value": plain}
+        try:
+            type_codec.check_json(value, exact=True)
+        except (TypeError, ValueError) as error:
+            advice = "Return JSON or a type that pydantic can read, and annotate the function so"
+            raise self._not_json(advice) from error
+        return {"value": value}
+
+    def _codecs(self) -> dict[str, type_codec.ResultCodec]:
+        """Returns the codecs for the types that a result may have, by names that can be stored."""
+        codecs = {}
+        for function in self._functions:
+            if codec := codec_of(function):
+                codecs[f"result of {getattr(function, '__name__', '')}"] = codec
+        # A function may return its argument, and a union may have members without a function.
+        for hint in filter(None, self._input_types):
+            if not type_codec.simple_schema(hint) and type_codec.is_usable(hint):
+                codecs[getattr(hint, "__name__", "")] = type_codec.compile_result(self.name, hint)
+        return codecs
+
+    def _not_json(self, advice: str) -> InvalidInput:
+        message = f"The result of the output function {self.name!r} cannot be stored and read back."
+        return InvalidInput(f"{message} {advice}.", code="result-not-json")

@@ -1,0 +1,64 @@
+"""Decides whether and when a failed operation of an agent is tried again."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Final
+
+from pydantic_ai import RunContext, exceptions
+from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
+from pydantic_ai.durable_exec import is_non_retryable
+
+from coordq.work.tasks.control_exceptions import WAIT_MAX_S
+
+_CONTROL_EXCEPTIONS: Final = (
+    exceptions.ApprovalRequired,
+    exceptions.CallDeferred,
+    exceptions.ModelRetry,
+    exceptions.RetryModelRequest,
+    exceptions.RunCancelled,
+    exceptions.SkipModelRequest,
+    exceptions.SkipToolExecution,
+    exceptions.SkipToolValidation,
+    exceptions.ToolFailed,
+)
+_REFUSALS: Final = (exceptions.ModelRequestRejectedError, exceptions.ModelQuotaExceededError)
+_REFUSING_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
+
+
+def is_permanent(error: Exception) -> bool:
+    """Returns whether another attempt would be of no use."""
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        return all(map(is_permanent, error.exceptions))
+    if isinstance(error, exceptions.ModelHTTPError):
+        if error.provider_retry_hint is not None:
+            return not error.provider_retry_hint
+        is_transient = isinstance(error, TRANSIENT_MODEL_ERRORS)  # as a throttled 400
+        if error.status_code in _REFUSING_STATUSES and not is_transient:
+            return True
+    return isinstance(error, _CONTROL_EXCEPTIONS + _REFUSALS) or is_non_retryable(error)
+
+
+def rate_limit_s(error: Exception) -> float:
+    """Returns for how long a provider's rate limit asks to wait; 0 for other errors."""
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        transient = [member for member in error.exceptions if not is_permanent(member)]
+        return min(map(rate_limit_s, transient), default=0)
+    if not isinstance(error, exceptions.ModelAPIError):
+        return 0
+    is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
+    if is_429 or isinstance(error, exceptions.ModelRateLimitError):
+        return min(error.retry_after or 0, WAIT_MAX_S)
+    return 0
+
+
+async def has_fallback(run: RunContext[Any], error: Exception) -> bool:
+    """Returns whether a `ModelFallback` will answer this error of a model with another model."""
+    for capability in run.capabilities.values():
+        if isinstance(capability, ModelFallback):
+            with suppress(AttributeError):  # see README.md
+                attempted = map(capability._already_attempted, capability._remaining)  # noqa: SLF001
+                if not all(attempted) and await capability._predicates.matches(error):  # noqa: SLF001
+                    return True
+    return False

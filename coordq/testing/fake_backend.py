@@ -1,0 +1,216 @@
+"""Keeps in memory what a worker would send to Redis for a `FakeContext`."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import copy
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from pydantic_core import to_json
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import child_id
+from coordq.base.json_fields import read_json
+from coordq.errors import Refused
+from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.handlers.replay.checkpoints import SavedState, read_saved_state
+from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.tasks.control_exceptions import RateLimited, Snooze
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
+from coordq.work.tasks.progress import Progress
+from coordq.work.tasks.result_refs import ParentOutcome
+
+T = TypeVar("T")
+NOT_GIVEN: Final = object()
+POSTPONEMENTS_MAX: Final = 100
+"""How often a step may raise Snooze or RateLimited. They cost no attempt, but a test has to end."""
+
+
+class FakeBackend:
+    """The reporter and the backend of a FakeContext."""
+
+    def __init__(self, results: Mapping[str, Any], state: Any) -> None:
+        self._journal: list[Entry] = []
+        self._saved = SavedState(copy.deepcopy(state))
+        self._chunks: dict[tuple[str, int], bytes] = {}
+        """By step and index, in the order in which a reader gets them."""
+        self._postponements: Counter[str] = Counter()
+        self._loop = _LoopOnDemand()
+        self.main_task: asyncio.Future[Any] | None = None
+        """The asyncio task of the present run of an async handler."""
+        self._results = results
+        self._results_by_id: dict[str, Any] = dict(results)
+        self.reports: list[Progress] = []
+        self.logs: list[str] = []
+        self.spawned: list[tuple[str, dict[str, Any]]] = []
+        self.steps: list[tuple[str, Any]] = []
+        self.emitted: list[Any] = []
+
+    def history(self) -> JournalHistory:
+        """Returns what the next run finds in the journal."""
+        return JournalHistory(self._journal)
+
+    def saved_state(self) -> SavedState:
+        """Returns what the next run finds in the checkpoint."""
+        emitters = [step for step, _ in self._chunks]
+        return replace(copy.deepcopy(self._saved), emitters=emitters)
+
+    def count_retry(self, step_id: str, error: Exception) -> None:
+        """Raises the error of a step that has asked for a later attempt too often."""
+        if isinstance(error, RateLimited | Snooze):
+            self._postponements[step_id] += 1
+            if self._postponements[step_id] >= POSTPONEMENTS_MAX:
+                error.add_note(f"FakeContext has tried step {step_id} {POSTPONEMENTS_MAX} times.")
+                raise mark_final(error) from None
+
+    def progress(self, claim: Any, progress: Progress, /) -> None:
+        self.reports.append(progress)
+
+    def log(self, claim: Any, line: str, /) -> None:
+        self.logs.append(line)
+
+    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
+        self._saved = replace(read_saved_state({"state": body}), entries=len(self._journal))
+
+    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+        return body
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        return text
+
+    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+        for entry in entries:
+            self._journal.append(replace(entry, number=len(self._journal) + 1))
+            if entry.kind == STEP and entry.status == SUCCEEDED:
+                self.steps.append((entry.id.rpartition("#")[0], read_json(entry.body)))
+
+    async def find_missing(self, ids: Sequence[str], /) -> list[str]:
+        return []
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Does nothing: it has no budget."""
+
+    async def emit(
+        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
+    ) -> None:
+        earlier = self._chunks.get((step, index))
+        if earlier == chunk and not step:
+            return  # a replay
+        if earlier is not None:
+            for emitter, number in list(self._chunks):
+                if emitter == step and number >= index:
+                    del self._chunks[emitter, number]
+            self.emitted[:] = map(read_json, self._chunks.values())
+        if chunk:
+            self._chunks[step, index] = chunk
+            self.emitted.append(read_json(chunk))
+
+    def stop(self, claim: Any, reason: str, /) -> None:
+        """Does nothing, since nobody cancels the task of a unit test."""
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        if self.main_task is not None and self.main_task is not running_task():
+            self.main_task.cancel()
+            self.main_task = None
+
+    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        # Not asyncio.to_thread, or the test would wait for a function that has timed out.
+        outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
+        outcome.set_running_or_notify_cancel()
+
+        def call() -> None:
+            try:
+                outcome.set_result(fn(*args, **kwargs))
+            except StopIteration as error:  # an asyncio future cannot hold it
+                outcome.set_exception(RuntimeError(f"The function raised {error!r}."))
+            except BaseException as error:  # noqa: BLE001 - the caller gets it
+                outcome.set_exception(error)
+
+        BackgroundTasks.start_thread(contextvars.copy_context().run, call)
+        return await asyncio.wrap_future(outcome)
+
+    async def spawn(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+    ) -> str:
+        name = child.task
+        args = dict(child.args or {})
+        if not isinstance(name, str):
+            name, args, _ = name.flow_item(args)
+        task_id = child_id(claim.id, child.key)
+        results = self._results
+        self.spawned.append((name, args))
+        self._results_by_id[task_id] = results.get(child.key, results.get(name, NOT_GIVEN))
+        body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
+        await self.append(claim, label, [replace(entry, body=body)])
+        return task_id
+
+    async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
+        raise Refused(
+            "A FakeContext has no flow: use a worker.", code="no-durable-context", what="add_tasks"
+        )
+
+    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+        """Does nothing: the given results never expire."""
+
+    async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
+        return {
+            task_id: (task_id, _outcome(self._results_by_id.get(task_id, NOT_GIVEN)))
+            for task_id in ids
+        }
+
+    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+        with self._loop.running() as loop:
+            try:
+                return asyncio.run_coroutine_threadsafe(work, loop).result()
+            except concurrent.futures.CancelledError:
+                raise asyncio.CancelledError from None
+
+
+class _LoopOnDemand:
+    """The event loop for a sync handler. Nobody closes a FakeContext, so no thread may stay."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread
+        self._users = 0
+
+    @contextmanager
+    def running(self) -> Iterator[asyncio.AbstractEventLoop]:
+        """Runs the loop in a thread for as long as any caller is inside this block."""
+        with self._lock:
+            if self._loop is None:
+                self._loop = asyncio.new_event_loop()
+                weakref.finalize(self, self._loop.close)
+            if not self._users:
+                self._thread = BackgroundTasks.start_thread(self._loop.run_forever)
+            self._users += 1
+        try:
+            yield self._loop
+        finally:
+            with self._lock:
+                self._users -= 1
+                if not self._users:
+                    self._loop.call_soon_threadsafe(self._loop.stop)
+                    self._thread.join()
+
+
+def _outcome(result: Any) -> ParentOutcome:
+    if result is NOT_GIVEN:
+        return ParentOutcome("ready")
+    if isinstance(result, Exception):
+        return ParentOutcome(
+            "failed", error={"type": type(result).__name__, "message": str(result)}
+        )
+    return ParentOutcome("succeeded", result)

@@ -1,0 +1,261 @@
+"""Finds out what a handler is doing beside its waits, before its run is ended for them.
+
+A run's timers and unfinished work end with it, and Python has no public way to list those. So this
+module reads the handler's frames, and a few private attributes of asyncio. What it finds decides
+only whether and when a task is suspended, and never an outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import threading
+import traceback
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any, Final
+
+_CALLERS_OF_HANDLERS: Final = {
+    "coordq.work.worker.executor.executor.Executor._outcome",
+    "coordq.work.worker.executor.middleware_chain.MiddlewareChain._call",
+    "coordq.testing.fake_context.FakeContext._run_and_check",
+}
+"""The handler's own frames are those below the innermost of these functions."""
+_STEP: Final = "coordq.work.handlers.replay.steps."
+_WAIT: Final = "coordq.work.handlers.replay.waits."
+_SLEEP: Final = "asyncio.tasks.sleep"
+_SYNCHRONISATION: Final = ("asyncio.locks.", "asyncio.queues.")
+_BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
+_ASYNC_LIBRARIES: Final = ("asyncio.", "anyio.", "async_timeout")
+_NESTED_MANAGERS_MAX: Final = 5
+
+
+@dataclass(slots=True)
+class Activity:
+    """What a handler, or one of its branches, is doing, with all the branches that it awaits."""
+
+    awaits_wait: bool = False
+    """Whether it is known to await one of the handler's waits."""
+    is_busy: bool = False
+    """Whether it awaits work, and not only waits or the locks and queues between branches."""
+    has_timer: bool = False
+    has_timer_around_wait: bool = False
+    races_work: bool = False
+    """Whether it lets a wait race against work, which the wait could never win."""
+    function: str = ""
+    """The full name of the function with which the branch began."""
+
+    def include(self, branch: Activity) -> None:
+        """Adds what a branch is doing."""
+        self.awaits_wait |= branch.awaits_wait
+        self.is_busy |= branch.is_busy
+        self.has_timer |= branch.has_timer
+        self.has_timer_around_wait |= branch.has_timer_around_wait
+        self.races_work |= branch.races_work
+
+
+def of_thread(thread: threading.Thread) -> Activity:
+    """Returns what a sync handler is doing while another of its threads waits."""
+    innermost = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - it is documented
+    if innermost is None:
+        return Activity()
+    activity = Activity(is_busy=not _name(innermost).startswith(_BLOCKED_THREAD))
+    call = innermost
+    for frame, _ in traceback.walk_stack(innermost):
+        if not _name(frame).startswith(("concurrent.futures.", "threading.", "queue.")):
+            # It is in a call of coordq, or has returned its thread to the worker.
+            activity.is_busy |= _name(frame).startswith("coordq.")
+            break
+        call = frame
+    if not activity.is_busy and not _name(call).startswith(("selectors.", "asyncio.")):
+        activity.has_timer = call.f_locals.get("timeout") is not None
+        # A thread that has lost cannot be cancelled, so its pool would wait for it forever.
+        activity.races_work = call.f_locals.get("return_when") == asyncio.FIRST_COMPLETED
+    return activity
+
+
+async def of_task(main_task: object, waiting: Collection[object]) -> Activity | None:
+    """Returns what an async handler is doing, or None if no handler runs in `main_task`.
+
+    Args:
+        main_task: The asyncio task of the run. Middleware may have moved the handler to another.
+        waiting: The asyncio tasks that are in a wait.
+    """
+    search = _Search(waiting)
+    # In a callback, because a coroutine does not show its `with` blocks while it runs.
+    asyncio.get_running_loop().call_soon(search.run, main_task)
+    await asyncio.sleep(0)
+    return search.handler
+
+
+@dataclass(slots=True)
+class _Search:
+    """Follows the futures that a handler awaits."""
+
+    waiting: Collection[object]
+    handler: Activity | None = None
+    _seen: dict[object, Activity] = field(default_factory=dict)
+
+    def run(self, main_task: object) -> None:
+        self.visit(main_task)
+        # A framework may hear from its branches through a queue, which hides them from that walk.
+        is_timed = [self.visit(task).has_timer_around_wait for task in self.waiting]
+        if self.handler is not None:
+            self.handler.has_timer_around_wait |= any(is_timed)
+
+    def visit(self, future: Any) -> Activity:
+        if future in self._seen:
+            return self._seen[future]
+        activity = self._seen[future] = Activity()
+        if future.done():
+            return activity
+        if isinstance(future, asyncio.Task):
+            self._visit_task(future, activity)
+            return activity
+        parts = _parts_of(future)
+        activity.is_busy = not parts
+        for part in parts:
+            activity.include(self.visit(part))
+        return activity
+
+    def _visit_task(self, task: asyncio.Task[Any], activity: Activity) -> None:
+        frames: list[FrameType] = []
+        helpers: list[Any] = []
+        for coroutine, frame in stack_of(task):
+            if _name(frame) in _CALLERS_OF_HANDLERS:
+                self.handler = activity
+                frames.clear()  # the timeouts of middleware are meant for one run
+                helpers.clear()
+                continue
+            frames.append(frame)
+            if _name(frame).startswith((_STEP, _WAIT)):
+                break
+            helpers += _helpers_of(coroutine)
+        activity.function = _name(frames[0]) if frames else ""
+        has_timer = any(map(_is_running_timer, helpers))
+
+        if task in self.waiting:
+            activity.awaits_wait = True
+        elif not frames or _name(frames[-1]).startswith(_STEP):
+            activity.is_busy = True
+        else:
+            has_timer |= self._visit_awaited(task, frames, helpers, activity)
+        for member in _members_of_groups(helpers):
+            activity.include(self.visit(member))
+        activity.has_timer |= has_timer
+        activity.has_timer_around_wait |= has_timer and activity.awaits_wait
+
+    def _visit_awaited(
+        self, task: object, frames: list[FrameType], helpers: list[Any], activity: Activity
+    ) -> bool:
+        """Adds what a task awaits in its innermost frame. Returns whether that has a timeout."""
+        names = [_name(frame) for frame in frames]
+        future = getattr(task, "_fut_waiter", None)
+        variables: Any = {}
+        awaited: Collection[Any] = ()
+        if future is None or future.done():
+            activity.is_busy = True  # it is about to run
+        elif names[-1] == "asyncio.tasks._wait":
+            variables = frames[-1].f_locals
+            awaited = variables["fs"]
+        elif names[-1] == "asyncio.tasks.wait_for":
+            variables = frames[-1].f_locals
+            awaited = [variables["fut"] if "waiter" in variables else future]
+        elif any(name.endswith("._wait_for_one") for name in names):
+            variables = _state_of_as_completed(helpers)
+            awaited = variables.get("todo", ())
+        elif names[-1].startswith(_SYNCHRONISATION):
+            # anyio, and so httpx, waits for the network with an event.
+            activity.is_busy = any(".SocketStream." in name for name in names)
+        elif ".TaskGroup." not in names[-1]:
+            awaited = [future]
+
+        branches = [self.visit(branch) for branch in awaited]
+        for branch in branches:
+            activity.include(branch)
+        is_race = variables.get("return_when") == asyncio.FIRST_COMPLETED
+        activity.races_work |= is_race and _is_unfair_race(branches)
+        return variables.get("timeout") is not None
+
+
+def _is_unfair_race(branches: list[Activity]) -> bool:
+    """Returns whether waits race against work, and one side is a bare wait, step or sleep.
+
+    Frameworks and sliding windows collect longer branches in the same way, without having losers.
+    """
+    waits = [branch for branch in branches if branch.awaits_wait]
+    work = [branch for branch in branches if branch.is_busy and not branch.awaits_wait]
+    is_bare = any(branch.function.startswith((_WAIT, _STEP, _SLEEP)) for branch in waits + work)
+    return bool(waits and work) and is_bare
+
+
+def _name(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
+
+
+def stack_of(task: asyncio.Task[Any]) -> Iterator[tuple[object, FrameType]]:
+    """Yields the coroutines of a task that does not run, and their frames, outermost first."""
+    current: Any = task.get_coro()
+    while current is not None:
+        frame = None
+        if isinstance(current, CoroutineType):
+            frame, inner = current.cr_frame, current.cr_await
+        elif isinstance(current, AsyncGeneratorType):
+            frame, inner = current.ag_frame, current.ag_await
+        elif isinstance(current, GeneratorType):
+            frame, inner = current.gi_frame, current.gi_yieldfrom
+        else:  # such as what `async for` awaits, which has no attribute for its generator
+            wrapped = gc.get_referents(current)
+            kinds = (CoroutineType, AsyncGeneratorType)
+            inner = next((value for value in wrapped if type(value) in kinds), None)
+        if frame is not None:
+            yield current, frame
+        current = inner
+
+
+def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
+    """Yields the timeouts, task groups and the like that a coroutine or generator is using."""
+    for value in gc.get_referents(coroutine):
+        # An open `with` block holds the method that will end it.
+        owner = value.__self__ if type(value) is MethodType else value
+        module = str(type(owner).__module__)
+        if module.startswith(_ASYNC_LIBRARIES) or type(owner) is GeneratorType:
+            yield owner
+        elif type(owner) is enumerate:
+            yield from _helpers_of(owner, depth)
+        elif module == "contextlib" and depth < _NESTED_MANAGERS_MAX:
+            for inner in (getattr(owner, "gen", None), *getattr(owner, "_exit_callbacks", ())):
+                yield from _helpers_of(inner, depth + 1)
+
+
+def _members_of_groups(helpers: list[Any]) -> list[Any]:
+    groups = [helper for helper in helpers if type(helper).__name__ == "TaskGroup"]
+    return [task for group in groups for task in getattr(group, "_tasks", ())]
+
+
+def _is_running_timer(helper: object) -> bool:
+    if type(helper).__name__ not in {"Timeout", "CancelScope"}:
+        return False
+    return any(getattr(helper, name, None) for name in ("_timeout_handler", "_timeout_handle"))
+
+
+def _state_of_as_completed(helpers: list[Any]) -> dict[str, Any]:
+    """Returns the `todo` and the `timeout` of the innermost `asyncio.as_completed`."""
+    for helper in reversed(helpers):
+        frame = getattr(helper, "gi_frame", None)
+        if frame is not None and _name(frame) == "asyncio.tasks.as_completed":
+            return dict(frame.f_locals)
+        if type(helper).__name__ == "_AsCompletedIterator":  # since Python 3.13
+            return {"todo": vars(helper)["_todo"], "timeout": vars(helper)["_timeout_handle"]}
+    return {}
+
+
+def _parts_of(future: object) -> list[Any]:
+    """Returns the futures behind that of `asyncio.gather` or `asyncio.shield`."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "") == "shield.<locals>._outer_done_callback":
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
+            return [cells["inner"].cell_contents]
+    return list(getattr(future, "_children", ()))

@@ -1,0 +1,63 @@
+"""Gives each step, wait and spawn of a handler the same identity in all runs of its task.
+
+A handler runs again from its start, so a call is identified by its key and its occurrence: the
+number of calls with that key so far. The occurrence is not reliable among calls that run in
+parallel, nor after a checkpoint that lets the handler skip calls. Both are refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from coordq.errors import InvalidInput
+
+
+class Occurrences:
+    """Counts the calls of a handler, or those inside one step."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, tuple[int, object]] = {}
+
+    def count(self, subject: str, method: str, key: str) -> int:
+        """Counts a call, and returns its number among those with the same subject, from 1.
+
+        Args:
+            subject: The kind of the call and its key.
+            method: The method that the handler has called, for the error.
+            key: The key that it has given, likewise.
+
+        Raises:
+            InvalidInput: Another asyncio task or thread has made such a call (`ambiguous-key`).
+        """
+        caller = running_task() or threading.current_thread()
+        number, first_caller = self._counts.setdefault(subject, (0, caller))
+        if first_caller is not caller:
+            raise ambiguous_key(
+                method,
+                key,
+                "in two asyncio tasks or threads, whose order may differ in the next run",
+            )
+        self._counts[subject] = number + 1, caller
+        return number + 1
+
+
+def running_task() -> asyncio.Task[object] | None:
+    """Returns the asyncio task that is calling, or None in a thread without an event loop."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+def ambiguous_key(method: str, key: str, where: str, *, or_else: str = "") -> InvalidInput:
+    """Returns the error for a call that a later run could mistake for another one."""
+    used = f"with the key {key!r}" if key else "without a key"
+    example = f'f"{key or method} {{item}}"'
+    example = example if method in {"step", "wait_approval"} else f"key={example}"
+    return InvalidInput(
+        f"ctx.{method} is called {used} {where}. Give each call a key of its own, such as "
+        f"{example}{or_else}.",
+        code="ambiguous-key",
+        key=key,
+    )

@@ -1,0 +1,147 @@
+"""Lets the outcomes of parallel calls reach a handler one at a time, in the order of the journal.
+
+Which of two steps wins a race depends on what the handler does between their outcomes. So in every
+run, the first one included, it gets one outcome, and then time to react before the next.
+
+asyncio cannot tell when a group of tasks has nothing left to do, so that time is a number of
+rounds of the event loop. It does not depend on the speed of the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from coordq.work.tasks.journal.model import Entry
+
+ROUNDS: Final = 20
+"""An outcome needs two rounds to pass through each asyncio task around its call."""
+PATIENCE_S: Final = 3.0
+"""How long later outcomes are held back for a branch that has not come to its stored call. The
+branch may be busy outside steps, but a deploy may also have removed the call."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True, order=True)
+class OutcomeTurn:
+    """The place of one outcome in the order. It holds back later ones until it is over."""
+
+    number: int
+    has_come: asyncio.Future[None] | None = field(default=None, compare=False)
+    """None until the call waits for its turn."""
+    is_over: bool = field(default=False, compare=False)
+
+
+class OutcomeOrder:
+    """The order of the calls of a handler, or of those inside one step.
+
+    Args:
+        expected: The stored outcomes of parallel calls, by ascending number.
+        skipped_until: Returns the number up to which the handler is known to skip its calls.
+    """
+
+    def __init__(self, expected: Iterable[Entry], skipped_until: Callable[[], int]) -> None:
+        self._expected = deque(expected)
+        self._skipped_until = skipped_until
+        self._reserved: set[int] = set()
+        self._turns: list[OutcomeTurn] = []
+        """A heap."""
+        self._settling: list[asyncio.Future[None]] = []
+        self._rounds_left = 0
+        self._patience: asyncio.TimerHandle | None = None
+        self.given_up = ""
+        """The call for which the replay has waited in vain, if any."""
+
+    def reserve(self, number: int) -> OutcomeTurn:
+        """Returns the turn of the outcome with this number. Call `release` with it in any case."""
+        turn = OutcomeTurn(number)
+        if self._expected:
+            self._reserved.add(number)
+        heapq.heappush(self._turns, turn)
+        return turn
+
+    def missing_before(self, turn: OutcomeTurn) -> Entry | None:
+        """Returns an earlier outcome whose call the handler has yet to make."""
+        while self._expected:
+            entry = self._expected[0]
+            if entry.number not in self._reserved and entry.number > self._skipped_until():
+                return entry if entry.number < turn.number else None
+            self._expected.popleft()
+        return None
+
+    async def wait(self, turn: OutcomeTurn) -> None:
+        """Returns when the handler has had all earlier outcomes, and time to react to them."""
+        turn.has_come = asyncio.get_running_loop().create_future()
+        self._count_rounds()
+        await turn.has_come
+
+    async def settle(self) -> None:
+        """Returns when the handler has had time to react to what has happened so far."""
+        has_settled = asyncio.get_running_loop().create_future()
+        self._settling.append(has_settled)
+        self._count_rounds()
+        await has_settled
+
+    def release(self, turn: OutcomeTurn) -> None:
+        """Ends a turn, whether it has come or not."""
+        turn.is_over = True
+        while self._turns and self._turns[0].is_over:
+            heapq.heappop(self._turns)
+        if self._turns:
+            self._count_rounds()
+        else:
+            self._stop_patience()
+
+    def _count_rounds(self) -> None:
+        if not self._rounds_left:
+            asyncio.get_running_loop().call_soon(self._on_round)
+        self._rounds_left = ROUNDS
+
+    def _on_round(self) -> None:
+        self._rounds_left -= 1
+        if self._rounds_left:
+            asyncio.get_running_loop().call_soon(self._on_round)
+        elif self._settling:
+            for has_settled in self._settling:
+                if not has_settled.done():
+                    has_settled.set_result(None)
+            self._settling.clear()
+            if self._turns:
+                self._count_rounds()
+        elif self._turns:
+            self._give_turn(self._turns[0])
+
+    def _give_turn(self, turn: OutcomeTurn) -> None:
+        if turn.has_come is None or turn.has_come.done():
+            return  # `wait` or `release` will count rounds again
+        missing = self.missing_before(turn)
+        if missing is None:
+            self._stop_patience()
+            turn.has_come.set_result(None)
+        elif self._patience is None:
+            loop = asyncio.get_running_loop()
+            self._patience = loop.call_later(PATIENCE_S, self._give_up, missing)
+
+    def _give_up(self, missing: Entry) -> None:
+        _log.warning(
+            "the replay goes on without the %s, since the handler has not come to it within %g s. "
+            "That is expected if a deploy has removed it. Otherwise move slow work into steps, and "
+            "give asyncio.as_completed tasks, since it starts coroutines in a random order",
+            missing.call,
+            PATIENCE_S,
+        )
+        self._patience = None
+        self.given_up = missing.call
+        self._expected.clear()  # or each removed call would cost that time
+        self._count_rounds()
+
+    def _stop_patience(self) -> None:
+        if self._patience is not None:
+            self._patience.cancel()
+            self._patience = None

@@ -1,0 +1,80 @@
+"""Writes the output of one run, and withdraws what earlier runs have emitted in its place."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from coordq.work.tasks.journal.model import STEP, WriteLabel
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+
+OUTSIDE_STEPS: Final = ""
+"""Chunks are grouped by the id of their step, and this stands for the handler itself."""
+
+
+class OutputWriter:
+    """Numbers the chunks of a run; lua/tasks/emit.lua decides whether one is a replay."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._counts: dict[str, int] = {}
+        self.earlier_emitters = set(run.checkpoints.saved.emitters)
+        """The steps that have emitted in earlier runs, until they are replayed or run again."""
+        self._dropped_emitters = run.history.dropped_emitters
+        self._withdrawing = asyncio.Lock()
+        self.earlier_emitters |= self._dropped_emitters
+        if run.history.has_emitted_before_rewind:
+            self.earlier_emitters.add(OUTSIDE_STEPS)
+
+    async def write(self, step_id: str, chunk: bytes) -> None:
+        """Sends the next chunk of a step, or of the handler.
+
+        An empty chunk sends nothing, but drops what earlier runs have emitted from here on.
+        """
+        run = self._run
+
+        async def send(label: WriteLabel) -> None:
+            index = self._counts.setdefault(step_id, 0) if step_id else run.checkpoints.next_chunk()
+            await run.backend.emit(run.claim, label, step_id, index, chunk)
+            next_index = index + 1 if chunk else index
+            if step_id:
+                self._counts[step_id] = next_index
+            else:
+                run.checkpoints.chunks = next_index
+
+        await run.writer.write(send)
+
+    async def restart(self, step_id: str) -> None:
+        """Drops the chunks of a step that is about to run, and of unfinished steps inside it."""
+        await self._withdraw_dropped_steps()
+        for emitter in sorted(self.earlier_emitters):
+            is_inside = emitter.startswith(f"{step_id}/")
+            has_outcome = f"{STEP} {emitter}" in self._run.history.outcomes
+            if emitter == step_id or (is_inside and not has_outcome):
+                await self._drop(emitter)
+
+    async def withdraw(self, step_id: str) -> None:
+        """Drops the chunks of a step without a result, since a fallback may emit its own."""
+        if step_id in self._counts or step_id in self.earlier_emitters:
+            await self._drop(step_id)
+
+    async def _withdraw_dropped_steps(self) -> None:
+        """Drops the chunks that a rewind has left, since the handler may now go another way."""
+        async with self._withdrawing:  # no parallel step may emit meanwhile
+            for step_id in sorted(self._dropped_emitters):
+                await self._drop(step_id)
+            self._dropped_emitters = set()
+
+    async def _drop(self, step_id: str) -> None:
+        self._counts[step_id] = 0
+        await self.write(step_id, b"")
+        self.earlier_emitters.discard(step_id)
+        self._counts.pop(step_id, None)
+
+    async def drop_rest(self) -> None:
+        """Drops the chunks outside steps that only earlier runs have emitted."""
+        await self._withdraw_dropped_steps()
+        if OUTSIDE_STEPS in self.earlier_emitters:
+            await self.write(OUTSIDE_STEPS, b"")

@@ -1,0 +1,185 @@
+"""The state of one run that its steps, spawns and waits share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.errors import PayloadTooLarge
+from coordq.work.handlers.replay.cancellation import RunCancellation
+from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.output import OutputWriter
+from coordq.work.handlers.replay.scope import DurableCall, Scope
+from coordq.work.handlers.replay.spawns import Spawns
+from coordq.work.handlers.replay.steps import Steps
+from coordq.work.handlers.replay.waits import Waits
+from coordq.work.handlers.replay.writer import RunWriter
+from coordq.work.tasks.control_exceptions import StepRetry, Suspended
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import ENTRIES_MAX, Entry
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context_protocols import ContextBackendProtocol
+    from coordq.work.handlers.replay.checkpoints import Checkpoints
+
+IGNORED_ENDS_MAX: Final = 2
+"""One call after the end is no loop yet, and its exception usually ends the handler."""
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class DurableRun:
+    """One run of a task that uses its journal.
+
+    Args:
+        main_task: The asyncio task of an async handler; None for a sync one.
+        main_thread: The thread of a sync handler, if it is known.
+        branches: The other asyncio tasks that have used the handler's context.
+    """
+
+    def __init__(
+        self,
+        claim: Any,
+        backend: ContextBackendProtocol,
+        checkpoints: Checkpoints,
+        *,
+        main_task: object,
+        main_thread: threading.Thread | None,
+        branches: WeakSet[asyncio.Task[Any]],
+    ) -> None:
+        self.claim = claim
+        self.backend = backend
+        self.checkpoints = checkpoints
+        self.main_task = main_task
+        self.main_thread = main_thread
+        self.branches = branches
+        self.history: JournalHistory = claim.history or JournalHistory()
+        self.began_at = clock.monotonic()
+        self.is_stopped = False
+        """Whether the worker has stopped the run, or the run is over."""
+        self.handled: set[str] = set()
+        """The calls whose failure this run has noted as handled."""
+        self._fatal_error: Exception | None = None
+        self._parallel_outcomes = _parallel_outcomes(self.history)
+        self.writer = RunWriter(claim, backend, self.history.length)
+        self.clean_up = CleanUp(self.history, self.writer)
+        self.inner_clean_ups = InnerCleanUps(self.history, self.writer)
+        self.cancellation = RunCancellation(self)
+        self.next_arguments: bytes | None = None
+        """Set when the handler has ended with `ctx.continue_as_new`."""
+        self.requested_arguments: bytes | None = None
+        """Set by that call itself, whose exception may get lost in a branch."""
+        self._ignored_ends = 0
+        self.scope = self.new_scope("", main_task)
+        """The calls outside steps."""
+        self.output = OutputWriter(self)
+        self.steps = Steps(self)
+        self.spawns = Spawns(self)
+        self.waits = Waits(self)
+
+    def new_scope(self, step_id: str, main: object = None) -> Scope:
+        """Returns the scope for the calls inside a step, or for those of the handler."""
+        return Scope(self, step_id, main, self._parallel_outcomes.pop(step_id, ()))
+
+    def skipped_until(self) -> int:
+        """Returns the number of the last entry whose call this run need not come to."""
+        return max(self.checkpoints.skipped_entries, self.history.started_over_at)
+
+    @property
+    def ended_by(self) -> Suspended | None:
+        """The wait or retry that has ended the run, although the handler may not have noticed."""
+        if isinstance(self.scope.ended_by, StepRetry):
+            return self.steps.latest_retry
+        return self.scope.ended_by
+
+    def fail(self, error: Exception) -> None:
+        """Makes the run fail even if the handler catches `error`, which hides a stored outcome."""
+        self._fatal_error = error
+
+    def check_may_start(self, call: DurableCall) -> None:
+        """Raises if the run must not start a new call."""
+        if self._fatal_error is not None:
+            raise self._fatal_error
+        self.clean_up.raise_missed_error(call)
+        self.inner_clean_ups.raise_missed_error(call)
+        if self.writer.last_number >= ENTRIES_MAX:
+            self._fatal_error = PayloadTooLarge(
+                f"The {call.name} did not start, since a task's journal has at most "
+                f"{ENTRIES_MAX:,} entries. Call ctx.continue_as_new from time to time, or divide "
+                "the work among tasks with ctx.spawn."
+            )
+            raise self._fatal_error
+
+    async def save_checkpoint(self, state: bytes) -> None:
+        """Stores the handler's state, which is JSON."""
+        self._check_may_go_on()
+        self.clean_up.end()  # a run that continues from here may skip the block
+        self.inner_clean_ups.end_all(self.scope)
+        await self.scope.go_on()
+        await self.spawns.replace_lost_children()  # likewise their spawns
+        await self.replace_checkpoint(self.checkpoints.with_completed(state))
+        self.checkpoints.set_state(read_json(state))  # as a later run will find it
+
+    async def replace_checkpoint(self, body: bytes) -> None:
+        """Stores a checkpoint in the format of `checkpoints.py`."""
+        await self.writer.write(lambda label: self.backend.checkpoint(self.claim, label, body))
+
+    async def on_return(self) -> None:
+        """Completes a run whose handler has returned. Raises if its result must not count."""
+        self._check_may_go_on()
+        self.scope.is_closed = True
+        self.next_arguments = self.next_arguments or self.requested_arguments
+        self.clean_up.end()
+        self.inner_clean_ups.end_all(self.scope)
+        await self.writer.flush()
+        await self.spawns.replace_lost_children()
+        await self.output.drop_rest()
+
+    def _check_may_go_on(self) -> None:
+        if self._fatal_error is not None:
+            raise self._fatal_error
+        self.clean_up.raise_missed_error()
+        missed_error = self.inner_clean_ups.missed_error("")
+        if missed_error is not None:
+            raise missed_error
+
+    def note_call_after_end(self) -> None:
+        """Interrupts a handler that keeps catching the end of its run, as a retry loop may."""
+        if sys.exception() is not None or self.ended_by is None:
+            return  # it is on its way out
+        self._ignored_ends += 1
+        if self._ignored_ends != IGNORED_ENDS_MAX:
+            return
+        _log.warning(
+            "task %s keeps catching the exception that ends its run for a wait or a retry. Catch "
+            "or retry only Exception, not BaseException",
+            self.claim.id,
+        )
+        if running_task() is not None:
+            asyncio.get_running_loop().call_soon(self.cancel_branches)
+
+    def cancel_branches(self) -> None:
+        """Cancels what a suspended async handler still awaits beside the caller."""
+        if self.main_task is None:
+            return
+        self.backend.cancel_branches(self.claim)
+        for task in self.branches:
+            if task is not running_task():
+                task.cancel()
+        self.branches.clear()
+
+
+def _parallel_outcomes(history: JournalHistory) -> dict[str, list[Entry]]:
+    """Returns the outcomes of parallel calls in their order, by the step that made the calls."""
+    parallel = [entry for entry in history.outcomes.values() if entry.parallel]
+    by_step = defaultdict(list)
+    for entry in sorted(parallel, key=lambda entry: entry.number):
+        by_step[entry.parent].append(entry)
+    return by_step

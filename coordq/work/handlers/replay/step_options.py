@@ -1,0 +1,150 @@
+"""`ctx.step`, and the options that decide how a step is retried."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, overload
+
+from coordq.base.number_validation import whole
+from coordq.errors import InvalidOption
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.control_exceptions import Reject, Retry
+from coordq.work.tasks.options import ATTEMPTS_MAX, to_seconds
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.client import AsyncClient
+
+T = TypeVar("T")
+P = ParamSpec("P")
+ClientT = TypeVar("ClientT")
+ErrorClasses = type[Exception] | tuple[type[Exception], ...]
+
+
+class StepOptions(NamedTuple):
+    """The options of one step; see `StepCaller.options`."""
+
+    max_attempts: int
+    backoff: Backoff
+    retry_on: tuple[type[Exception], ...] = ()
+    no_retry_on: tuple[type[Exception], ...] = ()
+    timeout_s: float | None = None
+
+    def retry_delay(self, attempt: int, error: Exception) -> float | None:
+        """Returns the seconds until the attempt after a failed one, or None if there is none."""
+        if attempt >= self.max_attempts or isinstance(error, Reject):
+            return None
+        if isinstance(error, Retry):
+            return self.backoff.delay(attempt) if error.after is None else error.after
+        if isinstance(error, self.no_retry_on) or not isinstance(error, self.retry_on or Exception):
+            return None
+        return self.backoff.delay(attempt)
+
+
+class StepCaller(Generic[ClientT]):
+    """The type of `ctx.step`. Call it to run a step, or call `options` first."""
+
+    __slots__ = ("_options", "_run_step")
+
+    def __init__(self, run_step: Callable[..., Any], options: StepOptions) -> None:
+        self._run_step = run_step
+        self._options = options
+
+    @overload
+    def __call__(
+        self: StepCaller[AsyncClient],
+        key: str,
+        fn: Callable[P, Awaitable[T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self: StepCaller[AsyncClient],
+        key: str,
+        fn: Callable[P, T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self: StepCaller[Client], key: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    def __call__(self, key: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Calls `fn(*args, **kwargs)`, and gives all later runs the same result or error.
+
+        If `fn` raises, the step is retried before the handler sees an error: the run ends as for a
+        wait, and the next one calls `fn` again. A step also runs again if its worker died during
+        it. Inside a step, `ctx.attempt` and `ctx.idempotency_key` belong to that step.
+
+        Args:
+            key: The name of the step. Steps in different asyncio tasks or threads need different
+                keys.
+            fn: Its result is JSON, or has the type of its return annotation, such as a pydantic
+                model. In an async handler it may be async; a plain function runs in a thread.
+            *args: Passed to `fn`; they are not stored.
+            **kwargs: Likewise.
+
+        Raises:
+            Exception: A copy of the error of the last attempt. The task is not retried for it.
+            InvalidInput: Parallel steps use the same key (`ambiguous-key`), or the result cannot be
+                stored (`result-not-json`).
+            PayloadTooLarge: The result is too large, or the task's journal is full.
+            BudgetExceeded: A budget of the task is used up.
+        """
+        return self._run_step(self._options, key, fn, args, kwargs)
+
+    def options(
+        self,
+        *,
+        max_attempts: int | None = None,
+        backoff: Backoff | None = None,
+        retry_on: ErrorClasses | None = None,
+        no_retry_on: ErrorClasses | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> StepCaller[ClientT]:
+        """Returns a `step` with other options: `ctx.step.options(max_attempts=1)("card", charge)`.
+
+        All options but `timeout` default to those of the task.
+
+        Args:
+            max_attempts: How often the function is called before the handler gets its error. The
+                attempts count for this step alone.
+            backoff: The delays between the attempts.
+            retry_on: Only these exceptions are retried. With `()`, all are.
+            no_retry_on: These exceptions reach the handler at once.
+            timeout: Seconds, or a timedelta, after which an attempt fails with TimeoutError. A
+                plain function then runs in another thread. That cannot be interrupted, so the
+                function should check `ctx.cancelled`.
+
+        Raises:
+            InvalidOption: A value is not valid.
+        """
+        changes: dict[str, Any] = {}
+        if max_attempts is not None:
+            changes["max_attempts"] = whole("max_attempts", max_attempts, 1, ATTEMPTS_MAX)
+        if backoff is not None:
+            changes["backoff"] = _check_backoff(backoff)
+        if retry_on is not None:
+            changes["retry_on"] = _check_error_classes("retry_on", retry_on)
+        if no_retry_on is not None:
+            changes["no_retry_on"] = _check_error_classes("no_retry_on", no_retry_on)
+        if timeout is not None:
+            changes["timeout_s"] = to_seconds("timeout", timeout) or None
+        return StepCaller(self._run_step, self._options._replace(**changes))
+
+
+def _check_backoff(value: object) -> Backoff:
+    if not isinstance(value, Backoff):
+        raise InvalidOption(f"backoff={value!r}: give a coordq.Backoff.", option="backoff")
+    return value
+
+
+def _check_error_classes(option: str, value: object) -> tuple[type[Exception], ...]:
+    classes: Any = tuple(value) if isinstance(value, tuple | list | set) else (value,)
+    if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in classes):
+        raise InvalidOption(f"{option}={value!r:.80}: give exception classes.", option=option)
+    return tuple(classes)

@@ -1,0 +1,87 @@
+"""Turns the result of a step into JSON, and back into the type that its function declares."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+import typing
+from collections.abc import Awaitable, Coroutine
+from functools import lru_cache, partial, reduce
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID, uuid4
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.errors import InvalidInput
+from coordq.work.tasks import type_codec
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.steps import StepCall
+
+_RETURN_TYPES: Final[dict[object, type]] = {uuid4: UUID, **clock.STANDARD_READERS}
+"""Functions that a handler has to call in a step, but that have no annotations."""
+
+
+def dump_result(step: StepCall, value: Any) -> bytes:
+    """Returns the result of a step as JSON. Raises InvalidInput (result-not-json)."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise _not_json(step, "it is a coroutine. A sync handler takes only sync functions")
+    try:
+        if codec := codec_of(step.function):
+            body = codec.dump(value)
+            codec.load(read_json(body))
+        else:
+            type_codec.check_json(value, exact=True)
+            body = type_codec.dump_plain(value)
+        type_codec.check_result(body)
+    except (TypeError, ValueError, RecursionError) as error:
+        advice = (
+            "Annotate the step's function with exactly the type that it returns, or call a "
+            'function of your own that returns plain JSON, such as result.model_dump(mode="json")'
+        )
+        raise _not_json(step, f"{type_codec.first_line(error)}. {advice}") from error
+    return body
+
+
+def load_result(step: StepCall, body: bytes) -> Any:
+    """Returns the value that all runs get, including the first."""
+    codec = codec_of(step.function)
+    try:
+        return codec.load(read_json(body)) if codec else read_json(body)
+    except ValueError as error:
+        advice = "If that type has changed, give the step a new key"
+        raise _not_json(step, f"it does not fit the function's return type. {advice}") from error
+
+
+def _not_json(step: StepCall, why: str) -> InvalidInput:
+    message = f"The result of step {step.key!r} cannot be stored and read back: {why}."
+    return InvalidInput(message, code="result-not-json", key=step.key)
+
+
+def codec_of(fn: Any) -> type_codec.ResultCodec | None:
+    """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
+    while isinstance(fn, partial):
+        fn = fn.func
+    try:
+        fn = inspect.unwrap(fn)
+        fn = fn if inspect.isroutine(fn) else inspect.unwrap(type(fn).__call__)
+        if fn in _RETURN_TYPES:
+            return _compile(_RETURN_TYPES[fn], __name__)
+        hint = fn.__annotations__["return"]
+        return _compile(hint, fn.__module__)
+    except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
+    """Only the return type is resolved, since those of parameters may be unknown at run time."""
+    holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
+    hint = typing.get_type_hints(holder, include_extras=True)["result"]
+    if typing.get_origin(hint) in {Awaitable, Coroutine}:
+        hint = typing.get_args(hint)[-1]
+    if typing.get_origin(hint) in {typing.Union, UnionType}:  # SDKs write `Message | Stream`
+        hint = reduce(operator.or_, filter(type_codec.is_usable, typing.get_args(hint)))
+    return None if type_codec.simple_schema(hint) else type_codec.compile_result("step", hint)

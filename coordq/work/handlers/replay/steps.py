@@ -1,0 +1,448 @@
+"""Runs the steps of a handler, and decides what follows from each attempt.
+
+A step is never retried in place, since its arguments may be used up, like a stream that was read.
+The run ends instead, and the next one comes to the step with fresh arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.errors import BudgetExceeded, CoordqError
+from coordq.work.handlers.replay.call_sites import CallSites
+from coordq.work.handlers.replay.final_errors import is_final, mark_final
+from coordq.work.handlers.replay.identity import Occurrences
+from coordq.work.handlers.replay.scope import DurableCall, Scope
+from coordq.work.handlers.replay.step_results import dump_result, load_result
+from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.tasks.blobs.model import MARK
+from coordq.work.tasks.control_exceptions import (
+    ControlException,
+    RateLimited,
+    Snooze,
+    StepRetry,
+    Suspended,
+)
+from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
+from coordq.work.tasks.stored_error import error_body, own_frames
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.step_options import StepOptions
+
+_current: Final[ContextVar[StepCall | None]] = ContextVar("coordq_step", default=None)
+
+
+class StepCall(DurableCall):
+    """One call of `ctx.step`."""
+
+    def __init__(
+        self,
+        run: DurableRun,
+        key: str,
+        function: partial[Any],
+        options: StepOptions,
+        parent: StepCall | None,
+    ) -> None:
+        occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=parent)
+        own_id = f"{key}#{occurrence}"
+        if parent is None:
+            super().__init__(STEP, own_id, run.scope)
+        else:
+            super().__init__(STEP, f"{parent.id}/{own_id}", parent.inner_scope)
+        self.key = key
+        self.function = function
+        self.options = options
+        self.parent = parent
+        """The step inside which it was called."""
+        self.effect_path: str = f"{parent.effect_path}/{own_id}" if parent else own_id
+        """Its id, or that of the failed step which it repeats."""
+        self.attempt = 0
+        """From 1, once it has started."""
+        self.began_at = 0.0
+        self.cost = 0.0
+        self.is_over_budget = False
+        self.is_abandoned = False
+        """Whether it has ended without a result. A thread that still runs it has to stop."""
+        may_be_refused = run.claim.spec.budget_owners(run.claim.id)
+        is_new = self.name not in run.history.outcomes
+        self._sites = CallSites(run.main_task) if may_be_refused and is_new else None
+
+    def cleans_up(self) -> bool:
+        """Returns whether it, or a step around it, is in an `except` or `finally` block."""
+        if self.handling is not None or self.is_after_stop:
+            return True
+        if self.parent is not None and self.parent.cleans_up():
+            return True
+        return self._sites is not None and self._sites.clean_up()
+
+    @property
+    def effect_id(self) -> str:
+        """What its idempotency key is made from."""
+        return self.scope.run.history.after_rewinds(self.effect_path, self.name)
+
+    # Later runs skip the calls and messages inside a step together with the step, so it counts them
+    # by itself. Few steps have any.
+
+    @cached_property
+    def inner_scope(self) -> Scope:
+        """The steps and spawns inside it."""
+        scope = self.scope.run.new_scope(self.id)
+        scope.handling = self.handling
+        return scope
+
+    @property
+    def has_inner_calls(self) -> bool:
+        """Whether `inner_scope` has been used."""
+        return "inner_scope" in vars(self)
+
+    @cached_property
+    def occurrences(self) -> Occurrences:
+        """The counts of the steps and spawns inside it."""
+        return Occurrences()
+
+    @cached_property
+    def published(self) -> dict[tuple[str, str], str]:
+        """Its messages, see `Checkpoints.next_message`."""
+        return {}
+
+    def entry(self, status: str, body: bytes = b"null") -> Entry:
+        """Returns an entry for the end of the present attempt."""
+        entry = super().entry(status, body)
+        entry.ended_ms = clock.redis_now_ms()
+        if self.attempt:
+            entry.attempt = self.attempt
+            entry.duration_ms = round((clock.monotonic() - self.began_at) * 1000, 3)
+            entry.cost = self.cost
+            entry.over_budget = self.is_over_budget
+        return entry
+
+
+class Steps:
+    """The steps of one run."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._last_failed: dict[tuple[Scope, str], tuple[StepCall, str]] = {}
+        """By key: the last call, if it has failed, and a digest of its arguments at that time."""
+        self.latest_retry: StepRetry | None = None
+        """Of the steps that need another attempt, the one with the longest delay."""
+        self.in_threads: set[StepCall] = set()
+        """The steps whose function runs in a thread of its own, which a cancel cannot stop."""
+
+    @property
+    def current(self) -> StepCall | None:
+        """The step inside which the caller runs."""
+        step = _current.get()
+        if step is None or step.scope.run is not self._run:
+            return None
+        return step if step in step.scope.running or step.is_abandoned else None
+
+    def identify(self, key: str, function: partial[Any], options: StepOptions) -> StepCall:
+        """Gives a call its identity, which is its key and its occurrence."""
+        step = StepCall(self._run, key, function, options, self.current)
+        # A handler's own retry loop makes new steps, but must not make a new payment each time.
+        failed, arguments = self._last_failed.pop((step.scope, key), (None, ""))
+        if failed and _is_same_call(failed, step) and _arguments_digest(step) == arguments:
+            step.effect_path = failed.effect_path
+        return step
+
+    async def run(self, step: StepCall) -> Any:
+        """Returns the result of a step of an async handler, or raises its error."""
+        try:
+            return await self._run_async(step)
+        except (asyncio.CancelledError, Suspended):
+            self._note_interruption(step)
+            raise
+
+    def run_blocking(self, step: StepCall) -> Any:
+        """Returns the result of a step of a sync handler, or raises its error."""
+        try:
+            return self._run_in_this_thread(step)
+        except (asyncio.CancelledError, Suspended):
+            self._note_interruption(step)
+            raise
+
+    def _note_interruption(self, step: StepCall) -> None:
+        """Notes if the end of the run has kept a clean-up step from finishing."""
+        run = self._run
+        if step.is_after_stop:
+            # Otherwise the handler has cancelled the step, as with a timeout around it.
+            is_left = step.scope.is_closed or not run.cancellation.is_open
+        else:
+            is_left = (run.is_stopped or step.scope.is_closed) and CallSites().clean_up()
+        if is_left:
+            run.cancellation.has_steps_left = True
+
+    async def _run_async(self, step: StepCall) -> Any:
+        outcome = await self._begin(step)
+        if outcome is not None:
+            return self._replay(step, outcome)
+        result: bytes | BaseException
+        try:
+            with set_temporarily(_current, step):
+                value = await self._call_with_timeout(step)
+            result = dump_result(step, value)
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - `_end` decides about it
+            result = error
+        return _unwrap(step, await self._end(step, result), result)
+
+    def _run_in_this_thread(self, step: StepCall) -> Any:
+        on_loop = self._run.backend.run_blocking
+        outcome = on_loop(self._begin(step))
+        if outcome is not None:
+            return self._replay(step, outcome)
+        result: bytes | BaseException
+        try:
+            with set_temporarily(_current, step):
+                if step.options.timeout_s is None:
+                    value = step.function()
+                else:
+                    value = on_loop(self._call_with_timeout(step))
+            result = dump_result(step, value)
+        except BaseException as error:  # noqa: BLE001 - `_end` decides about it
+            result = error
+        return _unwrap(step, on_loop(self._end(step, result)), result)
+
+    # -- before the function ---------------------------------------------------------------------
+
+    async def _begin(self, step: StepCall) -> Entry | None:
+        """Returns the stored outcome, or None if the function has to be called now."""
+        step.scope.open(step)
+        try:
+            outcome = await step.scope.replay(step, self._load_body)
+            if outcome is None:
+                await self._start(step)
+                return None
+        except BaseException as error:
+            self._close(step, error)
+            raise
+        self._close(step, outcome)
+        return outcome
+
+    async def _load_body(self, outcome: Entry) -> bytes:
+        if not outcome.body.startswith(MARK):
+            return outcome.body
+        return await self._run.backend.load_blob(outcome.body)
+
+    def _replay(self, step: StepCall, outcome: Entry) -> Any:
+        if outcome.status == FAILED:
+            raise load_exception(outcome.body)
+        try:
+            return load_result(step, outcome.body)
+        except CoordqError as error:
+            self._run.fail(error)  # a fallback must not run for a step that has succeeded
+            raise
+
+    async def _start(self, step: StepCall) -> None:
+        run = self._run
+        await step.scope.start(step, partial(self._check_budget, step))
+        await run.waits.suspension.before_step(step)
+        if run.output.earlier_emitters:
+            await run.output.restart(step.id)
+        if step.scope.is_closed:
+            raise await step.scope.unwind()
+        step.scope.running.add(step)
+        step.attempt = max(run.history.retries.get(step.name, [0])) + 1
+        step.began_at = clock.monotonic()
+
+    async def _check_budget(self, step: StepCall) -> None:
+        run = self._run
+        try:
+            await run.backend.check_budget(run.claim, f"Step {step.key!r}")
+        except BudgetExceeded:
+            if not step.cleans_up() or not run.clean_up.may_exceed_budget():
+                raise
+            step.is_over_budget = True
+
+    # -- the function ----------------------------------------------------------------------------
+
+    async def _call_with_timeout(self, step: StepCall) -> Any:
+        timeout_s = step.options.timeout_s
+        if timeout_s is None:
+            return await self._call(step)
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                return await self._call(step)
+        except TimeoutError as error:
+            if timeout.expired():
+                error.args = (f"Step {step.key!r} ran longer than its timeout of {timeout_s:g} s.",)
+            raise
+
+    async def _call(self, step: StepCall) -> Any:
+        if inspect.iscoroutinefunction(step.function):
+            return await step.function()
+        value = await self._run.backend.run_in_thread(self._call_in_thread, step)
+        return await value if inspect.isawaitable(value) else value
+
+    def _call_in_thread(self, step: StepCall) -> Any:
+        self.in_threads.add(step)
+        try:
+            return step.function()
+        finally:
+            self.in_threads.discard(step)
+
+    # -- after the function ----------------------------------------------------------------------
+
+    async def _end(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
+        """Ends an attempt. Returns the step's outcome, or else what its call has to raise."""
+        if step.is_over_budget and step.cost:
+            self._run.clean_up.has_overspent = True
+        try:
+            outcome = await self._decide(step, result)
+            if isinstance(outcome, StepRetry):
+                step.is_abandoned = True
+                step.scope.stop_running(step)
+                outcome = await step.scope.end_with(outcome)
+        except BaseException as error:
+            self._close(step, error)
+            raise
+        self._close(step, outcome)
+        return outcome
+
+    async def _decide(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
+        if step.has_inner_calls:
+            inner = step.inner_scope
+            if isinstance(result, Exception):
+                await inner.finish()
+            is_cancelled = isinstance(result, asyncio.CancelledError)
+            if inner.ended_by is not None and not is_cancelled:
+                await inner.finish()
+                return inner.ended_by  # whatever the function has made of that exception
+        if isinstance(result, bytes):
+            return await self._succeed(step, result)
+        run = self._run
+        may_go_on = run.cancellation.is_open if step.is_after_stop else not run.is_stopped
+        if isinstance(result, Exception) and may_go_on:
+            return await self._fail(step, result)
+        return result
+
+    async def _succeed(self, step: StepCall, result: bytes) -> Entry | StepRetry:
+        run = self._run
+        missed_error = run.inner_clean_ups.missed_error(step.id)
+        if missed_error is not None:
+            return await self._fail(step, missed_error)
+        if step.has_inner_calls:
+            run.inner_clean_ups.end_all(step.inner_scope)
+        try:
+            await run.spawns.replace_lost_children(inside=step)
+            what = f"The result of step {step.key!r}"
+            body = await run.backend.store_blob(run.claim, result, what)
+        except CoordqError as error:
+            return await self._fail(step, error)
+        entry = step.entry(SUCCEEDED, body)
+        await step.scope.store(step, entry)
+        return entry
+
+    async def _fail(self, step: StepCall, error: Exception) -> Entry | StepRetry:
+        """Stores a failed attempt. Returns the step's outcome, or its retry."""
+        run = self._run
+        step.is_abandoned = True
+        if isinstance(error, TypeError):
+            _note_wrong_arguments(step, error)
+        if run.cancellation.may_retry and not is_final(error, ignoring=step.handling):
+            if step.has_inner_calls:
+                run.inner_clean_ups.end_all(step.inner_scope)
+            request = _control_exception_in(error)
+            if isinstance(request, RateLimited | Snooze):
+                return self._retry(step, request, request.seconds)
+            delay_s = step.options.retry_delay(step.attempt, request or error)
+            if delay_s is not None:
+                run.writer.add(step.entry(RETRYING, error_body(error, "exception")))
+                await run.writer.flush()
+                return self._retry(step, error, delay_s)
+        with suppress(CoordqError):  # it must not hide the step's own error
+            await run.spawns.replace_lost_children(inside=step)
+        await run.output.withdraw(step.id)
+        body = dump_exception(error, step=step.id, attempt=step.attempt)
+        entry = step.entry(FAILED, body)
+        await step.scope.store(step, entry)
+        return entry
+
+    def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
+        max_attempts = step.options.max_attempts
+        retry = StepRetry(step.id, error, delay_s, attempt=step.attempt, max_attempts=max_attempts)
+        # The next run tries all of them again, and none may be early.
+        if self.latest_retry is None or delay_s > self.latest_retry.delay_s:
+            self.latest_retry = retry
+        return retry
+
+    def _close(self, step: StepCall, outcome: Entry | BaseException) -> None:
+        if isinstance(outcome, Entry):
+            step.scope.close(step)
+            self._run.output.earlier_emitters.discard(step.id)  # each new step searches them
+        else:
+            step.scope.close(step, outcome)
+        if step.parent is None:
+            self._run.checkpoints.completed(f"step {step.key}")
+        if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
+            step.is_abandoned = True
+            self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _unwrap(step: StepCall, outcome: Entry | BaseException, result: bytes | BaseException) -> Any:
+    """Returns or raises what a later run will get, so that this run cannot go another way."""
+    if isinstance(outcome, BaseException):
+        raise outcome
+    if outcome.status == SUCCEEDED and isinstance(result, bytes):
+        return load_result(step, result)
+    frames = getattr(result, "__traceback__", None)
+    raise load_exception(outcome.body).with_traceback(frames and own_frames(frames))
+
+
+def _note_wrong_arguments(step: StepCall, error: TypeError) -> None:
+    """Makes the error final if the arguments do not fit the function, as in every attempt."""
+    call = step.function
+    try:
+        signature = inspect.signature(call.func, follow_wrapped=False)  # a decorator may add some
+    except (TypeError, ValueError):
+        return
+    try:
+        signature.bind(*call.args, **call.keywords)
+    except TypeError:
+        mark_final(error)
+        unknown = call.keywords.keys() - signature.parameters.keys()
+        if options := unknown & {"timeout", *step.options._fields}:
+            advice = f"ctx.step.options({min(options)}=...)({step.key!r}, ...)"
+            error.args = (f"{error}. For the step's own option, write {advice}.",)
+
+
+def _control_exception_in(error: BaseException) -> ControlException | None:
+    """Returns the error if it is a control exception, or the first one in a group."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_control_exception_in, error.exceptions)), None)
+    return error if isinstance(error, ControlException) else None
+
+
+def _arguments_digest(step: StepCall) -> str:
+    return value_digest([step.function.args, step.function.keywords])
+
+
+def _is_same_call(first: StepCall, second: StepCall) -> bool:
+    """Returns whether two steps have the same function and equal arguments."""
+    calls = [(s.function.func, s.function.args, s.function.keywords) for s in (first, second)]
+    try:
+        return calls[0] == calls[1]
+    except Exception:  # noqa: BLE001 - arrays, for example, have no plain equality
+        return False
+
+
+@contextmanager
+def set_temporarily(variable: ContextVar[Any], value: object) -> Iterator[None]:
+    """Sets a context variable until the end of the block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a run in another context
+            variable.reset(token)

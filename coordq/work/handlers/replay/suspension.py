@@ -1,0 +1,231 @@
+"""Ends a run when its handler can do nothing but wait, and refuses waits that could hang."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import clock
+from coordq.errors import InvalidInput
+from coordq.work.handlers.replay import activity
+from coordq.work.handlers.replay.activity import Activity
+from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
+from coordq.work.tasks.journal.model import WAIT
+from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import DurableCall
+    from coordq.work.handlers.replay.waits import WaitCall
+
+BUSY_MAX_S: Final = 2.0
+"""How long work outside steps may hold up a wait. It may be a loop that never ends."""
+POLL_S: Final = 0.05
+RACE_CHECK_S: Final = 1.0
+"""How often a wait looks whether it races against one of the running steps."""
+LOOK_AFTER_S: Final = 2.0
+"""How long steps may follow each other beside a wait, before the run ends to look for answers."""
+LOOK_LATE_AFTER_S: Final = 30.0
+"""The same if that holds up parallel steps, or if the waits seem to have lost a race."""
+LOOK_AFTER_STEPS: Final = 3
+WORK_PER_REPLAY: Final = 4
+"""A run works at least so many times as long as its replay took, before it looks again."""
+
+_AFTER_CONTINUE: Final = (
+    "would keep the task from continuing, since the exception of ctx.continue_as_new has not "
+    "reached the handler. Call that in the handler itself, for example after ctx.wait_first"
+)
+_TIMER: Final = (
+    "has a timeout of asyncio or of a thread around it, which cannot fire while the task is "
+    "suspended. Pass timeout= to the wait, or use ctx.wait_first(..., timeout=...)"
+)
+_RACE: Final = (
+    "races against a step, a thread or other work, but a task begins to wait only when its work is "
+    "done. Use ctx.wait_first, with timeout= for a time, and with ctx.spawn and tasks= for work"
+)
+_IN_BACKGROUND: Final = (
+    "runs in the background, where it cannot end while the handler is busy outside steps. Await "
+    "the wait, move the other work into a step, or use ctx.wait_first"
+)
+
+
+class Suspension:
+    """The waits of one run that have no outcome."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._blocked: dict[WaitCall, None] = {}
+        """An ordered set."""
+        self._deciding = asyncio.Lock()
+        """One wait decides for all. If the handler cancels it, the next one takes over."""
+        self._first_step_at: float | None = None
+        self._steps_beside_waits = 0
+
+    async def before_step(self, step: DurableCall) -> None:
+        """Ends the run for a moment if steps have kept its waits from Redis for too long.
+
+        The steps may be a loop that goes on until one of the waits has ended.
+        """
+        run = self._run
+        if self._first_step_at is None:
+            self._first_step_at = clock.monotonic()
+        if not self._blocked or step.scope.step_id or step.handling or step.outer.errors:
+            return
+        self._steps_beside_waits += 1
+        if step.is_after_stop or not self._is_time_to_look(self._first_step_at):
+            return
+        self._steps_beside_waits = 0
+        handler = await self._activity(next(iter(self._blocked)))
+        # A timeout around the steps would begin anew in each run, and so never fire.
+        if self._blocked and not handler.has_timer:
+            number = run.writer.last_number
+            moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
+            raise await step.scope.end_with(self._wait_for_all(moment))
+
+    def _is_time_to_look(self, first_step_at: float) -> bool:
+        run = self._run
+        if self._steps_beside_waits <= LOOK_AFTER_STEPS:
+            return False
+        is_costly = run.scope.running or all(map(run.waits.was_overtaken, self._blocked))
+        interval_s = LOOK_LATE_AFTER_S if is_costly else LOOK_AFTER_S
+        replay_s = first_step_at - run.began_at
+        return clock.monotonic() - first_step_at > max(interval_s, WORK_PER_REPLAY * replay_s)
+
+    async def block(self, call: WaitCall) -> BaseException:
+        """Holds a wait until the run ends, and returns what the wait has to raise."""
+        scope = call.scope
+        self._blocked[call] = None
+        scope.stop_running(call)
+        try:
+            async with self._deciding:
+                problem = "" if scope.is_closed else await self._until_idle(call)
+                if scope.is_closed:
+                    return await scope.unwind()
+                is_leaving = any(other.handling or other.outer.errors for other in self._blocked)
+                if self._run.requested_arguments and not is_leaving:
+                    problem = _AFTER_CONTINUE
+                if problem:
+                    return self._refuse(call, problem)
+                return await scope.end_with(self._wait_for_all())
+        finally:
+            del self._blocked[call]
+            if scope.is_closed and call.is_in_branch and isinstance(call.task, asyncio.Task):
+                call.task.add_done_callback(_retrieve_exception)
+
+    async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901 - one case for each reason
+        """Returns "" as soon as the run may end, or else why its waits are refused."""
+        scope = call.scope
+        busy_since = clock.monotonic()
+        last_received = scope.last_received
+        while not scope.is_closed:
+            if not self._are_all_blocked():
+                # Not later, since the step that a wait was meant to limit may never end.
+                await scope.order.settle()
+                if scope.running and (await self._activity(call)).races_work:
+                    return _RACE
+                await self._wait_for_steps()
+                busy_since = clock.monotonic()
+                continue
+            await self._let_handler_react(call)
+            handler = await self._activity(call)
+            if not self._are_all_blocked():
+                continue
+            if handler.races_work:
+                return _RACE
+            if last_received != scope.last_received:
+                last_received = scope.last_received
+                busy_since = clock.monotonic()
+            is_overdue = clock.monotonic() - busy_since > BUSY_MAX_S
+            if not handler.is_busy or (is_overdue and handler.awaits_wait):
+                # If the way to the wait is unknown, any timer may be meant for it.
+                may_be_timed = handler.has_timer and not handler.awaits_wait
+                return _TIMER if handler.has_timer_around_wait or may_be_timed else ""
+            if is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
+                return _IN_BACKGROUND
+            await asyncio.sleep(POLL_S)
+        return ""
+
+    async def _wait_for_steps(self) -> None:
+        scope = self._run.scope
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RACE_CHECK_S):
+                await scope.wait_until(lambda: scope.is_closed or self._are_all_blocked())
+
+    def _are_all_blocked(self) -> bool:
+        return self._run.scope.open_calls <= self._blocked.keys()
+
+    async def _let_handler_react(self, call: WaitCall) -> None:
+        """Takes a turn after all outcomes, so that the handler comes to its next calls."""
+        scope = call.scope
+        call.turn = scope.order.reserve(self._run.writer.last_number + 1)
+        if not scope.is_alone(call) or scope.order.missing_before(call.turn):
+            await scope.order.wait(call.turn)
+        scope.release_turn(call)
+        if not scope.is_closed:
+            await scope.go_on()
+
+    async def _activity(self, call: WaitCall) -> Activity:
+        run = self._run
+        if isinstance(call.caller, threading.Thread):
+            callers = {blocked.caller for blocked in self._blocked}
+            if run.main_thread is None or run.main_thread in callers:
+                return Activity(awaits_wait=True)
+            await asyncio.sleep(POLL_S)  # for the other threads of a pool to come to their waits
+            return activity.of_thread(run.main_thread)
+        waiting = {
+            getattr(other, "task", None) for other in call.scope.open_calls if other.kind == WAIT
+        }
+        handler = await activity.of_task(run.main_task or call.caller, waiting)
+        # Without a handler, it is a wait of middleware, or one that the handler has left behind.
+        has_lost = run.waits.was_overtaken(call) or run.next_arguments is not None
+        is_left_behind = call.is_in_branch and has_lost
+        return handler or Activity(awaits_wait=True, is_busy=is_left_behind)
+
+    def _refuse(self, call: WaitCall, problem: str) -> WaitRefused:
+        # An exception from the wait would not do: `asyncio.wait` would take it for the winner.
+        key = call.wait.key
+        error = InvalidInput(f"The wait {key!r} {problem}.", code="unsupported-wait", key=key)
+        refusal = call.scope.ended_by = WaitRefused(key, error)
+        call.scope.is_closed = True
+        self._run.cancel_branches()
+        return refusal
+
+    def _wait_for_all(self, *own_waits: Suspended) -> Suspended:
+        """Returns the first blocked wait, which lists the others that Redis is told about."""
+        for call in self._blocked:
+            entry = call.entry("")
+            if entry.parallel or entry.after:
+                call.wait.entry_fields = {"parallel": entry.parallel, "after": entry.after}
+        waits = [call.wait for call in self._blocked]
+        first = waits[0]
+        waits[:0] = own_waits
+        # The last of several waits has to find its deadline, or an answer that Redis holds for it.
+        has_state = first.kind != "tasks" or first.timeout_s is not None
+        may_have_begun = has_state and self._run.checkpoints.saved.has_open_waits
+        if len(waits) > 1 or first.alternatives or may_have_begun:
+            # Apart, so that many children do not keep a signal or an approval from being heard.
+            for_tasks = _first_page([wait for wait in waits if wait.kind == "tasks"])
+            for_others = _first_page([wait for wait in waits if wait.kind != "tasks"])
+            first.open_waits = for_others + for_tasks
+        return first
+
+
+def _retrieve_exception(branch: asyncio.Task[object]) -> None:
+    """Keeps asyncio from logging the end of the run as an error that nobody has awaited."""
+    if not branch.cancelled():
+        branch.exception()
+
+
+def _first_page(waits: list[Suspended]) -> list[Suspended]:
+    """Returns as many waits as one call to Redis can take. The others begin as these end."""
+    count = 0
+    size = 0
+    for index, wait in enumerate(waits):
+        conditions = wait.alternatives or [wait]
+        count += len(conditions)
+        size += sum(len(condition.proposal) for condition in conditions)
+        if index > 0 and (count > CONDITIONS_MAX or size > 2 * PROPOSAL_MAX):
+            return waits[:index]
+    return waits

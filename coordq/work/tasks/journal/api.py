@@ -1,0 +1,59 @@
+"""Reads the journal of a task, and its steps and children."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import re
+
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.scan import scan_pairs
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.journal.calls import read_page, reading_journal
+from coordq.work.tasks.journal.history import REWIND_MARK, JournalHistory
+from coordq.work.tasks.journal.model import Entry, StepRecord
+from coordq.work.tasks.model import task_not_found
+
+
+async def get_history(engine: AsyncEngine, task_id: str) -> JournalHistory:
+    """Reads the whole journal of a task. Raises TaskNotFound, UnrecognizedData."""
+    entries: list[Entry] = []
+    more = True
+    while more:
+        page, more = await engine.run(read_page(task_id, len(entries)))
+        entries += page
+    with reading_journal(task_id):
+        return JournalHistory(entries)
+
+
+async def get_steps(engine: AsyncEngine, task_id: str, *, load_blobs: bool) -> list[StepRecord]:
+    """Reads the steps of a task. Raises TaskNotFound, UnrecognizedData."""
+    history = await get_history(engine, task_id)
+    steps = []
+    for entry in history.last_attempts():
+        if load_blobs:
+            entry.body = await blobs.load(engine, entry.body)
+        with reading_journal(task_id):
+            steps.append(history.step_record(entry))
+    return steps
+
+
+async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
+    """Reads the ids of a task's children, sorted by their keys. Raises TaskNotFound."""
+    shard = shard_of(task_id)
+    root = keys.root(engine.namespace, shard)
+    fields = await scan_pairs(engine, shard, "HSCAN", keys.spawned(root, task_id))
+    if not await engine.execute(shard, "EXISTS", keys.task(root, task_id)):
+        raise task_not_found(task_id)
+    children = {  # the fields of children are `k:<key>`, with `<digest> <id>`
+        field.removeprefix("k:"): value.decode(errors="replace").rpartition(" ")[2]
+        for field, value in fields.items()
+        if field.startswith("k:")
+    }
+    if "rewound" in fields:
+        dropped = (await get_history(engine, task_id)).dropped_children
+        children = {key: children[key] for key in children.keys() - dropped}
+    children = {re.sub(rf"{REWIND_MARK}\d+$", "", key): children[key] for key in sorted(children)}
+    return {key: children[key] for key in sorted(children, key=lambda key: (len(key), key))}

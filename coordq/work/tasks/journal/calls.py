@@ -1,0 +1,71 @@
+"""Calls that write and read the journal of a task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from coordq.base.ids import shard_of
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.call import Call
+from coordq.errors import UnrecognizedData
+from coordq.work.tasks.calls.budgets import Budget
+from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost, read_entries
+from coordq.work.tasks.model import task_not_found
+
+
+def was_written(status: int) -> bool:
+    """Reads the status of a run's write: False if its claim is lost. Raises WritesLost."""
+    if status < 0:
+        raise WritesLost
+    return status == 1
+
+
+def append(
+    claim_key: str, label: WriteLabel, entries: Sequence[Entry]
+) -> Call[list[Budget] | None]:
+    """Appends entries to the journal of a claim's task.
+
+    The reply has the budgets that the label names, or is None if the claim is lost. It raises
+    WritesLost.
+    """
+
+    def read(reply: Any) -> list[Budget] | None:
+        status, *budgets = reply
+        if not was_written(status):
+            return None
+        by_owner = zip(label.owners, budgets, strict=True)
+        return [Budget(owner, *map(float, budget)) for owner, budget in by_owner if budget]
+
+    args: tuple[str | bytes, ...] = (claim_key, str(label), *[entry.dump() for entry in entries])
+    return Call("journal/append", shard_of(claim_key), args, read)
+
+
+def read_page(task_id: str, skip: int = 0) -> Call[tuple[list[Entry], bool]]:
+    """Reads a page of the entries after the first `skip`, and whether there are more.
+
+    The reply raises TaskNotFound, UnrecognizedData.
+    """
+
+    def read(reply: Any) -> tuple[list[Entry], bool]:
+        if not reply:
+            raise task_not_found(task_id)
+        more, lines = reply
+        with reading_journal(task_id):
+            entries = read_entries(lines, skip + 1)
+        return entries, more == 1 and bool(entries)
+
+    return Call("journal/read", shard_of(task_id), (task_id, skip), read)
+
+
+@contextmanager
+def reading_journal(task_id: str) -> Iterator[None]:
+    """Raises UnrecognizedData if the block cannot parse what it takes from a journal."""
+    try:
+        yield
+    except READ_ERRORS as error:
+        raise UnrecognizedData(
+            f"The journal of task {task_id} was not written by this coordq: {error!r:.200}",
+            id=task_id,
+        ) from error

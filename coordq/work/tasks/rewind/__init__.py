@@ -1,0 +1,1 @@
+"""Runs a task that has ended again from one of its steps."""

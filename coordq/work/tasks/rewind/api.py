@@ -1,0 +1,230 @@
+"""Works out what a rewind of a task would do, and does it."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_is_text
+from coordq.engine import keys
+from coordq.engine.async_concurrency import sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE, chunks
+from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
+from coordq.work.tasks.blobs.api import read_records
+from coordq.work.tasks.budgets import check_new_cap, set_budget
+from coordq.work.tasks.calls.queries import check_task_id, get_task
+from coordq.work.tasks.dead_letters.api import warn_about_flow
+from coordq.work.tasks.journal.api import get_children, get_history
+from coordq.work.tasks.journal.calls import reading_journal
+from coordq.work.tasks.journal.history import JournalHistory, spawned_ids
+from coordq.work.tasks.journal.model import SPAWN, STEP, WAIT, Entry, step_name
+from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
+from coordq.work.tasks.rewind.calls import OTHERS_MAX, rewind_task
+from coordq.work.tasks.rewind.consumers import check_unused
+from coordq.work.tasks.rewind.model import (
+    RewindPlan,
+    RewindPreview,
+    awaited_tasks,
+    cannot_rewind,
+    find_step,
+    rewind_advice,
+    wait_name,
+)
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+STOP_S: Final = 10.0
+"""How long a rewind waits for running children to stop."""
+_POLL_S: Final = 0.1
+
+
+async def read_advice(engine: AsyncEngine, task_id: str) -> str:
+    """Returns the `rewind_advice` for a failed or cancelled task; "" for any other."""
+    with suppress(TaskNotFound, UnrecognizedData):
+        task = (await engine.run(get_task(task_id))).task
+        if task.state in {TaskState.FAILED, TaskState.CANCELLED}:
+            return rewind_advice(task, await get_history(engine, task_id))
+    return ""
+
+
+async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPlan:
+    """Reads what a rewind would do. Raises TaskNotFound, InvalidOption, Conflict."""
+    engine = client.engine
+    check_is_text("from_step", name)
+    details = await engine.run(get_task(check_task_id(task_id)))
+    task = details.task
+    if not task.state.ended:
+        raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
+    if details.retention.outcome_only:
+        raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
+    history = await get_history(engine, task_id)
+    if (await engine.run(get_task(task_id))).task.version != task.version:
+        raise _has_changed(task)  # another rewind may have dropped the step
+    step = find_step(task_id, history, name)
+    versions = await check_unused(client, details)
+    with reading_journal(task_id):
+        dropped = history.rewind(step.id, step.number)
+        child_ids = spawned_ids(dropped) - spawned_ids(history.outcomes.values())
+    children = await _with_descendants(engine, task_id, child_ids)
+    preview = RewindPreview(
+        id=task_id,
+        version=task.version,
+        from_step=step_name(step.id),
+        steps=tuple(step_name(entry.id) for entry in dropped if entry.kind == STEP),
+        kept_steps=tuple(step_name(entry.id) for entry in history.last_attempts()),
+        waits=tuple(wait_name(entry) for entry in dropped if entry.kind == WAIT),
+        children=tuple(entry.id for entry in dropped if entry.kind == SPAWN),
+        cancels=tuple(child.id for child in children if not child.state.ended),
+        drops_checkpoint=await _entries_at_checkpoint(engine, task_id) >= step.number,
+    )
+    nodes = _unsuccessful_nodes(task, children)
+    needed = await _needed_again(engine, task, history, dropped)
+    return RewindPlan(task, step, preview, children, nodes, needed, versions)
+
+
+async def rewind(
+    client: AsyncClient, task_id: str, name: str, *, version: int | None, budget: float | None
+) -> None:
+    """Runs a task again from a step. Raises as `plan_rewind` does."""
+    engine = client.engine
+    plan = await plan_rewind(client, task_id, name)
+    if version is not None and version != plan.task.version:
+        raise _has_changed(plan.task)
+    if budget is not None:
+        check_new_cap(plan.task, budget)
+    await _cancel_children(client, plan)
+    if budget is not None:
+        dropped = {child.id for child in plan.dropped_children}
+        await set_budget(engine, plan.task, budget, leave=dropped)
+    call = rewind_task(
+        plan.task,
+        plan.step,
+        emitters=await _read_emitters(engine, task_id),
+        versions=plan.versions,
+        dropped_nodes=plan.dropped_nodes,
+        needed_again=plan.needed_again,
+    )
+    status, flow_id = await engine.run(call)
+    if status == "missing":
+        raise task_not_found(task_id)
+    if status != "ok":
+        raise _has_changed(plan.task)
+    if flow_id:
+        await warn_about_flow(engine, flow_id)
+
+
+def _has_changed(task: Task) -> Conflict:
+    reason = "it has changed meanwhile, or a task that waits for it has"
+    return cannot_rewind(task, reason, f"See `coordq show {task.id}` before you try again")
+
+
+async def _with_descendants(
+    engine: AsyncEngine, task_id: str, child_ids: Collection[str]
+) -> list[Task]:
+    """Reads children and all below them, since cancelling a child that has ended does nothing."""
+    found: list[Task] = []
+    unread = [(task_id, child_ids)]
+    while unread:
+        parent_id, ids = unread.pop()
+        for child in await _read_tasks(engine, ids):
+            # A spawn with a unique key may have returned somebody else's task.
+            if child.spec.parent == parent_id:
+                found.append(child)
+                with suppress(TaskNotFound):
+                    unread.append((child.id, set((await get_children(engine, child.id)).values())))
+    return found
+
+
+def _unsuccessful_nodes(task: Task, children: Sequence[Task]) -> list[str]:
+    nodes = [child for child in children if child.spec.flow]
+    ids = [node.id for node in nodes if node.state is not TaskState.SUCCEEDED]
+    if len(ids) > OTHERS_MAX:
+        reason = f"that would drop over {OTHERS_MAX} nodes of its flow that have not succeeded"
+        raise cannot_rewind(task, reason, "Choose a later step, or start a new flow")
+    return ids
+
+
+async def _needed_again(
+    engine: AsyncEngine, task: Task, history: JournalHistory, dropped: Sequence[Entry]
+) -> list[str]:
+    """Returns the released tasks that the next run reads. Raises Conflict if one has expired."""
+    if task.state is not TaskState.SUCCEEDED:
+        return []
+    with reading_journal(task.id):
+        needed = {task_id for entry in dropped for task_id in awaited_tasks(entry)}
+        needed &= spawned_ids(history.outcomes.values())
+        for entry in history.outcomes.values():
+            # Of a large result, the journal has only a digest.
+            outcomes = awaited_tasks(entry)
+            needed.update(task_id for task_id in outcomes if "digest" in outcomes[task_id])
+    expired = needed - {other.id for other in await _read_tasks(engine, needed)}
+    if expired:
+        reason = f"it needs the result of task {min(expired)}, which has expired"
+        raise cannot_rewind(task, reason, "Choose a step before that task was spawned")
+    return sorted(needed)
+
+
+async def _cancel_children(client: AsyncClient, plan: RewindPlan) -> None:
+    """Cancels the dropped children, and gives the running ones time to stop."""
+    reason = (
+        f"task {plan.task.id}, which spawned it or an ancestor, was retried from an earlier step"
+    )
+    for child_id in plan.preview.cancels:
+        with suppress(TaskNotFound):
+            await client.tasks.cancel(child_id, reason=reason)
+    give_up_at = monotonic() + STOP_S
+    running = await _still_unfinished(client.engine, plan.preview.cancels)
+    while running and monotonic() < give_up_at:
+        await sleep(_POLL_S)
+        running = await _still_unfinished(client.engine, [child.id for child in running])
+    for child in running:
+        if child.spec.unique:  # the new spawn would get this child
+            reason = f"its child {child.id} was cancelled, but still runs and holds its unique key"
+            raise cannot_rewind(plan.task, reason, "Try again when it has stopped")
+
+
+async def _still_unfinished(engine: AsyncEngine, ids: Collection[str]) -> list[Task]:
+    return [task for task in await _read_tasks(engine, ids) if not task.state.ended]
+
+
+async def _read_tasks(engine: AsyncEngine, ids: Collection[str]) -> list[Task]:
+    """Reads those of the tasks that still exist."""
+    tasks = []
+    for page in chunks(sorted(ids)):
+        records = await read_records(engine, page)
+        tasks += [read_task(task_id, record) for task_id, record in records.items() if record]
+    return tasks
+
+
+async def _entries_at_checkpoint(engine: AsyncEngine, task_id: str) -> int:
+    shard = shard_of(task_id)
+    key = keys.checkpoint(keys.root(engine.namespace, shard), task_id)
+    entries = await engine.execute(shard, "HGET", key, "entries")
+    with reading_journal(task_id):
+        return int(entries or 0)
+
+
+async def _read_emitters(engine: AsyncEngine, task_id: str) -> list[str]:
+    """Reads which steps have emitted. The checkpoint knows that too, but not after a success."""
+    shard = shard_of(task_id)
+    root = keys.root(engine.namespace, shard)
+    journal = keys.journal(root, task_id)
+    has_continued = await engine.execute(shard, "HEXISTS", journal, "continued")
+    key = journal if has_continued else keys.output(root, task_id)  # see lua/tasks/emit.lua
+    emitters: set[str] = set()
+    cursor = b"0"
+    while True:
+        scan = ("HSCAN", key, cursor, "MATCH", "n:*", "COUNT", PAGE)
+        cursor, page = await engine.execute(shard, *scan)
+        with reading_journal(task_id):
+            emitters.update(read_json(field.removeprefix(b"n:")) for field in page[::2])
+        if cursor == b"0":
+            return sorted(emitters)

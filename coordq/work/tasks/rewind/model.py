@@ -1,0 +1,169 @@
+"""What a rewind does, and how that is put into words."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.wording import did_you_mean, join_names
+from coordq.errors import Conflict, InvalidOption
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import FAILED, REFUSED, STEP, SUCCEEDED, WAIT, Entry, step_name
+from coordq.work.tasks.model import Task, TaskState
+
+NAMED_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPreview(JSONFields):
+    """What a retry from a step would do. `str()` puts it into sentences."""
+
+    id: str
+    version: int
+    """The version of the task, for `expected_version`."""
+    from_step: str
+    steps: tuple[str, ...]
+    """The steps that run again, if the handler comes to them."""
+    kept_steps: tuple[str, ...]
+    """The steps whose outcome stays."""
+    waits: tuple[str, ...]
+    """The approvals that are asked again, and the other waits that are repeated."""
+    children: tuple[str, ...]
+    """The keys of the children that are spawned anew."""
+    cancels: tuple[str, ...]
+    """The ids of the unfinished children and their descendants, which are cancelled first."""
+    drops_checkpoint: bool
+
+    def __str__(self) -> str:
+        lists = {
+            "Steps that run again": self.steps,
+            "Steps that are kept": self.kept_steps,
+            "Waits that are repeated": self.waits,
+            "Children that are spawned anew": self.children,
+            "Children that are cancelled first": self.cancels,
+        }
+        lines = [
+            f"{title}: {join_names(names, NAMED_MAX)}." for title, names in lists.items() if names
+        ]
+        if self.drops_checkpoint:
+            lines.append("The checkpoint is dropped, so all code outside steps runs again.")
+        return "\n".join(lines)
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPlan:
+    """All that was read for a rewind."""
+
+    task: Task
+    step: Entry
+    preview: RewindPreview
+    dropped_children: Sequence[Task]
+    dropped_nodes: Sequence[str]
+    """The ids of those children that a retry of their flow would run again."""
+    needed_again: Sequence[str]
+    """The tasks that it released when it succeeded, and will read again."""
+    versions: Mapping[str, int]
+    """Of the unfinished tasks that have not used its outcome, but may still do so."""
+
+
+def cannot_rewind(task: Task, reason: str, advice: str = "Enqueue a new task instead") -> Conflict:
+    """Returns the error for a rewind that is refused."""
+    message = f"Task {task.id} cannot be retried from a step: {reason}. {advice}."
+    return Conflict(message, id=task.id, state=task.state.value)
+
+
+def find_step(task_id: str, history: JournalHistory, name: str) -> Entry:
+    """Returns the last entry of the step that a user has named. Raises InvalidOption."""
+    steps = history.last_attempts()
+    # The exact id comes first, because a key may itself look like `page#2`.
+    for spell in (str, _without_occurrences, _own_key, _as_listed, step_name):
+        matches = [step for step in steps if spell(step.id) == name]
+        if len(matches) == 1:
+            return matches[0]
+        if matches:
+            choices = join_names([step.id for step in matches], NAMED_MAX)
+            message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
+            raise InvalidOption(message, option="from_step")
+    names = [step_name(step.id) for step in steps]
+    hint = did_you_mean(name, names) or "."
+    known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
+    raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")
+
+
+def _without_occurrences(step_id: str) -> str:
+    return re.sub(r"#\d+(?=/|$)", "", step_id)
+
+
+def _own_key(step_id: str) -> str:
+    return _without_occurrences(re.split(r"#\d+/", step_id)[-1])
+
+
+def _as_listed(step_id: str) -> str:
+    key, _, occurrence = step_id.rpartition("#")
+    return key if occurrence == "1" else f"{key} #{occurrence}"
+
+
+def wait_name(wait: Entry) -> str:
+    """Returns a wait as people know it, such as `approval deploy`."""
+    subject, _, _occurrence = wait.id.rpartition("#")
+    kind, _, rest = subject.partition(" ")
+    about, _, key = rest.partition(" ")
+    name = key or (about if kind == "signal" else "")  # of other kinds, it is a digest
+    return f"{kind} {name}".strip()
+
+
+def awaited_tasks(entry: Entry) -> dict[str, Any]:
+    """Returns the outcomes of other tasks that an entry holds, by id."""
+    body = read_json(entry.body) if entry.kind == WAIT else None
+    return body.get("tasks", {}) if isinstance(body, dict) else {}
+
+
+def rewind_advice(task: Task, history: JournalHistory) -> str:
+    """Says how to rewind a task if a plain retry would get its error again; else ""."""
+    if history.stopped_at:
+        cause = f"{_describe_clean_up(task, history)} A plain retry cannot continue it."
+    elif failure := _lasting_failure(task, history):
+        cause = f"Its handler has acted on {failure}, so a plain retry gets that error again."
+    else:
+        return ""
+    steps = [step_name(step.id) for step in history.last_attempts()]
+    if not steps:
+        return f"{cause} Enqueue a new task instead."
+    # The failed step would be bad advice for a saga, which has also undone the steps before it.
+    return (
+        f"{cause} Use `coordq retry {task.id} --from STEP`, with the first step whose work is "
+        f"missing or was undone. Its steps are {join_names(steps, NAMED_MAX)}."
+    )
+
+
+def _describe_clean_up(task: Task, history: JournalHistory) -> str:
+    for step in history.last_attempts():
+        if step.number > history.stopped_at and step.status != SUCCEEDED and not step.parent:
+            name = step_name(step.id)
+            return f"Its clean-up step {name!r} has failed; see `coordq show {task.id}`."
+    return "Its handler has started clean-up steps."
+
+
+def _lasting_failure(task: Task, history: JournalHistory) -> str:
+    if task.state is not TaskState.FAILED:
+        return ""
+    failed_step = str((task.error or {}).get("step", ""))
+    if f"{STEP} {failed_step}" in history.handled:
+        return f"the failure of step {step_name(failed_step)!r}"
+    failures = [
+        entry
+        for entry in history.outcomes.values()
+        if entry.status in {FAILED, REFUSED} and not entry.parent
+    ]
+    if any(entry.call not in history.handled for entry in failures):
+        return ""  # a plain retry repeats that call
+    if history.clean_up is not None or history.inner_clean_ups:
+        return "an error outside its steps"
+    if not failures:
+        return ""
+    last = failures[-1]
+    name = wait_name(last) if last.kind == WAIT else step_name(last.id)
+    return f"the failure of {last.kind} {name!r}"

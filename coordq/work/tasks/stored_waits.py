@@ -1,0 +1,81 @@
+"""Writes and reads what a suspended task waits for. lua/tasks/lib/suspend.lua has the format."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.content_hash import digest
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.control_exceptions import Suspended
+    from coordq.work.tasks.journal.history import JournalHistory
+
+PROPOSAL_MAX: Final = 256 * 1024
+"""Bytes of JSON in the proposals of one wait."""
+CONDITIONS_MAX: Final = 100
+"""For how many signals, approvals and tasks one `ctx.wait_first` can wait."""
+
+
+def dump_wait(wait: Suspended, task_id: str, history: JournalHistory | None) -> bytes:
+    """Returns a wait as Redis stores it."""
+    journal_round = history.round if history else 0
+
+    def describe(condition: Suspended, call: Suspended) -> dict[str, Any]:
+        fields = {
+            "kind": condition.kind,
+            "key": condition.key,
+            "name": condition.name,
+            "id": call.id,
+            "occurrence": call.occurrence,
+            **call.entry_fields,
+        }
+        if condition.kind == "approval":
+            wait_id = history.after_rewinds(call.id) if history else call.id
+            fields["request"] = digest(task_id, journal_round, wait_id, condition.key)
+            fields["proposal"] = condition.proposal
+        return fields
+
+    if not wait.open_waits:
+        return _dump({"ids": wait.ids, **describe(wait, wait)})
+    conditions = [
+        describe(condition, call) | _as_condition(condition, call)
+        for call in wait.open_waits
+        for condition in call.alternatives or [call]
+    ]
+    ids = sorted({fields["name"] for fields in conditions if fields["kind"] == "tasks"})
+    body = {"kind": "first", "key": wait.key, "conditions": conditions}
+    return _dump(body | {"ids": ids} if ids else body)
+
+
+def _as_condition(condition: Suspended, call: Suspended) -> dict[str, Any]:
+    """Returns the fields by which a condition differs from a single wait."""
+    fields: dict[str, Any] = {}
+    if condition.kind == "tasks":
+        # All of them have to end, so one is enough to tell when to look again.
+        fields["name"] = condition.ids[-1]
+    if call.timeout_s is not None:
+        fields["timeout_ms"] = max(1, round(call.timeout_s * 1000))
+    if call.alternatives:
+        fields["is_alternative"] = True
+    return fields
+
+
+def open_conditions(wait: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns each thing that would end a stored wait, in the form of a wait for only that."""
+    conditions = wait.get("conditions")
+    if not isinstance(conditions, list):
+        return [wait]
+    found: list[Mapping[str, Any]] = [
+        condition
+        for condition in conditions
+        if isinstance(condition, dict)
+        and condition.get("kind") != "tasks"
+        and "answered_us" not in condition
+    ]
+    return found + [{"kind": "tasks", "ids": [task_id]} for task_id in wait.get("ids", ())]
+
+
+def _dump(body: Mapping[str, Any]) -> bytes:
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()

@@ -1,0 +1,77 @@
+--[[
+journal/lib/continue: gives a task new arguments and an empty journal, for ctx.continue_as_new.
+
+The task keeps its id, and so its budget, its output and all that waits for it. What a *round* needs
+only for itself is kept in journal:<id> from the second round on, and so goes with it:
+  continued      the number of the round
+  chunks_before  how many chunks the earlier rounds have emitted outside steps, see tasks/emit
+  n:<step>       how many chunks a step has, likewise
+  b:<name>       a blob that is still in use, see blobs/sweep
+
+journal/lib/earlier_rounds removes in pages what cannot be deleted at once.
+]]
+--- @include journal/lib/requeue
+--- @include shards/lib/outbox
+--- @include tasks/lib/checkpoints
+--- @include tasks/lib/record
+--- @include tasks/lib/retention
+--- @include tasks/lib/suspend
+-- Replaces the arguments, and removes the error of an earlier attempt.
+local function replace_arguments(task, args)
+  redis.call('UNLINK', KEYS[1] .. 'p:' .. task.id, KEYS[1] .. 'o:' .. task.id)
+  if #args > LENGTH.INLINE_MAX then
+    redis.call('SET', KEYS[1] .. 'p:' .. task.id, args)
+    args = '@'
+  end
+  task.text = string.sub(task.text, 1, task.args_start - 1) .. args
+end
+
+-- Deletes the checkpoint, apart from the positions of signals and edges that are still to go.
+local function reset_checkpoint(task)
+  get_waits().withdraw(task)
+  local kept = redis.pcall('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals', 'unwatch')
+  delete_checkpoint(task)
+  if kept[1] then save_checkpoint(task, 'signals', kept[1]) end
+  if kept[2] then save_checkpoint(task, 'unwatch', kept[2]) end
+end
+
+local function begin_round(task, args)
+  local key = KEYS[1] .. 'journal:' .. task.id
+  local old = redis.pcall('HMGET', key, 'chunks_before', 'n:""', 'has_clean_up', 'has_steps')
+  local chunks_before = old[1] or redis.pcall('HMGET', KEYS[1] .. 'output:' .. task.id, 'n:""')[1]
+  local chunks = (tonumber(chunks_before) or 0) + (tonumber(old[2]) or 0)
+  restart_journal(task)
+  redis.call('HSET', key, 'continued', task.version, 'chunks_before', chunks)
+  if old[3] then redis.call('HSET', key, 'has_clean_up', 1) end
+  if old[4] then redis.call('HSET', key, 'has_steps', 1) end
+  local blob = string.match(args, '^{ "$blob":"([^"]+)"')
+  if blob then redis.call('HSET', key, 'b:' .. blob, 1) end
+end
+
+-- Forgets the keys of children and messages, and begins the work of journal/lib/earlier_rounds.
+local function forget_round(task)
+  local key = KEYS[1] .. 'spawned:' .. task.id
+  local fields = tonumber(redis.pcall('HLEN', key)) or 0
+  local forgotten = fields + (tonumber(redis.pcall('HGET', key, 'forgotten')) or 0)
+  local needed = tonumber(redis.pcall('LLEN', KEYS[1] .. 'needs:' .. task.id)) or 0
+  redis.call('UNLINK', key)
+  redis.call('HSET', key, 'forgotten', forgotten, 'needs_left', needed, 'budget_cursor', 0)
+  add_flag(task, FLAG.NEEDS_OTHERS)
+  get_retention().review(task.id)
+  if needed == 0 then return end -- so no other shard has anything of it
+  local shards = tonumber(redis.call('HGET', KEYS[1] .. 'meta', 'shards')) or 1
+  local own_shard = tonumber(string.sub(task.id, 10, 11), 32)
+  for shard = 0, shards - 1 do
+    if shard ~= own_shard then send_to_shard(shard, 'continued', task.id) end
+  end
+end
+
+-- The caller writes the record, and makes the task ready.
+local function continue_as_new(task, args)
+  replace_arguments(task, args)
+  reset_checkpoint(task)
+  begin_round(task, args)
+  if has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.HAS_BUDGET) then forget_round(task) end
+  task.attempt = 0
+  task.crashes = 0
+end

@@ -1,0 +1,88 @@
+--[[
+journal/lib/earlier_rounds: frees what a task has needed before it continued as new.
+
+This is a part of get_retention() in tasks/lib/retention.
+
+Two fields of spawned:<id> say what is left to do:
+  needs_left     how many tasks at the head of needs:<id> have to be looked at
+  budget_cursor  where the scan of budget:<id> goes on
+]]
+--- @include lib/clock
+--- @include lib/work
+--- @include shards/lib/outbox
+--- @include tasks/lib/record
+-- Returns whether a task that an earlier round has needed must be kept for the next one.
+local function is_still_needed(holder, id, needed_as, args)
+  if not needed_as then return false end -- its shard has answered with `released`
+  if needed_as == NEEDED_AS.BUDGET_OWNER or string.find(args, id, 1, true) then return true end
+  if is_on_other_shard(id) then
+    send_to_shard(id, 'release-if-ended', id, holder.id)
+    return true
+  end
+  local task = load_record(id)
+  return task and not has_ended(task)
+end
+
+-- Looks at a page of the `left` tasks, and returns how many are left then.
+local function release_ended_tasks(holder, left)
+  local needs = KEYS[1] .. 'needs:' .. holder.id
+  local args = redis.call('MGET', KEYS[1] .. 'p:' .. holder.id)[1] or holder.text
+  -- half of the work is for their reviews
+  local work_of_each = WORK.PER_TRANSITION + #args / 8192
+  local size = math.min(left, math.max(1, math.floor(work_left / work_of_each / 2)))
+  for _, id in ipairs(redis.pcall('LPOP', needs, size) or {}) do
+    local needed_as = tonumber(redis.pcall('ZSCORE', KEYS[1] .. 'needed-by:' .. id, holder.id))
+    if needed_as and needed_as ~= NEEDED_AS.BUDGET_OWNER then retention.note_use(id) end
+    if is_still_needed(holder, id, needed_as, args) then
+      redis.call('RPUSH', needs, id)
+    else
+      redis.pcall('ZREM', KEYS[1] .. 'needed-by:' .. id, holder.id)
+      if not is_on_other_shard(id) then retention.review(id) end
+    end
+    spend_work(work_of_each)
+  end
+  return left - size
+end
+
+-- Returns whether a field of a budget is the total of a run that will not report again.
+local function is_total_of_past_run(owner, field)
+  local LATE_REPORT_MS = 10000
+  local id, fence = string.match(field, '^(%w+)|(%d+)$')
+  if not id or id == owner.id then
+    local own_fence = tonumber(fence or field)
+    return own_fence and own_fence < tonumber(owner.fence)
+  end
+  if is_on_other_shard(id) then return false end
+  local task = load_record(id)
+  return not task or has_ended(task) and tonumber(task.since) < now - LATE_REPORT_MS
+end
+
+-- Removes a page of such totals. Their sum stays in the field spent. Returns the next cursor.
+local function forget_past_runs(owner, cursor)
+  local budget = KEYS[1] .. 'budget:' .. owner.id
+  local page = redis.pcall('HSCAN', budget, cursor, 'COUNT', 50)
+  local fields = page[2] or {}
+  for at = 1, #fields, 2 do
+    if is_total_of_past_run(owner, fields[at]) then redis.call('HDEL', budget, fields[at]) end
+  end
+  spend_work(#fields)
+  return page[1] or '0'
+end
+
+-- Does a page of the work, and returns whether none is left.
+local function forget_earlier_rounds(task)
+  local spawned = KEYS[1] .. 'spawned:' .. task.id
+  local left, cursor = unpack(redis.call('HMGET', spawned, 'needs_left', 'budget_cursor'))
+  left = tonumber(left) or 0
+  if left > 0 then left = release_ended_tasks(task, left) end
+  cursor = cursor or '0'
+  if left <= 0 then cursor = forget_past_runs(task, cursor) end
+  if left > 0 or cursor ~= '0' then
+    redis.call('HSET', spawned, 'needs_left', left, 'budget_cursor', cursor)
+    return false
+  end
+  -- tasks/read_output counts the fields, and that number must never go down.
+  redis.pcall('HINCRBY', spawned, 'forgotten', 2)
+  redis.call('HDEL', spawned, 'needs_left', 'budget_cursor')
+  return true
+end

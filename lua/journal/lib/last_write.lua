@@ -1,0 +1,13 @@
+--[[
+journal/lib/last_write: tells how many writes of a run Redis has, see journal/lib/writes.
+]]
+-- Returns the serial of the last stored write of a claim ("id|fence"), and whether any claim of its
+-- task has written.
+local function last_write_of(member)
+  local key = KEYS[1] .. 'journal:' .. string.sub(member, 1, LENGTH.ID)
+  local stored = redis.pcall('HGET', key, 'last_write')
+  if type(stored) ~= 'string' then return 0, false end
+  local fence, serial = string.match(stored, '^(%d+) (%d+)$')
+  if fence ~= string.sub(member, LENGTH.ID + 2) then return 0, true end
+  return tonumber(serial), true
+end

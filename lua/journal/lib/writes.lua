@@ -1,0 +1,47 @@
+--[[
+journal/lib/writes: refuses a write of a run if Redis has lost one of the run's earlier writes.
+
+A failover can lose the last writes of a run while its lease survives. Without this check, the run
+would go on and leave a hole in its journal or its output.
+
+A run sends one write at a time, with the label "<serial> <previous> <total> <owners>":
+  serial    counts the writes that the run has sent, from 1; 0: this write is not counted
+  previous  the serial of the last write that Redis has confirmed to the run, or 0
+  total     what the run has spent so far, or "-" if the last write had the same total
+  owners    the tasks of this shard whose budgets it counts against, with commas between them
+
+The field last_write of journal:<id> is "<fence> <serial>" of the last write that was stored.
+]]
+--- @include journal/lib/last_write
+-- Returns the write of a claim with this label. With `follows_hole` it must be refused. With
+-- `is_repeat` it was stored before, or the run has given it up and sent a later one.
+local function read_write(member, label)
+  local serial, previous, total, owners = string.match(label, '^(%d+) (%d+) (%S+) (%S*)$')
+  local last, has_written = last_write_of(member)
+  return {
+    member = member,
+    serial = serial,
+    total = tonumber(total),
+    owners = owners,
+    is_first_of_task = not has_written,
+    follows_hole = last < tonumber(previous),
+    is_repeat = serial ~= '0' and last >= tonumber(serial),
+  }
+end
+
+-- Notes that a write was stored. It may change the task's record, so call it after other changes.
+local function count_write(write)
+  if write.serial == '0' then return end
+  -- This must work on a full Redis, which allows this first write and then all later ones.
+  redis.call('PERSIST', KEYS[1] .. 'lease')
+  local task_id = string.sub(write.member, 1, LENGTH.ID)
+  local last_write = string.sub(write.member, LENGTH.ID + 2) .. ' ' .. write.serial
+  redis.call('HSET', KEYS[1] .. 'journal:' .. task_id, 'last_write', last_write)
+  if write.is_first_of_task then
+    --- @include tasks/lib/record
+    local task = load_record(task_id)
+    if not task then return end
+    add_flag(task, FLAG.HAS_JOURNAL)
+    redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task))
+  end
+end

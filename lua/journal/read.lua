@@ -1,0 +1,40 @@
+--[[
+journal/read: returns a page of a task's journal.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  skip      how many entries the earlier pages had
+
+Returns  {more, lines}  more: 1 when there is another page
+                        lines: the entries, joined with newlines; "?" stands for a missing one
+         {}             there is no such task
+
+A page ends after 1,000 entries, or when it has 256 KiB.
+]]
+local ENTRIES_MAX = 1000
+if redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 0 then return {} end
+local key = KEYS[1] .. 'journal:' .. ARG.id
+local stored = redis.pcall('HMGET', key, 'length', 'largest')
+local length = tonumber(stored[1] or '0')
+local largest = tonumber(stored[2] or '0')
+if stored.err or not length or not largest then return { 0, '?' } end
+
+local position = tonumber(ARG.skip)
+local last = math.min(length, position + ENTRIES_MAX)
+local texts = {}
+local bytes_left = LENGTH.PAGE
+while position < last and bytes_left > 0 do
+  -- One command reads as many entries as would fit if each were the largest.
+  local fitting = math.max(1, math.floor(bytes_left / (largest + 1)))
+  local fields = {}
+  for offset = 1, math.min(fitting, math.ceil(last - position)) do
+    fields[offset] = string.format('%d', position + offset)
+  end
+  for _, text in ipairs(redis.call('HMGET', key, unpack(fields))) do
+    texts[#texts + 1] = text or '?'
+    bytes_left = bytes_left - #(text or '')
+  end
+  position = position + #fields
+end
+return { position < length and 1 or 0, table.concat(texts, '\n') }

@@ -1,0 +1,79 @@
+--[[
+journal/rewind: makes a task that has ended ready, to run again from one of its steps.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  nonce     new for every rewind, and the same after a lost reply
+ARGV[3]  versions  JSON: by id, the versions on which the caller has decided; that of the task, and
+                   those of at most 250 others that could use its outcome
+ARGV[4]  from      the number of the step's entry in the journal
+ARGV[5]  entry     the entry "rewind", which tells later runs what no longer counts
+ARGV[6]  dropped   at most 250 ids, with spaces between them: children that their flow must ignore
+ARGV[7]  needed    likewise: tasks that it released when it succeeded, and needs again
+
+Returns  "ok"         now or by an earlier call
+         "ok <flow>"  for a node whose flow does not go on at once, see tasks/requeue_tasks
+         "changed"    one of the versions differs, or the outcome was used: nothing was changed
+         "missing"
+
+The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
+]]
+--- @include journal/lib/entries
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/requeue_task
+local journal_key = KEYS[1] .. 'journal:' .. ARG.id
+local checkpoint_key = KEYS[1] .. 'checkpoint:' .. ARG.id
+local spawned_key = KEYS[1] .. 'spawned:' .. ARG.id
+
+local function has_any_changed()
+  for id, version in pairs(cjson.decode(ARG.versions)) do
+    local task = load_record(id)
+    if not task or tonumber(task.version) ~= version then return true end
+  end
+  return false
+end
+
+local function rewind_checkpoint(task)
+  local entries = tonumber(redis.call('HGET', checkpoint_key, 'entries') or 0) or 0
+  if entries >= tonumber(ARG.from) then redis.call('HDEL', checkpoint_key, 'state', 'entries') end
+  local signals = redis.call('HGET', journal_key, 'signals')
+  if signals and task.state == STATE.SUCCEEDED then save_checkpoint(task, 'signals', signals) end
+  if redis.call('EXISTS', checkpoint_key) == 0 then remove_flag(task, FLAG.HAS_CHECKPOINT) end
+end
+
+local function drop_node(id)
+  local node = load_record(id)
+  if not node then return end
+  add_flag(node, FLAG.DROPPED)
+  add_flag(node, FLAG.FAILURE_HANDLED)
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(node), 'KEEPTTL')
+end
+
+local task = load_record(ARG.id)
+if not task or has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end
+if redis.call('HGET', journal_key, 'rewound') == ARG.nonce then return 'ok' end
+if not has_ended(task) or has_any_changed() then return 'changed' end
+if has_flag(task, FLAG.OUTCOME_USED) then return 'changed' end
+
+-- Like a requeue, this works on a full Redis, which allows this first write and all later ones.
+redis.call('PERSIST', journal_key)
+redis.call('HSET', journal_key, 'rewound', ARG.nonce)
+append_entries(task.id, { ARG.entry }, 1)
+if redis.call('EXISTS', spawned_key) == 1 then redis.call('HSET', spawned_key, 'rewound', 1) end
+rewind_checkpoint(task)
+for id in string.gmatch(ARG.dropped, '%S+') do
+  drop_node(id)
+end
+task.text = string.sub(task.text, 1, args_end(task)) -- without the old outcome
+redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
+requeue_task(task)
+for id in string.gmatch(ARG.needed, '%S+') do
+  get_retention().need(task, id, false)
+end
+
+local flow = flow_to_continue(task)
+local goes_on = not flow or continue_flow(flow, task)
+if flow then get_flows().continue_retry(flow) end
+flush_changes()
+return goes_on and 'ok' or 'ok ' .. flow

@@ -1,0 +1,26 @@
+--[[
+limits/lib/update_budget: changes and reads the budget of a task and its descendants.
+]]
+--- @include tasks/lib/record
+--- @include limits/lib/budget
+-- Has the arguments and the result of limits/update_budget.
+local function update_budget(id, field, units)
+  local task = load_record(id)
+  if not task or not option(task, OPTION.BUDGET) then return {} end
+  if field ~= '' then
+    -- This must work on a full Redis, which allows this first write and then all later ones.
+    redis.call('PERSIST', KEYS[1] .. 'lease')
+    local flags = task.flags
+    if field == 'cap' then
+      set_budget_field(task, 'cap', units)
+    else
+      local spent = budget_field(task, 'spent') or 0
+      set_budget_field(task, 'spent', spent + raise_total(task, field, units))
+    end
+    if task.flags ~= flags then
+      redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
+    end
+  end
+  local cap, spent = unpack(redis.call('HMGET', KEYS[1] .. 'budget:' .. id, 'cap', 'spent'))
+  return { cap or option(task, OPTION.BUDGET), spent or '0' }
+end

@@ -1,0 +1,181 @@
+--[[
+tasks/lib/wait_conditions: the conditions of a wait for the first of several things.
+
+A wait of the kind "first" (see tasks/lib/suspend) has a list `conditions`, and in `ids` the tasks
+whose end resumes the task. A condition has the fields of a wait of another kind, with one task in
+`name` instead of `ids`, and these:
+  timeout_ms      how long it may take; none if there is no limit
+  is_alternative  it belongs to a ctx.wait_first, whose conditions all have the same `id`
+  until_ms        when it times out; scripts add this field and the next two
+  answered_us     when its answer came, which the field answer:<id> of checkpoint:<id> holds
+  number          of that answer, if it is a kept signal
+
+When one call of the handler has its outcome, the conditions of its other calls stay open while the
+task runs. Otherwise the second of two quick answers would be lost. Such an answer is held until the
+task waits again, since only the run may write to the journal meanwhile. That wait takes over the
+deadlines and answers of the conditions that it names again, and withdraws the others.
+]]
+--- @include lib/clock
+--- @include tasks/lib/checkpoints
+--- @include tasks/lib/signal_queue
+local function is_valid_condition(condition)
+  if type(condition) ~= 'table' then return false end
+  for _, field in ipairs({ 'kind', 'id', 'key', 'name' }) do
+    if type(condition[field]) ~= 'string' then return false end
+  end
+  for _, field in ipairs({ 'timeout_ms', 'until_ms', 'answered_us', 'number' }) do
+    if condition[field] and not tonumber(condition[field]) then return false end
+  end
+  return true
+end
+
+local function are_valid_conditions(conditions)
+  if type(conditions) ~= 'table' then return false end
+  for _, condition in ipairs(conditions) do
+    if not is_valid_condition(condition) then return false end
+  end
+  return #conditions > 0
+end
+
+-- Returns the conditions of any wait that can still be answered. `name` is optional.
+local function open_conditions(task, wait, kind, name)
+  local is_suspended = task.state == STATE.SUSPENDED
+  if not wait or not (is_suspended or wait.conditions) then return {} end
+  local found = {}
+  for _, condition in ipairs(wait.conditions or { wait }) do
+    local is_meant = condition.kind == kind and (not name or condition.name == name)
+    local is_late = not is_suspended and condition.until_ms and tonumber(condition.until_ms) <= now
+    if is_meant and not is_late and not condition.answered_us then found[#found + 1] = condition end
+  end
+  return found
+end
+
+-- Returns the conditions without those of one call, except for the condition `kept`.
+local function without_call(conditions, call_id, kept)
+  local rest = {}
+  for _, condition in ipairs(conditions) do
+    if condition.id ~= call_id or condition == kept then rest[#rest + 1] = condition end
+  end
+  return rest
+end
+
+-- Gives a wait other conditions, stores it, and lists the task for its signals and approvals.
+local function replace_conditions(task, wait, conditions)
+  local key = KEYS[1] .. 'checkpoint:' .. task.id
+  local signals, answered = {}, {}
+  local needs_approval = false
+  for _, condition in ipairs(conditions) do
+    if condition.answered_us then
+      answered[condition.id] = true
+    elseif condition.kind == 'approval' then
+      needs_approval = true
+    elseif condition.kind == 'signal' then
+      signals[condition.name] = true
+      -- After now, so that a signal that is being sent does not answer a second condition.
+      local since_us = string.format('%.0f', now_us + 1)
+      redis.call('ZADD', KEYS[1] .. 'signal-waiters:' .. condition.name, 'NX', since_us, task.id)
+    end
+  end
+  for _, old in ipairs(wait.conditions) do
+    if old.kind == 'signal' and not signals[old.name] then
+      redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. old.name, task.id)
+    end
+    if old.answered_us and not answered[old.id] then
+      redis.call('HDEL', key, 'answer:' .. old.id)
+    end
+  end
+  if needs_approval then
+    redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id)
+  else
+    redis.pcall('ZREM', KEYS[1] .. 'approvals', task.id)
+  end
+  wait.conditions = conditions
+  if #conditions == 0 then return redis.call('HDEL', key, 'wait') end
+  save_checkpoint(task, 'wait', cjson.encode(wait))
+end
+
+-- Stores a new wait, with the deadlines and answers of the `earlier` one, if there is one.
+local function begin_conditions(task, wait, earlier)
+  local function identity(condition)
+    return table.concat({ condition.id, condition.kind, condition.name, condition.key }, '\n')
+  end
+  local deadlines, answers = {}, {}
+  for _, old in ipairs(earlier and earlier.conditions or {}) do
+    deadlines[old.id] = old.until_ms
+    if old.answered_us then answers[old.id] = old end
+  end
+  local conditions = {}
+  for _, condition in ipairs(wait.conditions) do
+    if condition.timeout_ms then
+      condition.until_ms = deadlines[condition.id]
+        or string.format('%.0f', now + condition.timeout_ms)
+    end
+    local answer = answers[condition.id]
+    if not answer then
+      conditions[#conditions + 1] = condition
+    elseif identity(answer) == identity(condition) then
+      conditions[#conditions + 1] = answer
+    end
+  end
+  wait.conditions = earlier and earlier.conditions or {}
+  replace_conditions(task, wait, conditions)
+end
+
+-- Holds the answer to a condition of a task that is not suspended.
+local function hold_answer(task, wait, condition, outcome, number)
+  condition.answered_us = string.format('%.0f', now_us)
+  condition.number = number
+  save_checkpoint(task, 'answer:' .. condition.id, outcome)
+  replace_conditions(task, wait, without_call(wait.conditions, condition.id, condition))
+end
+
+-- Returns value and number of the oldest kept signal that the task has neither had nor holds.
+local function peek_signal(wait, name, positions)
+  local position = positions[name]
+  for _, condition in ipairs(wait.conditions or {}) do
+    local number = condition.name == name and condition.number
+    if number and tonumber(number) > (tonumber(position) or 0) then position = number end
+  end
+  return next_signal(name, position)
+end
+
+-- Returns the condition that times out first, or nil.
+local function next_to_time_out(wait)
+  local first = nil
+  for _, condition in ipairs(wait.conditions) do
+    local until_ms = not condition.answered_us and tonumber(condition.until_ms)
+    if until_ms and (not first or until_ms < tonumber(first.until_ms)) then first = condition end
+  end
+  return first
+end
+
+local function timeout_outcome(condition)
+  if condition.is_alternative then return '{"value":null,"kind":"timeout"}' end
+  return condition.kind == 'time' and '{"value":null}' or '{"error":"timeout"}'
+end
+
+-- Of the conditions that are met already, returns the one that was met first, its outcome, and the
+-- number of a kept signal.
+local function first_met(task, wait)
+  local first, first_us, outcome, first_number = nil, math.huge, nil, nil
+  local timed = next_to_time_out(wait)
+  if timed and tonumber(timed.until_ms) <= now then
+    first, first_us, outcome = timed, timed.until_ms * 1000, timeout_outcome(timed)
+  end
+  local positions = signal_positions(task)
+  for _, condition in ipairs(wait.conditions) do
+    local value, number = nil, condition.number
+    if condition.kind == 'signal' and not condition.answered_us then
+      value, number = peek_signal(wait, condition.name, positions)
+    end
+    local met_us = tonumber(number or condition.answered_us)
+    if met_us and met_us < first_us then
+      first, first_us, first_number = condition, met_us, number
+      outcome = value and '{"value":' .. value .. '}'
+    end
+  end
+  if first and not outcome then
+    outcome = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer:' .. first.id)
+  end
+  return first, outcome, first_number
+end

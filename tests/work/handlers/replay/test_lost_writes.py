@@ -1,0 +1,102 @@
+"""A run does not continue when Redis has lost one of its writes, although its lease survives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Client, Context
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.testing import InProcessWorker
+from tests.work.handlers import test_steps
+from tests.work.handlers.test_steps import agent, pay, start
+
+client = test_steps.client
+WRITES: dict[str, Callable[[Context, str], Any]] = {
+    "step": lambda ctx, name: ctx.step(name, pay, name),
+    "chunk": lambda ctx, name: ctx.emit(name),
+    "checkpoint": lambda ctx, name: ctx.checkpoint(name),
+    "spawn": lambda ctx, name: ctx.spawn("unknown", key=name, queue="nobody"),
+    "wait": lambda ctx, _: ctx.sleep(0.001),
+    "finish": lambda _, name: pay(name),
+}
+
+
+@contextmanager
+def losing_writes(client: Client, shards: set[int]) -> Iterator[None]:
+    """Puts shards back to where they were before the block, as a failover does."""
+    execute = client.engine.execute
+
+    def names() -> list[bytes]:
+        roots = [keys.root(client.namespace, shard) for shard in shards]
+        return [name for root in roots for name in execute(0, "KEYS", f"{root}*")]
+
+    before = {name: execute(0, "DUMP", name) for name in names()}
+    yield
+    for name in {*names(), *before}:
+        if before.get(name):
+            execute(0, "RESTORE", name, 0, before[name], "REPLACE")
+        else:
+            execute(0, "DEL", name)
+
+
+@pytest.mark.parametrize(
+    ("lost", "following"),
+    [
+        ("step", "step"),
+        ("step", "wait"),
+        ("step", "finish"),
+        ("chunk", "chunk"),
+        ("checkpoint", "spawn"),
+        ("spawn", "checkpoint"),
+    ],
+)
+def test_a_run_starts_again_after_a_lost_write(client: Client, lost: str, following: str) -> None:
+    """It uses no attempt, and nothing after the hole is stored."""
+    runs = []
+
+    async def handler(ctx: Context) -> tuple[int, int]:
+        runs.append(ctx.fence)
+        with losing_writes(client, {0} if len(runs) == 1 else set()):
+            await WRITES[lost](ctx, "first")
+        await WRITES[following](ctx, "second")
+        assert len(runs) > 1 or following == "finish"
+        return len(runs), ctx.attempt
+
+    assert start(client, handler).result(30) == [3 if following == "wait" else 2, 1]
+
+
+@pytest.mark.parametrize("following", ["wait", "finish", "end of step"])
+def test_children_that_another_shard_has_lost_are_spawned_again(
+    redis_url: str, namespace: str, following: str
+) -> None:
+    """Unique keys spread the children over the shards."""
+    runs = []
+
+    async def spawn(ctx: Context) -> list[str]:
+        runs.append(ctx.fence)
+        other_shards = {0, 1} - {shard_of(ctx.task_id)}
+        with losing_writes(sharded, other_shards if len(runs) == 1 else set()):
+            return [await ctx.spawn("unknown", queue="nobody", unique=key) for key in "abcdef"]
+
+    async def handler(ctx: Context) -> list[str]:
+        if following == "end of step":
+            ids = await ctx.step("spawn", spawn, ctx)
+            if ctx.fence == runs[0]:
+                raise coordq.Snooze(0.001)  # the next run skips the spawns
+            return ids
+        ids = await spawn(ctx)
+        await WRITES[following](ctx, "")
+        return ids
+
+    sharded = coordq.connect(f"{redis_url}?shards=2", namespace=namespace)
+    with sharded, InProcessWorker(sharded, agent):
+        ids = start(sharded, handler).result(30)
+
+        assert {shard_of(task_id) for task_id in ids} == {0, 1}
+        assert [sharded.tasks.get(task_id).state for task_id in ids] == ["ready"] * 6
