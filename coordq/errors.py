@@ -313,10 +313,6 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "id-conflict": (
             "A task's id was enqueued before with other arguments. Use a new id. Facts: id."
         ),
-        "cleaned-up": (
-            "A task was retried after it had been stopped and had run its clean-up steps. Rewind "
-            "it with `coordq retry --from`, or enqueue it anew."
-        ),
         "inside-step": "A step's function waits or sets a checkpoint. Do that in the handler.",
         "invalid-agent": (
             "The definition of an agent or task cannot work. Correct it; the message says where."
@@ -471,6 +467,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "log-full": "A log holds a million batches. Trim it.",
         "memory-full": (
             "A tier of the memory is full. Forget entries, or check the cold store. Facts: tier."
+        ),
+        "cleaned-up": (
+            "A task was retried after it had been stopped and had run its clean-up steps. Rewind "
+            "it with `coordq retry --from`, or enqueue it anew."
         ),
         "no-durable-context": (
             "Steps and waits are not available here, such as in a batch or a listener. Facts: what."

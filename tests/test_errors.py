@@ -127,6 +127,8 @@ EXPECTED = {
     "id-conflict": ("InvalidInput", 2),
     "inside-step": ("InvalidInput", 2),
     "not-awaited": ("InvalidInput", 2),
+    "cleaned-up": ("Refused", 5),
+    "unsupported-wait": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),
     "stale-claim": ("StaleClaim", 5),
     "stale-epoch": ("StaleEpoch", 5),

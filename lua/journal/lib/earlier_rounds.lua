@@ -1,7 +1,7 @@
 --[[
 journal/lib/earlier_rounds: frees what a task has needed before it continued as new.
 
-This is a part of get_retention() in tasks/lib/retention.
+tasks/lib/retention calls it, and passes the result of get_retention() as `records`.
 
 Two fields of spawned:<id> say what is left to do:
   needs_left     how many tasks at the head of needs:<id> have to be looked at
@@ -24,7 +24,7 @@ local function is_still_needed(holder, id, needed_as, args)
 end
 
 -- Looks at a page of the `left` tasks, and returns how many are left then.
-local function release_ended_tasks(holder, left)
+local function release_ended_tasks(records, holder, left)
   local needs = KEYS[1] .. 'needs:' .. holder.id
   local args = redis.call('MGET', KEYS[1] .. 'p:' .. holder.id)[1] or holder.text
   -- half of the work is for their reviews
@@ -32,12 +32,12 @@ local function release_ended_tasks(holder, left)
   local size = math.min(left, math.max(1, math.floor(work_left / work_of_each / 2)))
   for _, id in ipairs(redis.pcall('LPOP', needs, size) or {}) do
     local needed_as = tonumber(redis.pcall('ZSCORE', KEYS[1] .. 'needed-by:' .. id, holder.id))
-    if needed_as and needed_as ~= NEEDED_AS.BUDGET_OWNER then retention.note_use(id) end
+    if needed_as and needed_as ~= NEEDED_AS.BUDGET_OWNER then records.note_use(id) end
     if is_still_needed(holder, id, needed_as, args) then
       redis.call('RPUSH', needs, id)
     else
       redis.pcall('ZREM', KEYS[1] .. 'needed-by:' .. id, holder.id)
-      if not is_on_other_shard(id) then retention.review(id) end
+      if not is_on_other_shard(id) then records.review(id) end
     end
     spend_work(work_of_each)
   end
@@ -70,11 +70,11 @@ local function forget_past_runs(owner, cursor)
 end
 
 -- Does a page of the work, and returns whether none is left.
-local function forget_earlier_rounds(task)
+local function forget_earlier_rounds(records, task)
   local spawned = KEYS[1] .. 'spawned:' .. task.id
   local left, cursor = unpack(redis.call('HMGET', spawned, 'needs_left', 'budget_cursor'))
   left = tonumber(left) or 0
-  if left > 0 then left = release_ended_tasks(task, left) end
+  if left > 0 then left = release_ended_tasks(records, task, left) end
   cursor = cursor or '0'
   if left <= 0 then cursor = forget_past_runs(task, cursor) end
   if left > 0 or cursor ~= '0' then

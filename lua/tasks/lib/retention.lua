@@ -398,7 +398,7 @@ local function get_retention()
     if not has_ended(task) then
       if redis.pcall('HEXISTS', key('spawned:', id), 'needs_left') ~= 1 then return true end
       local sweep = get_round_sweeper()
-      return sweep(task)
+      return sweep(retention, task)
     end
     if has_flag(task, FLAG.NEEDS_OTHERS) then
       redis.call('ZREM', KEYS[1] .. 'due', DUE.RETENTION .. id)

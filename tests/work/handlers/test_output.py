@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import os
 import runpy
@@ -83,7 +84,7 @@ def client(redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> I
 def start(client: Client, handler: Callable[[Any], Any], **options: Any) -> coordq.TaskHandle[Any]:
     """Deploy a handler, and enqueue its task."""
     deployed[:] = [handler]
-    name = "speak" if asyncio.iscoroutinefunction(handler) else "speak_sync"
+    name = "speak" if inspect.iscoroutinefunction(handler) else "speak_sync"
     return client.tasks.enqueue(name, **options)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -75,7 +76,7 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
 def start(client: Client, handler: Callable[[Any], Any], **options: Any) -> coordq.TaskHandle[Any]:
     """Deploy a handler, and enqueue its task."""
     deployed[:] = [handler]
-    name = "run" if asyncio.iscoroutinefunction(handler) else "run_sync"
+    name = "run" if inspect.iscoroutinefunction(handler) else "run_sync"
     return client.tasks.enqueue(name, **options)
 
 

@@ -119,6 +119,8 @@ class DurableRun:
 
     async def save_checkpoint(self, state: bytes) -> None:
         """Stores the handler's state, which is JSON."""
+        if self.scope.open_calls:
+            await self.scope.order.settle()  # the losers of a race belong before the checkpoint
         self._check_may_go_on()
         self.clean_up.end()  # a run that continues from here may skip the block
         self.inner_clean_ups.end_all(self.scope)

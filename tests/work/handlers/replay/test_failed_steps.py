@@ -171,8 +171,11 @@ def test_a_clean_up_makes_an_error_outside_steps_final(client: Client, place: st
 
 
 @pytest.mark.parametrize("place", ["handler", "step", "branch"])
-def test_an_error_that_was_left_behind_is_not_raised_again(client: Client, place: str) -> None:
+def test_an_error_that_was_left_behind_is_not_raised_again(
+    client: Client, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The usual "get or create" takes its `except` block only in the first run."""
+    monkeypatch.setattr(order, "PATIENCE_S", 0.01)
 
     async def work(ctx: Context) -> None:
         try:

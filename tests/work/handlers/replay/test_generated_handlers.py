@@ -76,12 +76,15 @@ def check_end(world: World, handle: TaskHandle[Any]) -> None:
         pytest.param(1000, marks=pytest.mark.long),
     ],
 )
-def test_generated_handlers_replay_exactly(client: Client, programs: int) -> None:
+def test_generated_handlers_replay_exactly(
+    client: Client, programs: int, caplog: pytest.LogCaptureFixture
+) -> None:
     """Each level has other seeds, and comes to every kind of statement."""
     for first in range(programs, 2 * programs, 20):
         assert violations(client, range(first, first + 20)) == []
 
     assert len({kind for world in worlds.values() for kind in world.statements}) == 16
+    assert "the replay goes on without" not in caplog.text
 
 
 def forgetting(is_forgotten: Callable[[Entry], bool]) -> tuple[type, str, Any]:

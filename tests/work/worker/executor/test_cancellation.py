@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import os
 import threading
 from collections.abc import Callable
@@ -95,7 +96,7 @@ def stopped(fn: Callable[..., Any], *reasons: str, **settings: Any) -> TaskOutco
         started.set()
         return fn(*args)
 
-    wrapper: Any = started_async if asyncio.iscoroutinefunction(fn) else started_sync
+    wrapper: Any = started_async if inspect.iscoroutinefunction(fn) else started_sync
     wrapper.__wrapped__ = fn
     agent, task = agent_of(wrapper, name="task")
 
