@@ -251,7 +251,9 @@ def _connect(path: str) -> sqlite3.Connection:
     if not has_full_text():
         raise InvalidSetting(NO_FULL_TEXT, sqlite=sqlite3.sqlite_version)
     is_new = path != IN_MEMORY and not Path(path).exists()
-    db = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    db = sqlite3.connect(
+        path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+    )
     try:
         if is_new:
             Path(path).chmod(0o600)
