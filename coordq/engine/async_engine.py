@@ -132,7 +132,12 @@ class AsyncRedisPyConnection:
 
     async def close(self) -> None:
         """Closes the connection."""
+        writer = getattr(self._connection, "_writer", None)
+        transport = writer.transport if writer and not writer.is_closing() else None
         await self._connection.disconnect(nowait=True)
+        if transport:
+            # TLS would keep the socket until the server answers, and the loop may end before.
+            transport.abort()
 
 
 class _ConnectionPool:
