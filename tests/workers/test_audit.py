@@ -131,15 +131,14 @@ def test_an_empty_file_has_metrics_too() -> None:
 
 def test_metrics_of_a_module() -> None:
     """They agree with simple searches in its text."""
-    path = ast.__file__
+    path = textwrap.__file__
 
     metrics = audit.audit_file(path)
 
     text = Path(path).read_text(encoding="utf-8")
     assert metrics.lines == len(text.splitlines())
     assert metrics.classes == text.count("\nclass ")
-    assert "re" not in metrics.imports
-    assert {"sys", "enum", "contextlib"} <= set(metrics.imports)
+    assert metrics.imports == ["re"]
 
 
 @pytest.mark.parametrize(
@@ -166,7 +165,7 @@ def test_encodings(tmp_path: Path, content: bytes, first_import: str) -> None:
         (b"x = 1\nprint 'two'\n", "bad.py:2 does not parse"),
         (b"x = '\xff'\n", "does not decode"),
         (b"# coding: no-such-codec\n", "does not decode"),
-        (b"x = 1\0\n", "does not parse"),
+        (b"x = 1\0\n", "null bytes"),
         (b"(" * 5000 + b")" * 5000, "does not parse"),
         (b"-" * 100_000 + b"1", "does not parse"),
     ],
