@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from contextvars import ContextVar
@@ -15,6 +14,7 @@ from typing import Any, Final
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
+from coordq.base.signatures import read_signature
 from coordq.errors import CoordqError
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.work.handlers import run_control
@@ -334,7 +334,7 @@ class _AttemptFailed(BaseException):
 
 def _repeat(handler: Handler, call: partial[Any]) -> Iterator[Callable[[], Any]]:
     """Yields a call, and then copies with its arguments as they were before the handler ran."""
-    bound = inspect.signature(call.func).bind(*call.args, **call.keywords)
+    bound = read_signature(call.func).bind(*call.args, **call.keywords)
     originals = {}
     for name in handler.signature.parameters.keys() & bound.arguments.keys():
         with suppress(Exception):  # a test may pass any object

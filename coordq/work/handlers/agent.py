@@ -19,6 +19,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, overload
 
 from coordq.base.names import check_name
+from coordq.base.signatures import read_signature
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.handlers.agent_metadata import make_agent_metadata
 from coordq.work.handlers.batch import Batch, check_batch
@@ -262,7 +263,7 @@ class Agent:
                 f"{where} has no task {task!r:.80} to judge: define it first, since every judge "
                 'may have to answer, and name it as in @agent.judge("review").'
             )
-        if "answer" in inspect.signature(self.handlers[task].fn).parameters:
+        if "answer" in read_signature(self.handlers[task].fn).parameters:
             raise invalid_agent(f"{where}: rename the parameter `answer` of task {task!r}.")
         options = self._check_options(task, lambda: DEFAULTS.merge(timeout=timeout))
 
@@ -270,7 +271,7 @@ class Agent:
             _check_function(self, fn, "judge handler")
             if task in self.judge_handlers:
                 raise invalid_agent(f"{where} has a judge handler for {task!r} already.")
-            if "answer" not in inspect.signature(fn).parameters:
+            if "answer" not in read_signature(fn).parameters:
                 raise invalid_agent(f"{where}: {fn.__name__!r} needs a parameter `answer`.")
             names = _local_names(fn, frame, bare=False)
             self.judge_handlers[task] = Handler(

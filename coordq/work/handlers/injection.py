@@ -30,6 +30,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
+from coordq.base.signatures import read_signature
 from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 
@@ -251,7 +252,7 @@ def _parameters(
 ) -> list[tuple[str, Any, Any]]:
     """Name, hint and default of a provider's parameters; none if it cannot be inspected."""
     try:
-        signature = inspect.signature(provider)
+        signature = read_signature(provider)
     except (ValueError, TypeError):  # some functions written in C: called without arguments
         return []
     declared: list[tuple[str, Any, Any]] = []

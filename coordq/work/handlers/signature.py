@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base.signatures import read_signature
 from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData, invalid_agent
 from coordq.work.handlers.injection import (
     Dependency,
@@ -63,7 +64,7 @@ def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
 
     Raises InvalidInput (invalid-agent) if JSON arguments cannot be passed to it.
     """
-    signature = inspect.signature(fn)
+    signature = read_signature(fn)
     parameters = list(signature.parameters.values())
     wants_context = _pop_context(parameters)
     extra: Any = _EMPTY
@@ -201,7 +202,7 @@ class Signature:
         if self.extra is not _EMPTY:
             self._taken_names = tuple(
                 name
-                for name, parameter in inspect.signature(fn).parameters.items()
+                for name, parameter in read_signature(fn).parameters.items()
                 if name not in hints and parameter.kind in (_BY_POSITION, parameter.KEYWORD_ONLY)
             )
         arguments = [parameter for parameter in shape.parameters if parameter.name in hints]

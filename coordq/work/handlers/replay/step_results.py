@@ -13,6 +13,7 @@ from uuid import UUID, uuid4
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
+from coordq.base.signatures import return_hint
 from coordq.errors import InvalidInput
 from coordq.work.tasks import type_codec
 
@@ -69,8 +70,8 @@ def codec_of(fn: Any) -> type_codec.ResultCodec | None:
         fn = fn if inspect.isroutine(fn) else inspect.unwrap(type(fn).__call__)
         if fn in _RETURN_TYPES:
             return _compile(_RETURN_TYPES[fn], __name__)
-        hint = fn.__annotations__["return"]
-        return _compile(hint, fn.__module__)
+        hint = return_hint(fn)
+        return None if hint is inspect.Signature.empty else _compile(hint, fn.__module__)
     except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
         return None
 

@@ -15,6 +15,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.signatures import read_signature
 from coordq.errors import BudgetExceeded, CoordqError
 from coordq.work.handlers.replay.call_sites import CallSites
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
@@ -404,7 +405,7 @@ def _note_wrong_arguments(step: StepCall, error: TypeError) -> None:
     """Makes the error final if the arguments do not fit the function, as in every attempt."""
     call = step.function
     try:
-        signature = inspect.signature(call.func, follow_wrapped=False)  # a decorator may add some
+        signature = read_signature(call.func, follow_wrapped=False)  # a decorator may add some
     except (TypeError, ValueError):
         return
     try:
