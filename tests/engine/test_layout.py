@@ -8,6 +8,7 @@ import pytest
 
 from coordq import Client, Flow, connect, connect_async, errors
 from coordq.engine import keys
+from coordq.engine.schema import SCHEMA
 from tests.servers import Server
 
 WRITES: dict[str, Callable[[Client], object]] = {
@@ -87,7 +88,7 @@ def test_a_process_with_another_number_stops(
 ) -> None:
     """Otherwise it would look healthy beside tasks that it never sees."""
     process = request.getfixturevalue(fixture)(server.url, lease_s=8.0)
-    replace = "redis.call('FLUSHALL') redis.call('HSET', KEYS[1], 'schema', 2, 'shards', 4)"
+    replace = f"redis.call('FLUSHALL') redis.call('HSET', KEYS[1], 'schema', {SCHEMA}, 'shards', 4)"
     server.ask("EVAL", replace, 1, keys.root(namespace, 0) + "meta")
 
     assert process.wait() == 1

@@ -92,7 +92,7 @@ def test_an_update_keeps_what_is_open_in_a_task(client: Client, tab: Tab) -> Non
 
 
 def test_output_is_shown_as_it_streams(client: Client, tab: Tab) -> None:
-    """When a step runs again, also after the task has failed, its earlier output goes away."""
+    """The output of a step that has failed goes away, and that of its retry is shown."""
     agent, turns = coordq.Agent("writer"), threading.Semaphore(0)
     texts = iter(["wrong", "right"])
 
@@ -116,7 +116,7 @@ def test_output_is_shown_as_it_streams(client: Client, tab: Tab) -> None:
     with InProcessWorker(client, agent, drain_timeout=0):
         expect(output).to_have_text(re.compile(r'^plan\{"pages": ?2\}\s+draftwrong $'))
         turns.release()
-        expect(output).to_contain_text("draftwrong answer")
+        expect(output).not_to_contain_text("wrong")
         tab.button("Retry").click()
         expect(output).to_have_text(re.compile(r"\}\s+draftright $"))
         turns.release()

@@ -147,7 +147,8 @@ class QueueMachine(ModelMachine):
         """Send an outcome for any claim: a held, a committed or a lost one."""
         claim = self.held[number % len(self.held)]
         model = self.tasks.get(claim.id)
-        outcome = TaskOutcome(kind, claim.id, claim.fence, BODIES.get(kind, error_body()), 600_000)
+        body = claim.args if kind == "continue" else BODIES.get(kind, error_body())
+        outcome = TaskOutcome(kind, claim.id, claim.fence, body, 600_000)
         then = claim_request(want, queues="a b") if want else None
         done = self.shard.finish(outcome, then=then)
         (status,) = done.statuses

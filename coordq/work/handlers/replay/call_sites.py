@@ -14,6 +14,7 @@ import inspect
 import linecache
 import traceback
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
 from types import CodeType
@@ -86,7 +87,7 @@ def _ends_of_clean_up_calls(filename: str) -> frozenset[tuple[int | None, int | 
     if not any(word in source for word in ("finally", *_CANCEL_ERRORS)):
         return frozenset()
     try:
-        tree = ast.parse(source)
+        tree = _parse(source)
     except (SyntaxError, ValueError, RecursionError):
         return frozenset()
     return frozenset(
@@ -95,6 +96,13 @@ def _ends_of_clean_up_calls(filename: str) -> frozenset[tuple[int | None, int | 
         for node in ast.walk(statement)
         if isinstance(node, ast.Call | ast.Await)
     )
+
+
+def _parse(source: str) -> ast.Module:
+    # Python 3.11 can fail like this while another thread parses, as it does for a traceback.
+    with suppress(SystemError):
+        return ast.parse(source)
+    return ast.parse(source)
 
 
 def _clean_up_statements(tree: ast.AST) -> Iterable[ast.stmt]:

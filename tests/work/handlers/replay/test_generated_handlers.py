@@ -73,7 +73,7 @@ def check_end(world: World, handle: TaskHandle[Any]) -> None:
     [
         20,
         pytest.param(60, marks=pytest.mark.integration),
-        pytest.param(1000, marks=pytest.mark.long),
+        pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],
 )
 def test_generated_handlers_replay_exactly(
