@@ -138,6 +138,11 @@ def a_lease_left_behind(builder: HistoryBuilder) -> None:
     builder.history.final_state = FinalState(leases=[f"{A}|10"])
 
 
+def an_expiry_of_a_plain_task(builder: HistoryBuilder) -> None:
+    one_task(builder)
+    builder.history.final_state = FinalState(due=[f"s{A}"])
+
+
 def ended_twice(builder: HistoryBuilder) -> None:
     one_task(builder)
     builder.event(A, "succeeded", 4, 10)
@@ -278,6 +283,7 @@ def a_repair(builder: HistoryBuilder) -> None:
         (acknowledged_and_never_seen, "lost"),
         (never_ended, "stuck"),
         (a_lease_left_behind, "stuck"),
+        (an_expiry_of_a_plain_task, "stuck"),
         (ended_twice, "ended-twice"),
         (run_again_after_its_end, "ended-twice"),
         (a_version_left_out, "version"),

@@ -175,7 +175,7 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
             yield Violation("stuck", task_id, f"its record is still {state}")
     for member in (*final.leases, *final.due):
         task_id = member.partition("|")[0][-22:]  # without the letter of a due moment
-        if task_id not in final.open_tasks and not _is_expiry(member, timelines):
+        if task_id not in final.open_tasks and not _is_expiry(member, history, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
 
 
@@ -198,9 +198,16 @@ def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline
     return orders
 
 
-def _is_expiry(member: str, timelines: dict[str, TaskTimeline]) -> bool:
-    """Whether a due moment is that at which a cancelled task releases what it has spawned."""
-    return member[0] == "s" and timelines.get(member[1:], TaskTimeline()).ended == "cancelled"
+def _is_expiry(member: str, history: History, timelines: dict[str, TaskTimeline]) -> bool:
+    """Whether a due moment is that at which an ended task releases what it has spawned.
+
+    A cancelled task keeps its children for a retry. A succeeded one keeps them for a rewind, if it
+    has steps and a child on another shard, which only agent runs have.
+    """
+    task_id = member[1:]
+    ended = timelines.get(task_id, TaskTimeline()).ended
+    may_be_rewound = ended == "succeeded" and task_id in history.agent_runs
+    return member[0] == "s" and (ended == "cancelled" or may_be_rewound)
 
 
 def _premature_success(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:

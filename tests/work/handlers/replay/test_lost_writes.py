@@ -13,6 +13,7 @@ from coordq import Client, Context
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
+from tests.waiting import wait_until
 from tests.work.handlers import test_steps
 from tests.work.handlers.test_steps import agent, pay, start
 
@@ -100,3 +101,27 @@ def test_children_that_another_shard_has_lost_are_spawned_again(
 
         assert {shard_of(task_id) for task_id in ids} == {0, 1}
         assert [sharded.tasks.get(task_id).state for task_id in ids] == ["ready"] * 6
+
+
+@pytest.mark.integration
+def test_a_success_with_children_on_other_shards_leaves_no_key(
+    redis_url: str, namespace: str
+) -> None:
+    """It keeps them for a rewind, so a timer has to delete it instead of a TTL."""
+
+    async def handler(ctx: Context) -> None:
+        await ctx.step("pay", pay, 1)
+        await ctx.wait_for([await ctx.spawn("child", unique=key, result_ttl=1) for key in "abcdef"])
+
+    sharded = coordq.connect(f"{redis_url}?shards=2", namespace=namespace)
+    with sharded, InProcessWorker(sharded, agent):
+        handle = start(sharded, handler, result_ttl=1)
+        handle.result(30)
+
+        def keys_left() -> list[bytes]:
+            # Children have the time of their parent in their ids. Probes expire by themselves.
+            names = sharded.engine.execute(0, "KEYS", f"*{namespace}*:{handle.id[:9]}*")
+            return [name for name in names if b"probed:" not in name]
+
+        assert keys_left()
+        wait_until(lambda: not keys_left(), what="the deletion of all keys")
