@@ -151,6 +151,8 @@ BUGS: Final = {
     "forgotten-child": PlantedBug(
         "lua/tasks/lib/spawn.lua",
         "  if not success then error(reply, 0) end\n",
+        # The write still counts. Otherwise the run would notice the hole, and never get further.
+        "  count_write(read_write(request.member, request.label))\n"
         "  if success then return reply else error(reply, 0) end\n",
         frozenset({"side-effect"}),
     ),
