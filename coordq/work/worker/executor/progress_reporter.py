@@ -62,9 +62,10 @@ class ProgressReporter:
         """Returns the unsent output of a claim, creating it if needed. Hold the lock."""
         output = self._pending.get(member)
         if output is None:
-            if not self._pending:
-                self._loop.call_soon_threadsafe(self._start_timer)
+            # In this order, or a timer that fires in between would find nothing and not restart.
             output = self._pending[member] = _PendingOutput()
+            if len(self._pending) == 1:
+                self._loop.call_soon_threadsafe(self._start_timer)
         return output
 
     def _start_timer(self) -> None:
