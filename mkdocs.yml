@@ -138,17 +138,20 @@ nav:
       - production/checklist.md
       - production/redis.md
       - production/managed-redis.md
+      - production/durability.md
       - production/security.md
       - production/workers.md
       - production/supervisors.md
       - production/scaling.md
       - production/deploying.md
+      - production/backup.md
       - production/upgrading.md
       - production/logging.md
       - production/dashboard.md
       - production/dashboard-mounting.md
       - production/metrics.md
       - production/tracing.md
+      - production/data-loss.md
       - production/troubleshooting.md
   - Concepts:
       - concepts/task-lifecycle.md

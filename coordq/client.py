@@ -92,6 +92,7 @@ class AsyncClient:
         self, engine: AsyncEngine, *, consensus: str | None = None, gossip: str | None = None
     ) -> None:
         self.engine = engine
+        engine.loss_detector.start_watching(engine.shards)
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
         self._is_closed = False

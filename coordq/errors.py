@@ -213,8 +213,8 @@ class WrongColdStore(Refused):
     """The cold entries of memory are in another store. Set COORDQ_MEMORY_STORE to that one."""
 
 
-class NotReplicated(CoordqError):
-    """The tasks are stored on the primary, but no replica confirmed them in time. Facts: ids."""
+class NotReplicated(RedisUnreachable):
+    """With durability=replicas, too few replicas confirmed in time. Repeat the call. Facts: ids."""
 
 
 class UnrecognizedData(CoordqError):
@@ -450,6 +450,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     UnsafeServer: {
         "store-replaced": "The consensus store was restored or replaced. Restart the program.",
+        "durability-unsupported": (
+            "durability=replicas cannot work on this server. Allow INFO and WAIT, or turn it off."
+        ),
         "eviction-enabled": (
             "The server deletes keys when full. Set maxmemory-policy to noeviction."
         ),

@@ -26,8 +26,10 @@ LUA_KEYS = {
     "answer-nonce:<nonce>": (
         "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
     ),
+    "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
     "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
+    "blobs-purged": "Deleted tasks whose large values get no retention: SET.",
     "breaker:<subject>": (
         "A circuit breaker: HASH, see lua/breakers/lib/breaker.lua, may expire; shard 0 only."
     ),
@@ -161,7 +163,9 @@ LUA_KEYS = {
         'The snapshots of plans in the memory: ZSET of "<entry> <plan> <bytes>" in order, capped.'
     ),
     "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
-    "meta": "The layout of the namespace: HASH on shard 0, with copies, see lua/lib/layout.lua.",
+    "marks": "Times whose absence proves a loss: ZSET, capped, see engine/check_data_loss.",
+    "marks:server": "The server that has written the last mark: HASH.",
+    "data-losses": "The periods of which writes were lost: LIST, capped, expires.",
     "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see tasks/lib/retention.",
     "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
     "outbox-numbers": (
@@ -231,6 +235,7 @@ LUA_KEYS = {
         "When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."
     ),
     "tenant-starts": "How many tasks of each tenant were started: HASH.",
+    "tenants-unused": "Since when each tenant has started no task: HASH.",
     "topology:past": "The last versions of the topology: LIST, capped; shard 0 only.",
     "track-records:times": (
         "When each of the at most 2,000 track records last changed: ZSET; shard 0 only."

@@ -38,6 +38,17 @@ def resume_replication(master: Server) -> None:
     wait_until(lambda: replica_count(master), what="replication to go on")
 
 
+def wait_for_replication(master: Server, *, replicas: int = 1) -> None:
+    """Wait until so many replicas have all that `master` has written."""
+    with redis.Redis(HOST, master.port, single_connection_client=True) as connection:
+
+        def have_confirmed() -> bool:
+            connection.set("replicated", 1, px=1000)
+            return bool(connection.wait(replicas, 100) == replicas)
+
+        wait_until(have_confirmed, what="the replicas to confirm")
+
+
 def replica_count(master: Server) -> int:
     """The number of replicas that are connected to a master."""
     role = master.ask("ROLE")
@@ -71,6 +82,27 @@ class Pair(Startable):
         """Stop both."""
         for server in (self.replica, self.master):
             server.close()
+
+
+class Trio(Pair):
+    """A master and two replicas, without automatic failover."""
+
+    def __init__(self, binary: Path | None = None, /, **settings: str) -> None:
+        super().__init__(binary, repl_diskless_sync="no", **settings)  # they can confirm sooner
+        self.second_replica = Server(self.master.binary)
+
+    def start(self) -> Self:
+        """Start the three and wait until both replicas confirm writes."""
+        super().start()
+        self.second_replica.settings = dict(self.replica.settings)
+        self.second_replica.start()
+        wait_for_replication(self.master, replicas=2)
+        return self
+
+    def close(self) -> None:
+        """Stop the three."""
+        self.second_replica.close()
+        super().close()
 
 
 class Sentinel(Server):

@@ -91,6 +91,7 @@ class Client:
         self, engine: Engine, *, consensus: str | None = None, gossip: str | None = None
     ) -> None:
         self.engine = engine
+        engine.loss_detector.start_watching(engine.shards)
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
         self._is_closed = False

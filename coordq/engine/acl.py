@@ -31,8 +31,8 @@ WRITES: Final = """del unlink copy rename renamenx expire expireat pexpire pexpi
     xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xtrim"""
 # What is sent outside scripts, or is optional in them. tests/engine/test_acl.py finds gaps.
 _EXTRA_COMMANDS: Final = {
-    "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub",
-    "writer": "blpop bzpopmin role wait memory|usage",
+    "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub wait",
+    "writer": "blpop bzpopmin memory|usage",
     "admin": "scan eval script|load",
 }
 _RQ_COMMANDS: Final = "multi exec discard watch unwatch blmove publish subscribe unsubscribe"

@@ -10,15 +10,17 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Protocol, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
-from coordq.engine import acl, connect_errors, fake, replication, schema
+from coordq.engine import acl, connect_errors, fake, schema
 from coordq.engine.async_socket import AsyncSocketConnection, is_plain
 from coordq.engine.async_timeout import AnswerTimeout
 from coordq.engine.call import Argument, Call, blocking, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.durability import ROUND_S, Confirmation, not_waiting
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import raise_unreachable, retry_until_connected_async
@@ -46,7 +48,15 @@ from coordq.engine.wire import (
     pack,
     read_reply,
 )
-from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
+from coordq.errors import (
+    CoordqError,
+    FlowNotFound,
+    NotFound,
+    NotReplicated,
+    RedisAccessDenied,
+    SchemaMismatch,
+    TaskNotFound,
+)
 
 T = TypeVar("T")
 WINDOW = 4
@@ -183,15 +193,21 @@ class AsyncEngine(EngineBase):
         deadline = deadline or self.new_deadline()
         free_calls = self._pools.get().free_calls
         must_wait = free_calls.locked()
+        if must_wait and self.durability.may_overtake(call.script):
+            return await self._run_pooled(call, deadline)
         # This wait needs no timeout, since the calls ahead have earlier deadlines.
         async with free_calls:
             if must_wait:
                 outage = self.outages.get(call.shard)
-                if outage is None:  # a burst of calls must not fail while Redis answers
-                    deadline = self.new_deadline()
-                elif deadline.left_s <= 0:
+                if outage is None and not self.durability.is_in_doubt(call.shard):
+                    deadline = self.new_deadline()  # a burst must not fail while Redis answers
+                elif outage is not None and deadline.left_s <= 0:
                     raise_unreachable(outage, self.address.shown, self.redis_timeout_s)
-            return await self._run_pooled(call, deadline)
+            try:
+                return await self._run_pooled(call, deadline)
+            except (TaskNotFound, FlowNotFound) as error:
+                missing = error  # explaining it takes a free call, so this one must end first
+        raise await self.explain_missing(call.shard, missing)
 
     async def _run_pooled(self, call: Call[T], deadline: Deadline) -> T:
         pool = self._pools.get()
@@ -352,18 +368,33 @@ class AsyncEngine(EngineBase):
         if replaced:
             raise ConnectionError(REPLACED)
 
+    async def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
+        """Runs `LossDetector.check`, without waiting for replicas."""
+        call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
+        with not_waiting():
+            return await self.run(call)
+
+    async def explain_missing(self, shard: int, error: NotFound) -> NotFound:
+        """Returns an error that names the loss of a missing task or flow, or else `error`."""
+        if self.loss_detector.watches(shard):
+            with suppress(CoordqError):  # the caller has its answer, with or without the cause
+                await self.check_data_loss(shard)
+        return self.loss_detector.explain(error)
+
     async def greet(self) -> None:
         """Checks the server, and reads the layout of the namespace."""
         asked_ms = clock.now_ms()
         info = await self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
         schema.compare_clocks(info, asked_ms=asked_ms)
-        self.shards = await self.run(schema.hello(self.address))
+        self.shards = await self.run(schema.hello(self.address, self.durability))
 
     async def confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raises SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
-            await self._run_pooled(schema.hello(self.address, known=self.shards), deadline)
+            await self._run_pooled(
+                schema.hello(self.address, self.durability, known=self.shards), deadline
+            )
         if shard:
             await self._run_pooled(schema.copy_layout(shard, self.shards), deadline)
 
@@ -401,8 +432,6 @@ class DedicatedConnection:
         """Runs one call; the same arguments and errors as AsyncEngine.run."""
         self._deadline = deadline or self._engine.new_deadline()
         packed = self._engine.encoder.pack(call)
-        if call.replicas:
-            await self._check_replicas()
         reply = await self._repeat_if_lost(lambda: self._run_script(call, packed))
         while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = await self.run(next_page(call, reply))
@@ -440,6 +469,7 @@ class DedicatedConnection:
         """Runs plain commands together, and only once; returns their raw replies.
 
         Returns None when one of them failed or got no reply: any of them may have had its effect.
+        It never waits for replicas, so use it only for heartbeats, wake-ups and housekeeping.
         """
         self._deadline = self._engine.new_deadline()
         try:
@@ -447,16 +477,10 @@ class DedicatedConnection:
         except ConnectionLost:
             return None
         self.connection = None
-        replies = []
-        failed = False
         try:
-            with AnswerTimeout(self._deadline.limit(REPLY_TIMEOUT_S), self._deadline):
-                await connection.send(b"".join(map(pack, commands)))
-                for _ in commands:
-                    try:
-                        replies.append(await connection.receive())
-                    except reply_errors():
-                        failed = True  # the others still get their replies
+            requests = [pack(command) for command in commands]
+            wait_s = self._deadline.limit(REPLY_TIMEOUT_S)
+            replies = await self._exchange(connection, requests, wait_s)
             await self._engine.check_not_replaced(connection, self._deadline)
         except connection_errors():
             self._engine.mark_outdated(self.shard)
@@ -467,7 +491,8 @@ class DedicatedConnection:
             await connection.close()
             raise
         self.connection = connection
-        return None if failed else replies
+        has_failed = any(isinstance(reply, Exception) for reply in replies)
+        return None if has_failed else replies
 
     async def block(self, *command: Argument, timeout_s: float) -> Any:
         """Runs a blocking command with `timeout_s` as its last argument; None when it timed out."""
@@ -479,34 +504,31 @@ class DedicatedConnection:
             check = acl.check_rights(self._engine.namespace, self.shard)
             check.read(await self._run_by_sha_or_source(check, self._engine.encoder.pack(check)))
             self._engine.rights_checked.add(self.shard)
+            self._engine.loss_detector.checked.discard(self.shard)
+        if self.shard not in self._engine.loss_detector.checked:
+            await self._look_for_loss()
         try:
             return await self._run_by_sha_or_source(call, packed)
         except SchemaMismatch:
+            await self._look_for_loss()
             await self._engine.confirm_layout(self.shard, self._deadline)
             return await self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
 
+    async def _look_for_loss(self) -> None:
+        """Checks the shard on the way to another call, which a refusal here must not fail."""
+        engine = self._engine
+        detector = engine.loss_detector
+        if detector.watches(self.shard):
+            call = detector.check(self.shard, durable=engine.durability.is_on, marking=True)
+            with not_waiting(), suppress(CoordqError):
+                read_reply(call, await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
+        detector.checked.add(self.shard)
+
     async def _run_by_sha_or_source(self, call: Call[Any], packed: bytes) -> Any:
         try:
-            return await self._run_once(call, packed)
+            return await self._round_trip(packed, call.script)
         except NoScriptError:
-            return await self._run_once(call, self._engine.encoder.pack_eval(call))
-
-    async def _run_once(self, call: Call[Any], packed: bytes) -> Any:
-        """Returns the script's reply, or with `call.replicas` (reply, confirming replicas)."""
-        reply = await self._round_trip(packed, call.script)
-        if not call.replicas:
-            return reply
-        write, wait = replication.wait(self._engine.namespace, call)
-        try:
-            await self._round_trip(write, "SET")
-        except RedisFull:
-            return reply, 0
-        return reply, await self._round_trip(wait, "WAIT", replication.WAIT_S)
-
-    async def _check_replicas(self) -> None:
-        replication.refuse_fake(self._engine.address)
-        role = await self._engine.execute_if_allowed(self.shard, "ROLE")
-        replication.check(role, self._engine.address.shown)
+            return await self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
     async def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         """Sends a request and returns its reply. Connects first if necessary.
@@ -526,27 +548,89 @@ class DedicatedConnection:
         if block_s:
             self._deadline.postpone(block_s)
         try:
-            with AnswerTimeout(wait_s, self._deadline, block_s):
-                await connection.send(packed)
-                reply = await connection.receive()
-            await self._engine.check_not_replaced(connection, self._deadline)
-        except connection_errors() as error:
-            translated = translate(error, operation, self._engine.address)
-            if isinstance(translated, ConnectionLost | RedisAccessDenied):
-                self._engine.rights_checked.clear()
-            if isinstance(translated, ConnectionLost):
-                if translated.moved:
-                    self._engine.mark_outdated(self.shard)
-                await connection.close()
+            if self._engine.durability.applies_to(operation):
+                reply = await self._exchange_confirmed(connection, packed, wait_s, block_s)
             else:
-                self.connection = connection
-            raise translated from error
+                with AnswerTimeout(wait_s, self._deadline, block_s):
+                    await connection.send(packed)
+                    reply = await connection.receive()
+            await self._engine.check_not_replaced(connection, self._deadline)
+        except NotReplicated:  # it is an OSError too, but the connection is in order
+            self.connection = connection
+            raise
+        except connection_errors() as error:
+            raise await self._after_error(error, connection, operation) from error
         except BaseException:
             self._engine.mark_outdated(self.shard)
             await connection.close()
             raise
         self.connection = connection
         return reply
+
+    async def _after_error(
+        self, error: Exception, connection: AsyncServerConnection, operation: str
+    ) -> Exception:
+        """Keeps or closes the connection of a failed request, and returns the error to raise."""
+        translated = translate(error, operation, self._engine.address)
+        if isinstance(translated, ConnectionLost | RedisAccessDenied):
+            self._engine.rights_checked.clear()
+        if isinstance(translated, ConnectionLost):
+            if translated.moved:
+                self._engine.mark_outdated(self.shard)
+            await connection.close()
+        else:
+            self.connection = connection
+        return translated
+
+    async def _exchange_confirmed(
+        self, connection: AsyncServerConnection, packed: bytes, wait_s: float, block_s: float
+    ) -> Any:
+        """Sends a request, and returns its reply when the replicas have all that it shows."""
+        engine = self._engine
+        if not block_s and engine.durability.is_in_doubt(self.shard):
+            check = engine.new_confirmation(self.shard, self._deadline)
+            await self._complete(check, connection)
+            wait_s = self._deadline.limit(wait_s)
+        confirmation = engine.new_confirmation(self.shard, self._deadline)
+        requests = [packed, *confirmation.next_round()]
+        reply, *replies = await self._exchange(connection, requests, wait_s, block_s)
+        if isinstance(reply, Exception):
+            engine.durability.doubt(self.shard)
+            raise reply
+        shows_nothing = block_s > 0 and reply is None
+        if not confirmation.is_complete(replies) and not shows_nothing:
+            await self._complete(confirmation, connection)
+        return reply
+
+    async def _complete(
+        self, confirmation: Confirmation, connection: AsyncServerConnection
+    ) -> None:
+        while True:
+            wait_s = self._deadline.limit_attempt(REPLY_TIMEOUT_S)
+            replies = await self._exchange(connection, confirmation.next_round(), wait_s)
+            if confirmation.is_complete(replies):
+                return
+            # The replicas of a replaced server would never come back.
+            await self._engine.check_not_replaced(connection, self._deadline)
+            await asyncio.sleep(confirmation.pause_s)
+
+    async def _exchange(
+        self,
+        connection: AsyncServerConnection,
+        requests: list[bytes],
+        wait_s: float,
+        block_s: float = 0.0,
+    ) -> list[Any]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
+        replies = []
+        with AnswerTimeout(max(wait_s, ROUND_S), self._deadline, block_s):
+            await connection.send(b"".join(requests))
+            for _ in requests:
+                try:
+                    replies.append(await connection.receive())
+                except reply_errors() as error:
+                    replies.append(error)
+        return replies
 
     async def close(self) -> None:
         """Closes the connection."""
@@ -575,6 +659,10 @@ async def open_async_engine(
     )
     try:
         await engine.greet()
+        if engine.address.wants_durability:
+            from coordq.engine.durability_setting import apply_url
+
+            await apply_url(engine)
     except BaseException:
         await engine.close()
         raise

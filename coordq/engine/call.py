@@ -47,9 +47,6 @@ class Call(Generic[T]):
     """ARGV; KEYS[1] is always the shard's root."""
     read: Callable[[Any], T]
     """Converts Redis's reply, bytes and lists of bytes, to the result."""
-    replicas: int = 0
-    """How many replicas the call waits for. If any, `read` gets the reply and how many have
-    confirmed. See `coordq.engine.replication`."""
     paged: bool = False
     """Whether the script works in pages. Its last argument and first result are then a cursor, ""
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""

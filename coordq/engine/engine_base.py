@@ -7,9 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from coordq.base.number_validation import is_number
+from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline
+from coordq.engine.durability import Confirmation, Durability
 from coordq.engine.redis_url import RedisURL
-from coordq.engine.wire import CommandEncoder
+from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption, SchemaMismatch
 
 
@@ -31,8 +33,10 @@ class EngineBase:
         self.namespace = address.namespace
         self.redis_timeout_s = redis_timeout_s
         self.encoder = CommandEncoder(address.namespace)
+        self.durability = Durability(address, self.encoder)
         self.rights_checked: set[int] = set()
         """The shards on which `acl.check_rights` has passed since the last outage or denial."""
+        self.loss_detector = LossDetector(address.kind, address.path)
         self._name = name
         self._shards = 1
         self._closed = False
@@ -54,6 +58,12 @@ class EngineBase:
         if self._closing is not None and self._outdated:
             return Deadline(self._closing.left_s)
         return Deadline(self.call_timeout_s)
+
+    def new_confirmation(self, shard: int, deadline: Deadline) -> Confirmation:
+        """Begins the wait for the replicas; see `coordq.engine.durability`."""
+        if not self._has_deadlines:  # see `limit_only_retries`: the caller repeats the call
+            deadline = Deadline(REPLY_TIMEOUT_S)
+        return Confirmation(self.durability, shard, deadline)
 
     def begin_closing(self) -> None:
         """Lets the last calls of a client share one deadline, if Redis does not answer them."""

@@ -173,6 +173,11 @@ def log(root: str, task_id: str) -> str:
     return f"{root}log:{task_id}"
 
 
+def blob_retention(root: str) -> str:
+    """How long large values outlive their tasks: STRING, milliseconds, on each shard."""
+    return f"{root}blob-retention"
+
+
 def tenants(root: str) -> str:
     """Tenants and their weights: HASH."""
     return f"{root}tenants"
@@ -201,6 +206,11 @@ def pending_parents(root: str, task_id: str) -> str:
 def signal_waiters(root: str, name: str) -> str:
     """Tasks that wait for a signal: ZSET of ids, score = since when, in microseconds."""
     return f"{root}signal-waiters:{name}"
+
+
+def meta(root: str) -> str:
+    """The layout of the namespace and its durability: HASH, see lua/durability/prepare_wait.lua."""
+    return f"{root}meta"
 
 
 def waited(root: str) -> str:

@@ -8,7 +8,7 @@
 | `redis+cluster://[user:pass@]h1[:port],h2` | Cluster (`rediss+…` with TLS) |
 | `fake://[name]` | fakeredis, for unit tests only |
 
-coordq's own query parameters are `ns` (namespace), `shards`, OBJECT_OPTIONS and
+coordq's own query parameters are `ns` (namespace), `shards`, `durability`, OBJECT_OPTIONS and
 SENTINEL_OPTIONS. redis-py gets the others.
 
 redis-py is imported only for URLs that need it, and as a whole: to begin with one of its modules
@@ -66,7 +66,7 @@ class RedisURL:
     kind: str
     """embedded, plain, sentinel, cluster or fake."""
     url: str = field(repr=False)
-    """The URL without `ns` and `shards`; for showing, use `shown`."""
+    """The URL without `ns`, `shards` and `durability`; for showing, use `shown`."""
     namespace: str
     shards: int
     """How many the URL asks for; 0: as many as the namespace has."""
@@ -78,6 +78,13 @@ class RedisURL:
     options: dict[str, Any] = field(default_factory=dict, repr=False)
     """Keyword arguments for redis-py connections: credentials, database, TLS."""
     sentinel_options: dict[str, str] = field(default_factory=dict, repr=False)
+    wants_durability: bool = False
+    """Whether the URL has `durability=replicas`."""
+
+    @property
+    def can_have_replicas(self) -> bool:
+        """Whether this is a server that somebody else runs."""
+        return self.kind not in {"embedded", "fake"}
 
     @property
     def has_rotating_login(self) -> bool:
@@ -179,6 +186,8 @@ def wrong_url(address: RedisURL, finding: str, suggested_url: str) -> InvalidInp
         query["ns"] = address.namespace
     if address.shards:
         query["shards"] = str(address.shards)
+    if address.wants_durability:
+        query["durability"] = "replicas"
     applies_by_prefix = {
         "ssl": suggested_url.startswith("rediss"),
         "sentinel": "+sentinel://" in suggested_url,
@@ -237,6 +246,22 @@ def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
     namespace = namespace or namespace_in_url or settings.get("NAMESPACE") or DEFAULT_NAMESPACE
     check_name("namespace", namespace)
     shards = _shards(query.pop("shards", "0"))
+    durability = query.pop("durability", None)
+    address = _parse_server(url, scheme, namespace, shards, query)
+    if durability is None:
+        return address
+    if durability != "replicas":
+        raise _invalid(url, "write durability=replicas, or use `coordq durability off`")
+    if not address.can_have_replicas:
+        raise _invalid(url, f"{scheme}:// has no replicas, so leave out durability")
+    return replace(address, wants_durability=True)
+
+
+def _parse_server(
+    url: str, scheme: str, namespace: str, shards: int, query: dict[str, str]
+) -> RedisURL:
+    """Parses how to reach the server. `query` lacks the parameters of the namespace."""
+    parts = split_url(url)
     server_url, _, _ = url.partition("?")
     if query:
         server_url += f"?{urlencode(query)}"

@@ -13,6 +13,7 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.ids import SHARDS_MAX, allow_earlier_ids
 from coordq.engine.call import Call
+from coordq.engine.durability import Durability
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
@@ -130,12 +131,14 @@ def _advice_for_other_schema(address: RedisURL, schema: int) -> str:
     )
 
 
-def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
+def hello(address: RedisURL, durability: Durability, *, known: int = 0) -> Call[int]:
     """Returns the call that reads the number of shards, which the first caller decides.
 
     Args:
+        durability: Is told its setting, which the call reads too.
         known: The number that this client has used so far, if it has connected before.
     """
+    asked_at = clock.monotonic()
 
     def read(reply: Any) -> int:
         schema = _number(reply[0])
@@ -164,6 +167,7 @@ def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
                 "Leave shards out of the URL, or choose another namespace.",
                 shards=shards,
             )
+        durability.note_setting(reply[2], asked_at=asked_at)
         return shards
 
     return Call("engine/hello", 0, (SCHEMA, known or address.shards), read)

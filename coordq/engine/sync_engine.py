@@ -10,10 +10,11 @@ from __future__ import annotations
 import math
 import os
 import threading
+import time
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
@@ -21,9 +22,10 @@ import redis
 
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
-from coordq.engine import acl, connect_errors, fake, replication, schema
+from coordq.engine import acl, connect_errors, fake, schema
 from coordq.engine.call import Argument, Call, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.durability import ROUND_S, Confirmation, not_waiting
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.reconnect import raise_unreachable, retry_until_connected
 from coordq.engine.redis_errors import (
@@ -38,7 +40,15 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection
 from coordq.engine.wire import REPLY_TIMEOUT_S, connection_options, limit_timeouts, pack, read_reply
-from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
+from coordq.errors import (
+    CoordqError,
+    FlowNotFound,
+    NotFound,
+    NotReplicated,
+    RedisAccessDenied,
+    SchemaMismatch,
+    TaskNotFound,
+)
 
 T = TypeVar("T")
 SENT_AHEAD_MAX = 2
@@ -90,6 +100,19 @@ def _wait_for_turn(callers: list[threading.Lock], deadline: Deadline) -> Iterato
                     admitted_gate.release()
 
 
+def _exchange(connection: ServerConnection, requests: list[bytes], wait_s: float) -> list[Any]:
+    """Sends requests in one packet. Returns their replies, with errors as values."""
+    connection.set_timeout(max(wait_s, ROUND_S))
+    connection.send(b"".join(requests))
+    replies = []
+    for _ in requests:
+        try:
+            replies.append(connection.receive())
+        except redis.ResponseError as error:
+            replies.append(error)
+    return replies
+
+
 class Engine(EngineBase):
     """A namespace on a Redis server. Made by `open_engine`."""
 
@@ -119,15 +142,13 @@ class Engine(EngineBase):
         """
         packed = self.encoder.pack(call)
         deadline = deadline or self.new_deadline()
-        if call.replicas:
-            self._check_replicas(call.shard)
         try:
             reply = self._run_script(call, packed, deadline)
         except ConnectionLost as error:
             reply = self._repeat(partial(self._run_script, call, packed, deadline), error, deadline)
         while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = self.run(next_page(call, reply))
-        return read_reply(call, reply)
+        return self._read(call, reply)
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls of any shards, in order. The next is sent before the last has its reply."""
@@ -173,7 +194,7 @@ class Engine(EngineBase):
                 around_blocking_call = blocking_call_hook.get()
                 guard = around_blocking_call()
             else:
-                guard = _wait_for_turn(self._callers[shard], deadline)
+                guard = self._turn(shard, name, deadline)
             with guard:
                 connection = self._get_connection(shard, deadline)
                 return self._round_trip(
@@ -199,59 +220,78 @@ class Engine(EngineBase):
         with ignore_refused_command():
             return self.execute(shard, *command)
 
+    def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
+        """Runs `LossDetector.check`, without waiting for replicas."""
+        call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
+        with not_waiting():
+            return self.run(call)
+
+    def explain_missing(self, shard: int, error: NotFound) -> NotFound:
+        """Returns an error that names the loss of a missing task or flow, or else `error`."""
+        if self.loss_detector.watches(shard):
+            with suppress(CoordqError):  # the caller has its answer, with or without the cause
+                self.check_data_loss(shard)
+        return self.loss_detector.explain(error)
+
     # -- one exchange --------------------------------------------------------------------------
 
-    def _check_rights(self, shard: int, deadline: Deadline) -> None:
+    def _check_shard(self, shard: int, deadline: Deadline) -> None:
         if shard not in self.rights_checked:
             call = acl.check_rights(self.namespace, shard)
             call.read(self._run_by_sha_or_source(call, self.encoder.pack(call), deadline))
             self.rights_checked.add(shard)
+            self.loss_detector.checked.discard(shard)
+        if shard not in self.loss_detector.checked:
+            self._look_for_loss(shard, deadline)
+
+    def _look_for_loss(self, shard: int, deadline: Deadline) -> None:
+        """Checks a shard on the way to another call, which a refusal here must not fail."""
+        detector = self.loss_detector
+        if detector.watches(shard):
+            call = detector.check(shard, durable=self.durability.is_on, marking=True)
+            with not_waiting(), suppress(CoordqError):
+                reply = self._run_by_sha_or_source(call, self.encoder.pack(call), deadline)
+                read_reply(call, reply)
+        detector.checked.add(shard)
+
+    def _read(self, call: Call[T], reply: Any) -> T:
+        try:
+            return read_reply(call, reply)
+        except (TaskNotFound, FlowNotFound) as error:
+            raise self.explain_missing(call.shard, error) from None
 
     def _run_script(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
         """Runs a script, after checking the user's rights and, if Redis asks, the layout."""
-        self._check_rights(call.shard, deadline)
+        self._check_shard(call.shard, deadline)
         try:
             return self._run_by_sha_or_source(call, packed, deadline)
         except SchemaMismatch:
+            self._look_for_loss(call.shard, deadline)
             self._confirm_layout(call.shard, deadline)
             return self._run_by_sha_or_source(call, self.encoder.pack(call), deadline)
 
     def _run_by_sha_or_source(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
-        with _wait_for_turn(self._callers[call.shard], deadline):
+        shard = call.shard
+        with self._turn(shard, call.script, deadline):
             try:
-                connection = self._get_connection(call.shard, deadline)
-                return self._run_once(connection, call, packed, deadline)
+                connection = self._get_connection(shard, deadline)
+                return self._round_trip(connection, shard, packed, call.script, deadline)
             except NoScriptError:
-                connection = self._get_connection(call.shard, deadline)
-                return self._run_once(connection, call, self.encoder.pack_eval(call), deadline)
+                connection = self._get_connection(shard, deadline)
+                with_source = self.encoder.pack_eval(call)
+                return self._round_trip(connection, shard, with_source, call.script, deadline)
+
+    def _turn(self, shard: int, operation: str, deadline: Deadline) -> AbstractContextManager[None]:
+        if self.durability.may_overtake(operation):
+            return nullcontext()
+        return _wait_for_turn(self._callers[shard], deadline)
 
     def _confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raises SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
-            self.run(schema.hello(self.address, known=self.shards), deadline)
+            self.run(schema.hello(self.address, self.durability, known=self.shards), deadline)
         if shard:
             self.run(schema.copy_layout(shard, self.shards), deadline)
-
-    def _run_once(
-        self, connection: ServerConnection, call: Call[Any], packed: bytes, deadline: Deadline
-    ) -> Any:
-        """Returns the script's reply, or with `call.replicas` (reply, confirming replicas)."""
-        if not call.replicas:
-            return self._round_trip(connection, call.shard, packed, call.script, deadline)
-        reply = self._round_trip(connection, call.shard, packed, call.script, deadline, keep=True)
-        write, wait = replication.wait(self.namespace, call)
-        try:
-            self._round_trip(connection, call.shard, write, "SET", deadline, keep=True)
-        except RedisFull:
-            return reply, 0
-        confirmed = self._round_trip(
-            connection, call.shard, wait, "WAIT", deadline, block_s=replication.WAIT_S
-        )
-        return reply, confirmed
-
-    def _check_replicas(self, shard: int) -> None:
-        replication.refuse_fake(self.address)
-        replication.check(self.execute_if_allowed(shard, "ROLE"), self.address.shown)
 
     def _round_trip(
         self,
@@ -262,7 +302,6 @@ class Engine(EngineBase):
         deadline: Deadline,
         *,
         block_s: float = 0.0,
-        keep: bool = False,
     ) -> Any:
         """Sends a request, returns its reply, and puts the connection back into the pool.
 
@@ -270,32 +309,81 @@ class Engine(EngineBase):
             packed: The encoded request, or b"" if it was sent ahead.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
-            keep: Whether the caller keeps the connection instead, unless this raises.
         """
         try:
-            connection.set_timeout(block_s + deadline.limit_attempt(self._reply_timeout_s))
+            wait_s = block_s + deadline.limit_attempt(self._reply_timeout_s)
             if block_s:
                 deadline.postpone(block_s)
-            if packed:
-                connection.send(packed)
-            reply = connection.receive()
-            self._check_not_replaced(connection, deadline)
-        except redis.RedisError as error:
-            translated = translate(error, operation, self.address)
-            if isinstance(translated, ConnectionLost | RedisAccessDenied):
-                self.rights_checked.clear()
-            if isinstance(translated, ConnectionLost):
-                connection.close()
-                self._forget_server(shard)
+            if packed and self.durability.applies_to(operation):
+                reply = self._exchange_confirmed(
+                    connection, shard, packed, deadline, wait_s=wait_s, blocks=block_s > 0
+                )
             else:
-                self._idle[shard].append(connection)
-            raise translated from error
+                connection.set_timeout(wait_s)
+                if packed:
+                    connection.send(packed)
+                reply = connection.receive()
+            self._check_not_replaced(connection, deadline)
+        except NotReplicated:  # it is a ConnectionError too, but the connection is in order
+            self._idle[shard].append(connection)
+            raise
+        except (redis.RedisError, ConnectionError) as error:
+            raise self._after_error(error, connection, shard, operation) from error
         except BaseException:
             connection.close()
             raise
-        if not keep:
-            self._idle[shard].append(connection)
+        self._idle[shard].append(connection)
         return reply
+
+    def _after_error(
+        self, error: Exception, connection: ServerConnection, shard: int, operation: str
+    ) -> Exception:
+        """Keeps or closes the connection of a failed request, and returns the error to raise."""
+        translated = translate(error, operation, self.address)
+        if isinstance(translated, ConnectionLost | RedisAccessDenied):
+            self.rights_checked.clear()
+        if isinstance(translated, ConnectionLost):
+            connection.close()
+            self._forget_server(shard)
+        else:
+            self._idle[shard].append(connection)
+        return translated
+
+    def _exchange_confirmed(
+        self,
+        connection: ServerConnection,
+        shard: int,
+        packed: bytes,
+        deadline: Deadline,
+        *,
+        wait_s: float,
+        blocks: bool,
+    ) -> Any:
+        """Sends a request, and returns its reply when the replicas have all that it shows."""
+        if not blocks and self.durability.is_in_doubt(shard):
+            check = self.new_confirmation(shard, deadline)
+            self._complete(check, connection, deadline)
+            wait_s = deadline.limit(wait_s)
+        confirmation = self.new_confirmation(shard, deadline)
+        reply, *replies = _exchange(connection, [packed, *confirmation.next_round()], wait_s)
+        if isinstance(reply, Exception):
+            self.durability.doubt(shard)
+            raise reply
+        shows_nothing = blocks and reply is None
+        if not confirmation.is_complete(replies) and not shows_nothing:
+            self._complete(confirmation, connection, deadline)
+        return reply
+
+    def _complete(
+        self, confirmation: Confirmation, connection: ServerConnection, deadline: Deadline
+    ) -> None:
+        while True:
+            wait_s = deadline.limit_attempt(self._reply_timeout_s)
+            replies = _exchange(connection, confirmation.next_round(), wait_s)
+            if confirmation.is_complete(replies):
+                return
+            self._check_not_replaced(connection, deadline)  # its replicas would never come back
+            time.sleep(confirmation.pause_s)
 
     def _check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
         """Raises redis.ConnectionError if the server of a connection was replaced as master."""
@@ -314,10 +402,10 @@ class Engine(EngineBase):
         makes the whole call.
         """
         packed = self.encoder.pack(call)
-        if call.replicas or call.paged:
+        if call.paged or self.durability.applies_to(call.script):
             return None
         try:
-            self._check_rights(call.shard, deadline)
+            self._check_shard(call.shard, deadline)
             connection = self._get_connection(call.shard, deadline)
         except ConnectionLost:
             return None
@@ -338,7 +426,7 @@ class Engine(EngineBase):
             reply = self._round_trip(connection, call.shard, b"", call.script, deadline)
         except (ConnectionLost, NoScriptError, SchemaMismatch):
             return self.run(call, deadline)
-        return read_reply(call, reply)
+        return self._read(call, reply)
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -401,7 +489,7 @@ class Engine(EngineBase):
         info = self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
         schema.compare_clocks(info, asked_ms=asked_ms)
-        self.shards = self.run(schema.hello(self.address))
+        self.shards = self.run(schema.hello(self.address, self.durability))
 
     def drop_connections(self) -> None:
         """Starts an empty pool. It closes nothing, since a fork's sockets are its parent's."""
@@ -469,6 +557,10 @@ def open_engine(
     engine = Engine(address, redis_timeout_s=redis_timeout_s, name=name)
     try:
         engine.greet()
+        if address.wants_durability:
+            from coordq.engine._sync.durability_setting import apply_url
+
+            apply_url(engine)
     except BaseException:
         engine.close()
         raise

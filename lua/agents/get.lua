@@ -24,8 +24,16 @@ local moved_key = KEYS[1] .. 'agents:moved'
 local revision_digits = string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*')
 local revision = tonumber(string.sub(revision_digits, 1, 16)) or 0
 
+-- Whether the caller may have changes that Redis has lost; see engine/check_data_loss.
+local function may_have_lost_changes()
+  local report = redis.pcall('LINDEX', KEYS[1] .. 'data-losses', -1)
+  local until_ms = type(report) == 'string' and string.match(report, '^%d+ (%d+)')
+  return until_ms and since <= tonumber(until_ms) * 1000
+end
+
 -- Whether ZSET agents:moved has every change since the caller's revision.
 local function knows_changes()
+  if since < revision and may_have_lost_changes() then return false end
   local _, oldest = unpack(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES'))
   return since ~= 0 and since <= revision and since >= tonumber(oldest or '0')
 end

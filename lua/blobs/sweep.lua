@@ -5,6 +5,11 @@ A blob is kept for a minute after its task was last seen, for readers that have 
 record. Every blob is due again after half a minute, also one that is returned: it stays tracked
 until blobs/forget. A task that has continued as new counts as gone for its earlier blobs.
 
+STRING blob-retention keeps unused blobs for so many milliseconds more, for the tasks in backups,
+unless a user has deleted their task (blobs/lib/purge). It counts from the first check that found a
+blob unused, because the task may have lived long after the check before. That moment follows the
+hold in HASH blob-holds: "<until_ms> <unused_since_ms>".
+
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  limit     how many blobs are checked at most
@@ -12,15 +17,43 @@ ARGV[1]  limit     how many blobs are checked at most
 Returns  {how many were checked, {name, ...}}
 ]]
 --- @include lib/clock
+--- @include tasks/lib/record
 local CHECK_MS = 30000
+local RETAINED_CHECK_MS = 600000 -- there can be many, and only a new setting frees them early
 local KEEP_MS = 60000
 local index = KEYS[1] .. 'blobs'
 local holds = KEYS[1] .. 'blob-holds'
 local due = redis.call('ZRANGEBYSCORE', index, '-inf', now, 'LIMIT', 0, ARG.limit)
+if #due == 0 then return { 0, {} } end
+local retention_ms = tonumber(redis.pcall('GET', KEYS[1] .. 'blob-retention')) or 0
 local unused = {}
+
+-- Returns whether a blob that no task uses has to stay for now.
+local function is_held(name, id)
+  local until_ms, unused_since =
+    string.match(redis.call('HGET', holds, name) or '', '^(%d+) ?(%d*)$')
+  if (tonumber(until_ms) or 0) > now then return true end
+  if redis.pcall('SISMEMBER', KEYS[1] .. 'blobs-purged', id) == 1 then return false end
+  unused_since = tonumber(unused_since) or now
+  local left_ms = unused_since + retention_ms - now
+  if left_ms <= 0 then return false end
+  redis.call('HSET', holds, name, string.format('0 %.0f', unused_since))
+  redis.call('ZADD', index, now + math.min(left_ms, RETAINED_CHECK_MS), name)
+  return true
+end
+
+-- A purge does not apply to a new task that has taken the id.
+local function forget_earlier_purge(id)
+  if redis.pcall('SISMEMBER', KEYS[1] .. 'blobs-purged', id) ~= 1 then return end
+  local task = load_record(id)
+  if task and not has_flag(task, FLAG.PURGED) then
+    redis.call('SREM', KEYS[1] .. 'blobs-purged', id)
+  end
+end
+
 -- After a deletion Redis lets a script write although it is full, and blobs must still be deleted
 -- then.
-if #due > 0 then redis.call('ZREM', index, unpack(due)) end
+redis.call('ZREM', index, unpack(due))
 for _, name in ipairs(due) do
   redis.call('ZADD', index, now + CHECK_MS, name)
   local id = string.sub(name, 1, LENGTH.ID)
@@ -29,7 +62,8 @@ for _, name in ipairs(due) do
   local is_of_earlier_round = has_continued and not is_of_this_round
   if not is_of_earlier_round and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then
     redis.call('HSET', holds, name, string.format('%.0f', now + KEEP_MS))
-  elseif (tonumber(redis.call('HGET', holds, name)) or 0) <= now then
+    forget_earlier_purge(id)
+  elseif not is_held(name, id) then
     unused[#unused + 1] = name
   end
 end

@@ -11,13 +11,13 @@ Returns  1
 --- @include lib/clock
 local FIRST_CHECK_MS = 10000
 local KEEP_MS = 60000
+local id = string.sub(ARG.name, 1, LENGTH.ID)
 local hold_ms = tonumber(ARG.hold_ms)
-if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARG.name, 1, LENGTH.ID)) == 1 then
-  hold_ms = KEEP_MS
-end
-redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.name)
+if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then hold_ms = KEEP_MS end
+local is_new = redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.name) == 1
+if is_new then redis.pcall('HINCRBY', KEYS[1] .. 'blob-counts', id, 1) end -- see blobs/lib/purge
 redis.call('HSET', KEYS[1] .. 'blob-holds', ARG.name, string.format('%.0f', now + hold_ms))
-local journal = KEYS[1] .. 'journal:' .. string.sub(ARG.name, 1, LENGTH.ID)
+local journal = KEYS[1] .. 'journal:' .. id
 if redis.pcall('HGET', journal, 'continued') then -- see journal/lib/continue
   redis.pcall('HSET', journal, 'b:' .. ARG.name, 1)
 end

@@ -21,7 +21,7 @@ ARGV[6...] settlements  each for entries of one group and stream:
                    For DEFER, the reason is "<route> <tried>"
          numbers   "number number ...", one for each entry: for ACK, the bytes of its header and
                    body; otherwise the `attempt` with which it was delivered
-         amount    how many ids of entries follow, 1 to 500
+         amount    how many ids of entries follow, 1 to 500; for a turn, "<entry> <message id>"
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
 Returns  {cursor} if the call ran out of work before it could deliver messages; otherwise
@@ -107,6 +107,16 @@ local function acknowledge(group, stream, ids, sizes, total)
   change_counter(group, 'handled', #ids)
 end
 
+-- Returns the entry of a turn, or nil if Redis has lost that turn and another one has its number.
+local function entry_of_turn(stream, name)
+  local id, message_id = string.match(name, '^(%S+) ?(%w*)')
+  local entry = redis.pcall('XRANGE', stream_key(stream), id, id)[1]
+  if not entry then return id end
+  local fields = entry[2]
+  spend_work(2 + size_of(fields) / WORK.BYTES_PER_UNIT)
+  return string.sub(fields[2], 7, 6 + #message_id) == message_id and id or nil -- {"i":"<id>"
+end
+
 -- Applies the settlements. Returns "", or the cursor "<index in ARGV> <entries done>".
 local function settle_all(receiver, cursor)
   local FIELDS_BEFORE_IDS = 6
@@ -118,7 +128,8 @@ local function settle_all(receiver, cursor)
     local kind, group, stream, detail, numbers, amount = unpack(ARGV, at, ids_at - 1)
     amount = tonumber(amount)
     spend_work(15)
-    if kind == SETTLEMENT.ACK then
+    local are_turns = is_session(stream)
+    if kind == SETTLEMENT.ACK and not are_turns then
       acknowledge(group, stream, { unpack(ARGV, ids_at, ids_at + amount - 1) }, numbers, detail)
       done = amount
       spend_work(0.7 * amount)
@@ -127,7 +138,12 @@ local function settle_all(receiver, cursor)
       while done < amount and work_left > 0 do
         local id = ARGV[ids_at + done]
         local attempt = attempts[done + 1] or 0
-        get_redelivery().return_message(receiver, kind, group, stream, detail, id, attempt)
+        if are_turns then id = entry_of_turn(stream, id) end
+        if id and kind == SETTLEMENT.ACK then
+          acknowledge(group, stream, { id }, '0') -- a turn stays stored, so no bytes are freed
+        elseif id then
+          get_redelivery().return_message(receiver, kind, group, stream, detail, id, attempt)
+        end
         done = done + 1
         spend_work(8)
       end

@@ -19,6 +19,7 @@ Returns  {cursor, dropped, entries, consumers, forgotten}
 A group without a live consumer is removed: an ephemeral one after a minute, another when messages
 have waited for it as long as its abandon_ms says. A consumer is alive for a minute after its last
 call. What a dead one held is delivered again at once; its name is removed when it holds nothing.
+An empty mailbox that only sessions have needed (see bus/subscribe) goes 30 days after the last one.
 ]]
 -- A full Redis allows this first write, and then all others: above all a full Redis must be cleaned
 -- up.
@@ -31,10 +32,13 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/match_groups
 --- @include bus/lib/remove_group
 --- @include bus/lib/detach_group
+--- @include bus/lib/has_live_member
+--- @include durability/lib/last_stall
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local CONSUMER_MS = 60000
 local EPHEMERAL_MS = 60000
+local SESSION_MAILBOX_MS = 30 * 86400000
 local FORGET_MS = 600000
 local limit, is_first = tonumber(ARG.limit), true -- is_first: this call has not read a channel yet
 local drops = { left = limit }
@@ -49,7 +53,7 @@ local state = read_cursor(string.match(ARG.cursor, '{.*'))
 local function is_alive(consumer)
   last_calls[consumer] = last_calls[consumer]
     or tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
-  return now - last_calls[consumer] <= CONSUMER_MS
+  return now - math.max(last_calls[consumer], last_stall_ms()) <= CONSUMER_MS
 end
 
 -- Whether a group has a live consumer; removes the names of dead ones.
@@ -64,7 +68,21 @@ local function has_consumer(group)
     end
     spend_work(1)
   end
-  return has_live
+  if has_live then return true end
+  spend_work(2)
+  return has_live_member(group)
+end
+
+local function is_unused_session_mailbox(group, counters_key)
+  local needed_ms = tonumber(redis.call('HGET', counters_key, 'session_at') or nil)
+  if not needed_ms then return false end
+  spend_work(2)
+  local name = string.sub(group, #CHANNEL.MAILBOX + 1)
+  if redis.call('EXISTS', KEYS[1] .. 'bus:sessions:of:' .. name) == 1 then
+    redis.call('HSET', counters_key, 'session_at', now_text)
+    return false
+  end
+  return now - needed_ms > SESSION_MAILBOX_MS
 end
 
 -- Removes a group that has had no live consumer for too long.
@@ -79,7 +97,9 @@ local function check_group(group)
     KEYS[1] .. 'bus:unread-index:' .. group,
     KEYS[1] .. 'bus:in-flight:' .. group
   ) > 0
-  if not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
+  if not has_messages and is_unused_session_mailbox(group, counters_key) then
+    remove_group(group, 'unused')
+  elseif not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
     redis.call('HSET', counters_key, 'seen', string.format('%.0f', now))
   elseif settings.ephemeral then
     if now - seen_ms > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
@@ -239,6 +259,7 @@ local function finish_removals(removed_groups)
       redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)
     end
   end
+  if now - last_stall_ms() <= CONSUMER_MS then return '' end
   redis.call(
     'ZREMRANGEBYSCORE',
     KEYS[1] .. 'bus:consumer-heartbeats',

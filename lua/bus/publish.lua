@@ -39,6 +39,7 @@ has the + if the last call only prepared that batch's channel. An announcement t
 follows on a second line.
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include lib/clock
 --- @include bus/lib/channel
 --- @include bus/lib/group

@@ -7,13 +7,17 @@ ARGV[1]  group     its name; @<agent> is the group of an agent's mailbox
 ARGV[2]  settings  see bus/lib/group
 ARGV[3]  events    1 when it subscribes to events, too
 ARGV[4]  only_new  1: a group that exists is not changed
-ARGV[5...] named   the positions of the settings that are no defaults, from 1
+ARGV[5]  for_session  1: it is a mailbox that is needed only to take part in a session
+ARGV[6...] named   the positions of the settings that are no defaults, from 1
 
 Returns  1 when it has these settings now, 0 when it exists with others and was not changed
 
 It gets what is published from now on. It keeps the patterns of members that are live, and of
 listeners that may be restarting. bus/cleanup makes dead letters of messages that it no longer
 subscribes to.
+
+A mailbox that only sessions have asked for has the field `session_at` in bus:g:<group>: when one
+last needed it. bus/cleanup removes such a mailbox when it is unused.
 ]]
 --- @include lib/layout
 --- @include lib/clock
@@ -22,7 +26,16 @@ subscribes to.
 local group = ARG.group
 local settings = ARG.settings
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
-if before and ARG.only_new == '1' then return before == settings and 1 or 0 end
+local counters_key = KEYS[1] .. 'bus:g:' .. group
+local is_for_session = ARG.for_session == '1'
+if before and ARG.only_new == '1' then
+  -- The deletion comes first, so that this works on a full Redis.
+  local was_for_sessions = redis.pcall('HDEL', counters_key, 'session_at') == 1
+  if was_for_sessions and is_for_session then
+    redis.call('HSET', counters_key, 'session_at', now_text)
+  end
+  return before == settings and 1 or 0
+end
 local wants_events = ARG.events == '1'
 
 -- Adds the patterns of a member's version to `settings`.
@@ -48,4 +61,5 @@ for _, version in ipairs(read_versions(group)) do
 end
 save_group(group, settings, wants_events)
 save_explicit_settings(group, {}, settings, { unpack(ARGV, ARG_INDEX.named) })
+if is_for_session then redis.call('HSET', counters_key, 'session_at', now_text) end
 return 1

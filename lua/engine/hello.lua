@@ -6,13 +6,13 @@ KEYS[1]  root      prefix of every key of shard 0
 ARGV[1]  schema    version of the key space that the caller writes
 ARGV[2]  shards    how many shards the caller wants, 0 for any number (1 when new)
 
-Returns  {schema, shards}  as stored, whoever decided
+Returns  {schema, shards, durability}  as stored, whoever decided; see durability/get for the last
 ]]
 local key = KEYS[1] .. 'meta'
-local known = redis.call('HMGET', key, 'schema', 'shards')
+local known = redis.call('HMGET', key, 'schema', 'shards', 'durability')
 -- no write when the layout is known: clients must be able to connect to a full Redis
 if known[1] and known[2] then return known end
 local shards = tonumber(ARG.shards)
 redis.call('HSETNX', key, 'schema', ARG.schema)
 redis.call('HSETNX', key, 'shards', shards > 0 and shards or 1)
-return redis.call('HMGET', key, 'schema', 'shards')
+return redis.call('HMGET', key, 'schema', 'shards', 'durability')

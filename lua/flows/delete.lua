@@ -11,8 +11,9 @@ Returns  {"more"}   the call should be repeated
          {"state", state}  it is running: nothing was changed
 ]]
 --- @include flows/lib/delete_flow
+--- @include blobs/lib/purge
 -- A full Redis allows this first write, and then all others: a full Redis must be able to shrink.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local answer = delete_flow_page(ARG.flow, tonumber(ARG.limit))
+local answer = delete_flow_page(ARG.flow, tonumber(ARG.limit), purge_blobs)
 if answer == 'more' or answer == 'done' then return { answer } end
 return { 'state', answer }

@@ -17,5 +17,6 @@ Returns  "ok"      also when an earlier call did it
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include flows/lib/start_flow
 return start_flow(nil, ARG.flow, ARG.name, ARG.total, ARG.ttl_s, ARG.mailbox, ARG.about, ARG.force)

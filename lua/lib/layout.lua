@@ -10,6 +10,11 @@ The engine passes KEYS[2] to these scripts: the root, followed by the caller's n
 key that exists. After the error the engine compares its number with that on shard 0, or stores it
 there again (engine/hello), copies it to this shard (engine/copy_layout), and repeats the call.
 ]]
-if KEYS[2] and KEYS[2] ~= KEYS[1] .. (redis.call('HGET', KEYS[1] .. 'meta', 'shards') or '') then
-  return redis.error_reply('NOLAYOUT this shard does not have the number of shards of the caller')
+-- The second field is for durability/lib/require_replica, which then needs no command of its own.
+local shard_settings
+if KEYS[2] then
+  shard_settings = redis.call('HMGET', KEYS[1] .. 'meta', 'shards', 'durability')
+  if KEYS[2] ~= KEYS[1] .. (shard_settings[1] or '') then
+    return redis.error_reply('NOLAYOUT this shard does not have the number of shards of the caller')
+  end
 end

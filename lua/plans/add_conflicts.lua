@@ -19,12 +19,11 @@ is the event plan-conflicts-frequent.
 local plan = load_plan(ARG.name)
 local KEPT = 1000
 local KEPT_BYTES = 400000
-local IDS_MAX = 100000
 local FREQUENT = 100
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return nil end
 local list = KEYS[1] .. 'plan-conflicts:' .. ARG.name
 local ids = KEYS[1] .. 'plan-conflict-ids:' .. ARG.name
-if redis.call('SCARD', ids) >= IDS_MAX then return nil end
+if redis.call('SCARD', ids) >= CONFLICT_IDS_MAX then return nil end
 local bytes = plan_number(plan, 'conflict_bytes')
 local length = 0
 local added = 0

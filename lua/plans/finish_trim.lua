@@ -10,23 +10,27 @@ ARGV[4]  snapshot   the id of the new snapshot
 ARGV[5]  position   the last one that the new snapshot contains
 ARGV[6]  chunks     how many it has
 ARGV[7]  size       its bytes
+ARGV[8]  conflicts  how many the caller has reported in this generation
 
 Returns  1: it is the plan's snapshot | 0: it is outdated or incomplete, and was deleted
+
+If a failover has lost ids of conflicts, a trim would forget those, and they would be stored again.
 ]]
 --- @include plans/lib/plan
 local plan = load_plan(ARG.name)
 if plan.snapshot == ARG.snapshot then return 1 end
 local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot
+local ids = KEYS[1] .. 'plan-conflict-ids:' .. ARG.name
 if
   plan.id ~= ARG.id
   or (plan.snapshot or '') ~= ARG.base
   or last_position(plan) ~= ARG.position
   or redis.call('HLEN', staged) ~= tonumber(ARG.chunks)
+  or redis.call('SCARD', ids) < math.min(tonumber(ARG.conflicts), CONFLICT_IDS_MAX)
 then
   redis.call('UNLINK', staged)
   return 0
 end
-local ids = KEYS[1] .. 'plan-conflict-ids:' .. ARG.name
 local old_ids = KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
 redis.call('UNLINK', plan.deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARG.base)
 if redis.call('EXISTS', ids) == 1 then redis.call('RENAME', ids, old_ids) end

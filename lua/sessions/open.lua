@@ -24,6 +24,7 @@ Returns  {status, name}
 Opening it again by the same id has no effect.
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include sessions/lib/session
 local id = ARG.session
 if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end

@@ -3,14 +3,13 @@ supervisor/get_election_mode: returns what a shard knows of its consensus store.
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_ms}; see
+Returns  {id, url, has_majority, unbound_us, copying, copied, now_ms}; see
          supervisor/lib/election_mode
          id, url   empty in lease mode
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/election_mode
 local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
-local ok, info = pcall(redis.call, 'INFO', 'replication') -- fakeredis has no INFO
 return {
   store_id or '',
   store_url or '',
@@ -18,6 +17,5 @@ return {
   binding_number('unbound'),
   binding_number('copying'),
   binding_number('copied'),
-  ok and string.find(info, 'state=online', 1, true) and 1 or 0,
   now,
 }

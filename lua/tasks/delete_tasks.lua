@@ -11,6 +11,7 @@ Returns  {deleted, {id, holder, ...}}
                    tasks/lib/retention
 ]]
 --- @include tasks/lib/finalize_task
+--- @include blobs/lib/purge
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local deleted = 0
@@ -19,6 +20,7 @@ for _, id in ipairs(ARGV) do
   local task = load_record(id)
   local ended = task and has_ended(task) and not has_flag(task, FLAG.PURGED)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
+    purge_blobs(id)
     local holder = get_retention().delete(id, { keep_listed = true })
     if holder then
       kept[#kept + 1] = id

@@ -18,7 +18,8 @@ Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 
 Outside steps, a chunk that equals the one with its index is a replay and changes nothing.
 
 HASH output:<id> lives as long as the record, which gets FLAG.HAS_OUTPUT:
-  <n>             item n, from 1: [step, index, chunk], or [step, index] for a drop
+  <n>             item n, from 1: [step, index, chunk, run], or [step, index] for a drop. run is
+                  the end of the fence: after a loss of writes, another run uses the same numbers
   last, deleted   the number of the newest item, and of the newest that was deleted
   bytes           the size of the items, each with ITEM_BYTES on top
   n:<step>        how many chunks the step has
@@ -33,6 +34,7 @@ end with ":<round>", and the indexes outside steps go on. See journal/lib/contin
 --- @include journal/lib/writes
 --- @include tasks/lib/output_readers
 local ITEM_BYTES = 64
+local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
 local task_id = string.sub(ARG.member, 1, LENGTH.ID)
 local key = KEYS[1] .. 'output:' .. task_id
@@ -111,7 +113,10 @@ local function write_output(output, replaces)
     fields[#fields + 1] = item
   end
   if replaces then append('[' .. position_for_readers() .. ']') end
-  if has_chunk then append('[' .. position_for_readers() .. ',' .. ARG.chunk .. ']') end
+  if has_chunk then
+    local run = string.sub(ARG.member, -RUN_DIGITS)
+    append('[' .. position_for_readers() .. ',' .. ARG.chunk .. ',"' .. run .. '"]')
+  end
   if is_compared then
     fields[#fields + 1] = 'd:' .. ARG.index
     fields[#fields + 1] = ARG.digest

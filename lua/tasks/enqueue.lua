@@ -24,6 +24,7 @@ Returns  {"ok", s1, s2, ...}     the status of each task in order, see ENQUEUED
 Enqueueing an id twice has one effect, so a call whose reply was lost may simply be made again.
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include tasks/lib/plain_enqueue
 if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
 

@@ -15,6 +15,7 @@ queue are looked at. Tasks that wait for a limit take room as well, and go befor
 priority: a hundred of them are looked at.
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/finalize_task

@@ -7,7 +7,8 @@ ARGV[1]  mailbox   "" to read only; else a LIST mailbox:<name> that the caller r
 ARGV[2...] ids     at most 500
 
 Returns  {record, ...}  for the first ids, up to about 256 KiB
-         record    the record if the task has ended, "" if it has not, false if it is missing
+         record    the record if the task has ended, "" if it has not, false if it is missing,
+                   0 if its flow should have started long ago
 
 The mailbox gets "<id>\n<record>" when an unfinished task ends. A record has the whole error, but no
 large result, see tasks/lib/outcome.
@@ -28,6 +29,25 @@ local function add_mailbox(task, key)
   redis.call('SET', key, format_record(task))
 end
 
+local abandoned_flows = {}
+
+-- Whether the start of a task's flow was lost, so that waiting for the task is in vain.
+local function is_abandoned(task)
+  local BUILDING_MAX_MS = 10000
+  local flow = task.state == STATE.WAITING and option(task, OPTION.FLOW)
+  if not flow then return false end
+  if abandoned_flows[flow] == nil then
+    local state, created =
+      unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'created'))
+    abandoned_flows[flow] = false
+    if state == 'building' then
+      --- @include lib/clock
+      abandoned_flows[flow] = now - (tonumber(created) or now) > BUILDING_MAX_MS
+    end
+  end
+  return abandoned_flows[flow]
+end
+
 local reply = {}
 for at = ARG_INDEX.ids, #ARGV do
   local id = ARGV[at]
@@ -40,6 +60,8 @@ for at = ARG_INDEX.ids, #ARGV do
     task.id = id
     text = with_outcome(task, 0)
     reply[#reply + 1] = text
+  elseif is_abandoned(task) then
+    reply[#reply + 1] = 0
   else
     if ARG.mailbox ~= '' then add_mailbox(task, key) end
     reply[#reply + 1] = ''

@@ -10,6 +10,7 @@ ARGV[2...] positions  what readers know, at most 100 times:
          position  the number of the last item that was read, see tasks/emit
          state     as it was last returned, or ""
          spawned   as it was last returned; -1 if children do not matter
+         run       of the last item that was read, see tasks/emit; "" if it has none
 
 Returns  {page, ...}  for the first positions, up to about 256 KiB
          page      {state, spawned, {item, ...}}; or {} if nothing is new, and then the mailbox gets
@@ -17,7 +18,8 @@ Returns  {page, ...}  for the first positions, up to about 256 KiB
          state     one of STATES.ENDED: it has ended, and these are its last items
                    STATE.RUNNING: it has not ended, or has more items
                    "missing": there is no such task
-                   "gap": the item after `position` was deleted, or the output is shorter than that
+                   "gap": the item after `position` was deleted
+                   "undone": the item at `position` is gone or another, as after a failover
          spawned   a number that changes when the task spawns a child
 
 The record of an unfinished task gets FLAG.HAS_OUTPUT, so that its end and its spawns wake the
@@ -48,13 +50,22 @@ local function read_items(key, position, last)
   return items
 end
 
+local function is_of_other_run(key, position, run)
+  local item = run ~= '' and redis.call('HGET', key, position)
+  if not item then return false end
+  bytes_left = bytes_left - #item
+  local ending = run .. '"]'
+  return string.sub(item, -#ending) ~= ending
+end
+
 -- Returns the `state` of a page, and its items.
-local function read_new_items(task, position)
+local function read_new_items(task, position, run)
   local key = KEYS[1] .. 'output:' .. task.id
   local range = redis.pcall('HMGET', key, 'deleted', 'last')
   local deleted = tonumber(range[1]) or 0
   local last = tonumber(range[2]) or 0
-  if range.err or position < deleted or position > last then return 'gap', {} end
+  if range.err or position < deleted then return 'gap', {} end
+  if position > last or is_of_other_run(key, position, run) then return 'undone', {} end
   local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
     add_flag(task, FLAG.HAS_OUTPUT)
@@ -66,14 +77,14 @@ local function read_new_items(task, position)
   return STATE.RUNNING, items
 end
 
-local function read_page(id, position, known_state, known_spawned)
+local function read_page(id, position, known_state, known_spawned, run)
   local task = load_record(id)
   local state = 'missing'
   local spawned = known_spawned
   local items = {}
   if task then
-    state, items = read_new_items(task, position)
-    if state == 'gap' then return { state, spawned, items } end
+    state, items = read_new_items(task, position, run)
+    if state == 'gap' or state == 'undone' then return { state, spawned, items } end
     if spawned >= 0 then
       local key = KEYS[1] .. 'spawned:' .. id
       local of_earlier_rounds = tonumber(redis.pcall('HGET', key, 'forgotten')) or 0
@@ -90,9 +101,9 @@ local function read_page(id, position, known_state, known_spawned)
 end
 
 local pages = {}
-for at = ARG_INDEX.positions, #ARGV, 4 do
-  local id, position, state, spawned = unpack(ARGV, at, at + 3)
-  pages[#pages + 1] = read_page(id, tonumber(position), state, tonumber(spawned))
+for at = ARG_INDEX.positions, #ARGV, 5 do
+  local id, position, state, spawned, run = unpack(ARGV, at, at + 4)
+  pages[#pages + 1] = read_page(id, tonumber(position), state, tonumber(spawned), run)
   if bytes_left <= 0 then break end
 end
 return pages

@@ -20,6 +20,7 @@ while any dead letter from before that moment is left. The caller removes a queu
 have found it, so that its totals never fall in part.
 ]]
 --- @include lib/epoch
+--- @include lib/work
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
@@ -36,6 +37,21 @@ local function sum_if_empty(key)
     sum = sum + (tonumber(total) or 0)
   end
   return sum
+end
+
+-- Deletes the ready lists of an empty queue. They still hold the entries of cancelled tasks, which
+-- only a claim removes. Returns false if some are left for the next look at the queue.
+local function delete_ready_lists(name)
+  local index_key = KEYS[1] .. 'ready-index:' .. name
+  while true do
+    local list = redis.pcall('ZRANGE', index_key, 0, 0)[1]
+    if not list then return true end
+    if work_left <= 0 then return false end
+    local tenant = redis.pcall('ZPOPMIN', KEYS[1] .. 'fair:' .. name .. ':' .. list)[1]
+    redis.call('UNLINK', KEYS[1] .. 'ready:' .. name .. ':' .. list .. (tenant or ''))
+    if not tenant then redis.call('ZREM', index_key, list) end
+    spend_work(4)
+  end
 end
 
 local function is_unused(name)
@@ -86,7 +102,7 @@ if ARG.action == 'markers' then
 end
 local unused = {}
 for name in string.gmatch(ARG.subject, '[^ ]+') do
-  if is_unused(name) then unused[#unused + 1] = name end
+  if is_unused(name) and delete_ready_lists(name) then unused[#unused + 1] = name end
 end
 for _, name in ipairs(ARG.action == 'remove' and unused or {}) do
   redis.call('SREM', KEYS[1] .. 'queues', name)

@@ -19,6 +19,7 @@ Tasks that waited when the signal was first sent get it once, however often the 
 that moment is stored under the nonce.
 ]]
 --- @include lib/layout
+--- @include durability/lib/require_replica
 --- @include lib/event
 --- @include lib/work
 --- @include tasks/lib/make_ready

@@ -35,6 +35,7 @@ local old_general = redis.call('HGET', general_key, tenant)
 local old_weight = redis.call('HGET', key, tenant)
 
 local function store_weight()
+  redis.call('HDEL', KEYS[1] .. 'tenants-unused', tenant) -- see tasks/remove_unused_tenants
   if weight ~= '' then return redis.call('HSET', key, tenant, weight) end
   redis.call('HDEL', key, tenant)
   if only_queue == '' then redis.call('HDEL', KEYS[1] .. 'tenant-starts', tenant) end

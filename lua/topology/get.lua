@@ -4,12 +4,14 @@ topology/get: returns the current topology, unless the caller has it already; sh
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  known     the version that the caller has; "" for none
+ARGV[2]  known_at  when it was set, since a loss of writes frees its number; "" to not compare
 
 Returns  {version} when that is what the caller has, else
          {version, at_ms, who, why, text}; version 0 and empty texts when none was ever set
 ]]
 local key = KEYS[1] .. 'topology'
 local version = tonumber(redis.call('HGET', key, TOPOLOGY_FIELD.VERSION) or '0') or 0
-if ARG.known ~= '' and tonumber(ARG.known) == version then return { version } end
+local has_same_time = ARG.known_at == '' or ARG.known_at == (redis.call('HGET', key, 'at') or '0')
+if tonumber(ARG.known) == version and has_same_time then return { version } end
 local at, who, why, text = unpack(redis.call('HMGET', key, 'at', 'who', 'why', 'text'))
 return { version, at or '0', who or '', why or '', text or '' }

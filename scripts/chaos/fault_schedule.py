@@ -19,6 +19,8 @@ LEAD_S: Final = 1.0
 GAP_S: Final = 0.1
 """Seconds between two faults of one target."""
 CLOCK_STEP_S: Final = (60.0, 7200.0)
+REPLICAS_HIT: Final = (1.0, 2.4)
+"""It is rounded, so two faults of three hit both replicas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,12 @@ class FaultKind:
     engines: tuple[str, ...] = ()
     """The engines on which it is possible; empty for all."""
     effect: str = ""
+
+
+def _of_replication(
+    name: str, hold: tuple[float, float], amount: tuple[float, float] = (0.0, 0.0), *, effect: str
+) -> FaultKind:
+    return FaultKind(name, "redis", 1, hold, amount, ("sentinel", "cluster"), effect)
 
 
 KINDS: Final = (
@@ -80,9 +88,12 @@ KINDS: Final = (
     ),
     FaultKind("redis-full", "redis", 2, (0.2, 1), effect="no memory left for new tasks"),
     FaultKind("redis-script-flush", "redis", 2, (0, 0), effect="its cache of scripts is emptied"),
-    FaultKind(
-        "redis-failover", "redis", 3, (2, 4), effect="the master dies", engines=("sentinel",)
-    ),
+    _of_replication("redis-failover", (0, 0), effect="the primary dies"),
+    _of_replication("lag-failover", (0.3, 1), REPLICAS_HIT, effect="so many replicas lag; it dies"),
+    _of_replication("cut-failover", (0.3, 1), REPLICAS_HIT, effect="so many are cut off; it dies"),
+    _of_replication("planned-failover", (0, 0), effect="a healthy primary is replaced"),
+    _of_replication("kill-replica", (0.2, 4), effect="SIGKILL, and started again"),
+    _of_replication("stop-replica", (0.2, 5), effect="SIGSTOP, then SIGCONT"),
     FaultKind("rotate-password", "redis", 3, (0, 0), effect="and all connections are killed"),
     FaultKind("kill-voter", "voters", 3, (0.2, 2), effect="SIGKILL, and started again"),
     FaultKind("stop-voter", "voters", 3, (0.2, 2), effect="SIGSTOP, then SIGCONT"),
@@ -90,6 +101,7 @@ KINDS: Final = (
     FaultKind("stop-majority", "voters", 1, (4, 5), effect="two of three voters are stopped"),
 )
 BY_NAME: Final = {kind.name: kind for kind in KINDS}
+FAILOVERS: Final = tuple(name for name in BY_NAME if name.endswith("-failover"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,8 +112,7 @@ class Targets:
     supervisors: int = 2
     producers: int = 2
     engine: str = "single"
-    """single: one server with an append-only file; sentinel: a master, a replica, a Sentinel;
-    cluster: three primaries with append-only files."""
+    """single, sentinel or cluster."""
     lease_s: float = 2.0
     only: tuple[str, ...] = ()
     """Kinds of faults; empty for all."""

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from chaos.fault_schedule import Fault
+from chaos.replication_faults import STAGES
 from chaos.system import process_tree, redis_servers
+from chaos.system.replicated_redis import ReplicatedSetup
 from chaos.system.system_under_test import DRAIN_S, RestartableProcess, SystemUnderTest
 from chaos.workload.containers import HOG, NEIGHBOUR
 from chaos.workload.listeners import STAND_INS
@@ -23,6 +25,7 @@ KILL_AFTER_S: Final = DRAIN_S * 3
 """A worker that drains for longer is killed."""
 NEIGHBOURS: Final = (NEIGHBOUR,) * 3
 HOG_MAX_S: Final = 300.0
+SETTLE_MAX_S: Final = 120.0
 
 
 @dataclass(slots=True)
@@ -224,49 +227,56 @@ _cut: Final = _by_proxy(lambda system, name, _: system.proxy.cut(name))
 # -- Redis -------------------------------------------------------------------------------------
 
 
-def _pause_redis(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
+def _pause_redis(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     server = system.redis.master()
     server.signal(signal.SIGSTOP)
-    system.redis_available = False
 
     def resume() -> bool:
         server.signal(signal.SIGCONT)
-        system.redis_available = True
         return True
 
-    return f"redis {server.pid}", resume
+    return f"redis {server.pid}", _until_settled(system, fault, resume)
 
 
-def _kill_redis(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
+def _kill_redis(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     server = system.redis.master()
     server.kill()
-    system.redis_available = False
 
     def start() -> bool:
         if not server.is_running:
             server.start()
-        system.redis_available = server.is_ready
-        return system.redis_available
+        return True
 
-    return f"redis {server.pid}", start
+    return f"redis {server.pid}", _until_settled(system, fault, start)
 
 
-def _fail_over(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
-    """Ends when the old master follows the new one: the next failover needs a full replica."""
+def _disturb_replication(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     redis = system.redis
-    assert isinstance(redis, redis_servers.SentinelSetup)
-    server = redis.master()
-    server.kill()
-    system.redis_available = False
+    assert isinstance(redis, ReplicatedSetup)
+    primary = redis.master()
+    stages = STAGES[fault.kind](redis, primary, fault)
+    next(stages, None)
 
-    def start() -> bool:
-        with suppress(OSError):
-            if not server.is_running and redis.master() is not server:
-                redis.start_as_replica(server)
-            system.redis_available = server.is_running and server.is_ready
+    def go_on() -> bool:
+        for _ in stages:
+            return False
+        return True
+
+    return f"the group of {primary.folder.name}", _until_settled(system, fault, go_on)
+
+
+def _until_settled(system: SystemUnderTest, fault: Fault, undo: Undo) -> Undo:
+    """Lets a fault last until all servers have recovered, so that only one fails at a time."""
+    system.redis_available = False
+    deadline = clock.monotonic() + fault.hold_s + SETTLE_MAX_S
+
+    def settle() -> bool:
+        system.redis_available = undo() and system.redis.is_settled()
+        if not system.redis_available and clock.monotonic() > deadline:
+            raise CoordqError(f"Redis did not recover from {fault.kind}: see {system.folder}.")
         return system.redis_available
 
-    return f"redis {server.pid}", start
+    return settle
 
 
 def _redis_command(*words: str) -> Callable[[SystemUnderTest, Fault], tuple[str, Undo]]:
@@ -344,7 +354,7 @@ _INJECTORS: Final[dict[str, Callable[[SystemUnderTest, Fault], tuple[str, Undo]]
     "redis-kill": _kill_redis,
     "redis-full": _redis_command("CONFIG", "SET", "maxmemory", "1"),
     "redis-script-flush": _redis_command("SCRIPT", "FLUSH"),
-    "redis-failover": _fail_over,
+    **dict.fromkeys(STAGES, _disturb_replication),
     "rotate-password": _rotate_password,
     "kill-voter": _fail_voters,
     "stop-voter": _fail_voters,

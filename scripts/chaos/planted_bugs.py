@@ -123,9 +123,9 @@ BUGS: Final = {
     ),
     "early-group-cleanup": PlantedBug(
         "lua/bus/cleanup.lua",
-        "  if not seen_ms or has_consumer(group)"
+        "  elseif not seen_ms or has_consumer(group)"
         " or not (settings.ephemeral or has_messages) then\n",
-        "  if has_messages then\n"
+        "  elseif has_messages then\n"
         "    remove_group(group, 'abandoned')\n"
         "  elseif not seen_ms or has_consumer(group) or not settings.ephemeral then\n",
         frozenset({"message"}),

@@ -82,8 +82,8 @@ class Report:
     def _summary(self) -> str:
         if self.violations:
             return f"{len(self.violations):,} VIOLATIONS"
-        if self.excused:
-            return f"no violation; {len(self.excused):,} acknowledged writes lost by failovers"
+        if lost := self.figures.get("writes lost by failovers"):
+            return f"no violation; {lost:,} lost writes explain {len(self.excused):,} findings"
         return "no violation"
 
 
@@ -192,7 +192,18 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "committed stale": by_rule["stale-fence"],
         "stuck": by_rule["stuck"],
         "violations": len(result.violations),
-        "lost by failovers": len(result.excused),
+        **_failover_figures(history, result),
+    }
+
+
+def _failover_figures(history: History, result: CheckResult) -> dict[str, int]:
+    """With the setting, a replaced primary still has writes whose callers were kept waiting."""
+    name = "unconfirmed writes discarded" if history.is_durable else "writes lost by failovers"
+    return {
+        "failovers": history.failovers,
+        name: len(history.lost.writes),
+        "findings that lost writes explain": len(result.excused),
+        "of them acknowledged tasks missing": sum(one.rule == "lost" for one in result.excused),
     }
 
 

@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -20,7 +21,7 @@ from typing import Final
 from chaos.checks.checker import check
 from chaos.fault_schedule import Fault
 from chaos.faults import InjectedFault, inject
-from chaos.history.final_state import read_final_state
+from chaos.history.final_state import find_refused_flows, read_final_state
 from chaos.history.history import read_history
 from chaos.report import Report, make_report
 from chaos.settings import ChaosSettings
@@ -59,9 +60,12 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
             runner = _ScheduleRunner(system, schedule, say)
             runner.run()
             final_state = read_final_state(system.client.engine)
+            refused = find_refused_flows(system.client, final_state.open_flows)
+            final_state = replace(final_state, refused_flows=refused)
             live_pids = system.worker_pids()
             dropped_replies = system.dropped_replies()
             exits = system.unexpected_exits()
+            failovers = system.redis.count_failovers()
             system.shut_down()
     except KeyboardInterrupt:
         if settings.folder is None and not settings.keep:
@@ -70,18 +74,13 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     say("everything has ended; reading the journals")
     history = read_history(folder)
     history.final_state = final_state
+    history.failovers = failovers
     history.live_pids = live_pids
     history.unexpected_exits = exits
-    history.replicated = settings.durability == "replica"
+    history.is_durable = settings.is_durable
     history.offset_ms = _clock_offset_ms()
-    history.add_unseen_rollbacks()
-    history.state.full = [
-        (injection.at_ms - history.offset_ms, injection.undone_ms - history.offset_ms)
-        for injection in runner.injected
-        if injection.fault.kind == "redis-full"
-    ]
     # together with the journals this is everything that the checks look at
-    state = pickle.dumps((final_state, live_pids, history.offset_ms, history.state.full))
+    state = pickle.dumps((final_state, live_pids, history.offset_ms, history.is_durable))
     (folder / "final-state.pickle").write_bytes(state)
     report = make_report(
         settings,
@@ -179,6 +178,7 @@ class _ScheduleRunner:
         while self._queue and self._queue[0][0] <= now:
             heapq.heappop(self._queue)[2]()
         self._system.restart_exited()
+        self._system.redis.archive_writes()
         if now - self._looked_at >= PROGRESS_EVERY_S:
             self._looked_at = now
             self._update_progress()

@@ -14,10 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from chaos.run import new_seed, run_chaos
-from chaos.settings import ENGINES, ChaosSettings
+from chaos.settings import DURABILITY, ENGINES, ChaosSettings
 from coordq.base.durations import parse_duration
 from coordq.errors import CoordqError, InvalidOption
-from coordq.work.tasks.options import DURABILITY
 
 INTERRUPTED = 130
 
@@ -44,10 +43,11 @@ def make_parser() -> argparse.ArgumentParser:
     add("--messages", type=float, default=0.2, help="messages and turns for each task, 0 to 10")
     add("--no-state", dest="state", action="store_false", help="no shared plan and no memory")
     add("--faults", type=int, default=40, help="how many; %(default)s")
+    add("--failovers", type=int, default=0, help="so many more faults that are failovers")
     add("--seed", type=int, help="the same seed plans the same faults; random by default")
     add("--engine", choices=ENGINES, default="single", help="how Redis runs; %(default)s")
     add("--consensus", action="store_true", help="three voters elect the leader, and fail too")
-    add("--durability", choices=DURABILITY, default="primary", help="of enqueueing; %(default)s")
+    add("--durability", choices=DURABILITY, default="primary", help="in the URLs; %(default)s")
     add("--shards", type=int, default=2, help="how many; %(default)s")
     add("--workers", type=int, default=3, help="how many; %(default)s")
     add("--supervisors", type=int, default=2, help="how many; %(default)s")

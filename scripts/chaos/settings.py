@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from chaos.fault_schedule import BY_NAME, Fault, Targets, schedule
+from chaos.fault_schedule import BY_NAME, FAILOVERS, Fault, Targets, schedule
 from chaos.planted_bugs import BUGS
 from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
-from coordq.work.tasks.options import DURABILITY
 
 ENGINES: Final = ("single", "sentinel", "cluster")
+DURABILITY: Final = ("primary", "replicas")
 FAULT_EVERY_S: Final = 1.3
+FAILOVER_EVERY_S: Final = 12.0
 RATE: Final = 220.0
 """Tasks a second, unless a duration is given: what two busy cores manage while processes are
 killed."""
@@ -25,6 +27,8 @@ class ChaosSettings:
 
     tasks: int = 5_000
     faults: int = 40
+    failovers: int = 0
+    """Failovers of all kinds, on top of `faults`."""
     seed: int = 1
     engine: str = "single"
     """single, sentinel or cluster."""
@@ -48,7 +52,7 @@ class ChaosSettings:
     """When nothing has ended for so long and no fault is left, what has not ended is stuck."""
     shards: int = 2
     durability: str = "primary"
-    """Of enqueueing. With replica not even a failover may lose an acknowledged task."""
+    """The setting of the namespace. With replicas the checker excuses nothing."""
     only: tuple[str, ...] = ()
     """Kinds of faults; empty for all."""
     bug: str = ""
@@ -62,6 +66,7 @@ class ChaosSettings:
         """Raises InvalidOption for settings that make no sense."""
         check_range("tasks", self.tasks, 1, 100_000_000)
         check_range("faults", self.faults, 0, 1_000_000)
+        check_range("failovers", self.failovers, 0, 100_000)
         check_range("workers", self.workers, 1, 50)
         check_range("children", self.children, 1, 50)
         check_range("supervisors", self.supervisors, 0, 9)
@@ -76,10 +81,10 @@ class ChaosSettings:
             message = f"engine={self.engine!r}: use single, sentinel or cluster."
             raise InvalidOption(message, option="engine")
         if self.durability not in DURABILITY:
-            message = f"durability={self.durability!r}: use primary or replica."
+            message = f"durability={self.durability!r}: use primary or replicas."
             raise InvalidOption(message, option="durability")
-        if self.durability == "replica" and self.engine != "sentinel":
-            raise InvalidOption("Only the engine sentinel has a replica.", option="durability")
+        if (self.is_durable or self.failovers) and not self.has_replicas:
+            raise InvalidOption("Only sentinel and cluster have replicas.", option="engine")
         if self.bug and self.bug not in BUGS:
             message = f"There is no bug {self.bug!r} ; there are: {', '.join(BUGS)}."
             raise InvalidOption(message, option="bug")
@@ -89,9 +94,20 @@ class ChaosSettings:
                 raise InvalidOption(message, option="only")
 
     @property
+    def has_replicas(self) -> bool:
+        """Whether failovers are possible."""
+        return self.engine != "single"
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether calls wait for the replicas."""
+        return self.durability == "replicas"
+
+    @property
     def load_s(self) -> float:
         """How long tasks are enqueued and faults begin."""
-        return self.duration_s or max(10.0, self.faults * FAULT_EVERY_S, self.tasks / RATE)
+        faults_s = max(self.faults * FAULT_EVERY_S, self.failovers * FAILOVER_EVERY_S)
+        return self.duration_s or max(10.0, faults_s, self.tasks / RATE)
 
     @property
     def state_round_s(self) -> float:
@@ -117,4 +133,8 @@ class ChaosSettings:
             raise InvalidOption(
                 "None of these faults is possible with these settings.", option="only"
             )
-        return schedule(self.seed, self.faults, duration_s=self.load_s, targets=self.targets)
+        draw = partial(schedule, self.seed, duration_s=self.load_s)
+        faults = draw(self.faults, targets=self.targets)
+        failovers = draw(self.failovers, targets=replace(self.targets, only=FAILOVERS))
+        renumbered = (replace(fault, number=self.faults + fault.number) for fault in failovers)
+        return tuple(sorted((*faults, *renumbered), key=lambda fault: fault.at_s))

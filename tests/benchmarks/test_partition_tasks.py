@@ -40,11 +40,9 @@ class Case:
         self._lines: list[dict[str, object]] = []
         self.add_line("a", "no", 15_000, refused="read-only")
 
-    def add_line(
-        self, side: str, task: str, ms: int, *, durability: str = "primary", refused: str = ""
-    ) -> None:
+    def add_line(self, side: str, task: str, ms: int, *, refused: str = "") -> None:
         """Adds a line to the producer's journal."""
-        line: dict[str, object] = {"side": side, "id": task, "ms": ms, "durability": durability}
+        line: dict[str, object] = {"side": side, "id": task, "ms": ms}
         self._lines.append({**line, "refused": refused} if refused else line)
 
     def check_tasks(self) -> PartitionResult:
@@ -81,18 +79,15 @@ def test_tasks_taken_by_the_minority_alone_may_be_lost(case: Case) -> None:
 
 
 @pytest.mark.parametrize(
-    ("side", "ms", "durability"),
+    ("side", "ms"),
     [
-        pytest.param("b", 15_000, "primary", id="B took it"),
-        pytest.param("a", 5_000, "primary", id="long before the split"),
-        pytest.param("a", SPLIT + 500, "replica", id="a replica had it"),
+        pytest.param("b", 15_000, id="B took it"),
+        pytest.param("a", 5_000, id="long before the split"),
     ],
 )
-def test_other_acknowledged_tasks_may_not_be_lost(
-    case: Case, side: str, ms: int, durability: str
-) -> None:
+def test_other_acknowledged_tasks_may_not_be_lost(case: Case, side: str, ms: int) -> None:
     """The task was acknowledged, and no event names it."""
-    case.add_line(side, "gone", ms, durability=durability)
+    case.add_line(side, "gone", ms)
 
     assert [one.partition(":")[0] for one in case.check_tasks().violations] == ["lost"]
 

@@ -16,9 +16,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from coordq import Client
-from coordq.errors import NotReplicated, QueueFull, RedisFull, TaskNotFound
+from coordq.errors import QueueFull, RedisFull, TaskNotFound
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.typed_options import Durability
+from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import WorkerProcess
@@ -112,16 +112,24 @@ def _is_idle(client: Client) -> bool:
     return stats.ready == stats.running == stats.scheduled == 0
 
 
+def wait_for_replica(primary: Server) -> None:
+    """Waits until a replica has all that the primary has now."""
+    _, offset, _ = primary.ask("ROLE")
+
+    def has_caught_up() -> bool:
+        _, _, replicas = primary.ask("ROLE")
+        return any(int(reached) >= offset for _, _, reached in replicas)
+
+    wait_until(has_caught_up, what="the replica to catch up")
+
+
 class Producer:
     """Enqueues without pause, in a thread, until the block ends."""
 
     def __init__(self, client: Client, log: ExecutionLog, *, interval_s: float = 0.01) -> None:
         self.acknowledged: dict[str, int] = {}
-        self.confirmed: set[str] = set()
-        """Tasks that a replica has confirmed."""
         self.refused = 0
         """How often Redis had no room."""
-        self.durability: Durability = "primary"
         self._client, self._books = client, log
         self._interval_s = interval_s
         self._numbers = 0
@@ -150,17 +158,11 @@ class Producer:
     def _enqueue(self, number: int) -> None:
         args = self._books.args(number)
         try:
-            handle = self._client.tasks.enqueue("record", args, durability=self.durability)
-        except NotReplicated as error:
-            if not error.ids:
-                self.durability = "primary"  # there is no replica any more
-            return
+            handle = self._client.tasks.enqueue("record", args)
         except (RedisFull, QueueFull):
             self.refused += 1
             return
         self.acknowledged[handle.id] = number
-        if self.durability == "replica":
-            self.confirmed.add(handle.id)
 
     def __enter__(self) -> Self:
         self._thread.start()

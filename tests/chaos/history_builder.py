@@ -6,6 +6,12 @@ from collections.abc import Callable
 
 from chaos.checks.checker import check
 from chaos.history.history import AcknowledgedTask, History, TaskRun
+from chaos.history.lost_writes import (
+    DELIVERED,
+    FailoverLosses,
+    LostWrite,
+    MessageChange,
+)
 from coordq.work.tasks.events.model import Event
 
 A, B = "1k7unajoj0064rnikppl00", "1k7unajoj0064rnikppl01"
@@ -46,6 +52,20 @@ class HistoryBuilder:
         event = Event(f"{self.ms}-0", shard, subject, kind, version, fence, queue, name, detail)
         self.history.events.setdefault(shard, []).append(event)
 
+    def lose_last_event(self, shard: int = 0) -> None:
+        """A failover loses the write of the newest event."""
+        event = self.history.events[shard].pop()
+        self.lose(LostWrite(event.ms, events=(event,)))
+
+    def lose_message(self, command: str, message_id: str, group: str = "") -> None:
+        """A failover loses a publication, delivery or acknowledgement."""
+        change = MessageChange(command, message_id, group, attempt=int(command == DELIVERED))
+        self.lose(LostWrite(START_MS, messages=(change,), until_ms=self.ms))
+
+    def lose(self, write: LostWrite) -> None:
+        """A failover loses a write."""
+        self.history.lost = FailoverLosses([*self.history.lost.writes, write])
+
     def wait(self, ms: int) -> None:
         """Time passes."""
         self.ms += ms
@@ -64,6 +84,11 @@ class HistoryBuilder:
     def leader(self, kind: str, subject: str, epoch: int, *, shard: int = 0) -> None:
         """A leader writes an event."""
         self.event(subject, kind, 1, epoch, queue="-", shard=shard)
+
+
+def lost_write(command: str, ms: int = 0, until_ms: int = 0) -> LostWrite:
+    """A lost command, whose key is given without its root."""
+    return LostWrite(ms, (command.replace(" ", " cq:{chaos.0}:", 1),), until_ms=until_ms)
 
 
 BuildHistory = Callable[[HistoryBuilder], None]

@@ -10,9 +10,16 @@ from dataclasses import replace
 import pytest
 
 from chaos.checks.checker import check
-from chaos.history.history import AcknowledgedTask, FinalState, History
+from chaos.history.history import AcknowledgedTask, FinalState
 from coordq.base.ids import child_id
-from tests.chaos.history_builder import START_MS, A, B, BuildHistory, HistoryBuilder, broken_rules
+from tests.chaos.history_builder import (
+    START_MS,
+    A,
+    B,
+    BuildHistory,
+    HistoryBuilder,
+    broken_rules,
+)
 
 # -- allowed ---------------------------------------------------------------------------------------
 
@@ -327,8 +334,10 @@ def test_an_order_may_wait_for_an_approver_that_has_ended(
     builder, approver = HistoryBuilder(), child_id(A, "approver")
     for version, kind in enumerate(("ready", "running", "suspended", "succeeded"), 1):
         builder.event(A, kind, version, 10, name="order")
-    end = builder.history.events[0].pop()
-    builder.history.rolled_back_events[0] = [[end] if was_end_lost else []]
+    if was_end_lost:
+        builder.lose_last_event()
+    else:
+        builder.history.events[0].pop()
     for version, kind in enumerate(("ready", "running", "failed"), 1):
         builder.event(approver, kind, version, 11, name="approver", detail=reason)
     for version, kind in enumerate(("ready", "running", "succeeded"), 1):
@@ -340,37 +349,34 @@ def test_an_order_may_wait_for_an_approver_that_has_ended(
     assert (("stuck", A) in found) is is_stuck
 
 
-def test_a_task_lost_by_a_failover_is_excused_and_counted() -> None:
-    """Asynchronous replication guarantees no more; the report says how many there were."""
-    history = History(
-        attempted={A: "-"}, acknowledged={A: AcknowledgedTask("quick", START_MS - 1, START_MS)}
-    )
-    history.rollbacks[0] = [(START_MS - 5, START_MS + 5)]
+@pytest.mark.parametrize(
+    ("is_durable", "excused", "violations"), [(False, [A], [B]), (True, [], [A, B])]
+)
+def test_a_missing_task_is_excused_only_by_the_loss_of_its_own_write(
+    *, is_durable: bool, excused: list[str], violations: list[str]
+) -> None:
+    """The other one vanished a millisecond later. With the setting, neither may be missing."""
+    builder = HistoryBuilder()
+    builder.history.is_durable = is_durable
+    builder.enqueue(A)
+    builder.lose_last_event()
+    builder.enqueue(B)
+    builder.history.events[0].pop()
 
-    checked = check(history)
+    checked = check(builder.history)
 
-    assert checked.violations == ()
-    assert [one.subject for one in checked.excused] == [A]
-
-
-def test_a_task_that_was_on_a_replica_may_not_be_lost() -> None:
-    """That is the purpose of durability="replica"."""
-    history = History(
-        attempted={A: "-"}, acknowledged={A: AcknowledgedTask("quick", START_MS - 1, START_MS)}
-    )
-    history.rollbacks[0], history.replicated = [(START_MS - 5, START_MS + 5)], True
-
-    assert [one.rule for one in check(history).violations] == ["lost"]
+    assert [one.subject for one in checked.violations] == violations
+    assert [one.subject for one in checked.excused] == excused
 
 
-def test_a_task_lost_at_another_time_is_not_excused() -> None:
-    """A failover excuses only what was acknowledged at that time."""
-    history = History(
-        attempted={A: "-"}, acknowledged={A: AcknowledgedTask("quick", START_MS - 1, START_MS)}
-    )
-    history.rollbacks[0] = [(START_MS + 60_000, START_MS + 61_000)]
+def test_with_the_setting_an_event_that_was_read_may_not_be_lost() -> None:
+    """The promise covers what coordq has shown, too."""
+    builder = HistoryBuilder()
+    builder.history.is_durable = True
+    builder.event(A, "ready", 1)
+    builder.history.rolled_back_events[0] = [[builder.history.events[0].pop()]]
 
-    assert [one.rule for one in check(history).violations] == ["lost"]
+    assert [one.rule for one in check(builder.history).violations] == ["lost"]
 
 
 @pytest.mark.parametrize("number", [0, 99])

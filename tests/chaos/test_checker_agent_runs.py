@@ -12,7 +12,8 @@ from chaos.checks.agent_runs import check_agent_runs
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.history.agent_run_history import read_agent_run_line
 from chaos.history.history import History
-from tests.chaos.history_builder import A, B
+from chaos.history.lost_writes import FailoverLosses, LostWrite
+from tests.chaos.history_builder import A, B, lost_write
 
 Line = tuple[Any, ...]
 """A line of a journal, without its run and its moment."""
@@ -51,11 +52,11 @@ def violated_rules(
     *,
     cap: int = 100,
     timelines: dict[str, TaskTimeline] | None = None,
-    replicated: dict[int, int] | None = None,
+    lost: Sequence[LostWrite] = (),
 ) -> str:
     """The broken rules; those that a failover excuses in brackets. A line takes 10 ms."""
     history = History()
-    history.state.replicated = replicated
+    history.lost = FailoverLosses(lost)
     for at, (kind, *fields) in enumerate([("budget-set", cap), *lines], 1):
         read_agent_run_line(history.agent_runs, [kind, A, str(at * 10), *map(str, fields)])
     found = check_agent_runs(history, timelines or {})
@@ -148,9 +149,30 @@ def test_the_output_of_a_dead_letter_may_be_purged() -> None:
     )
 
 
-def test_a_failover_excuses_only_the_runs_that_it_may_have_hit() -> None:
-    """Otherwise one failover would hide the faults of all runs."""
-    lines = [*STORED, began(3)]
+def test_a_lost_result_excuses_only_the_repetition_of_its_own_step() -> None:
+    """Neither another step of the run, nor the result that replaces it, may be repeated."""
+    lost = [lost_write(f'HSET journal:{A} 1 ["2.1.0"]')]
+    again = [*STORED, began(3), returned("3.1.0")]
+    other = [began(2, 2, "other#1"), returned("2.2.0", "other#1"), began(3, 2, "other#1")]
 
-    assert violated_rules(lines, replicated={0: 25, 35: 100}) == "(step)"
-    assert violated_rules(lines, replicated={0: 50, 60: 100}) == "step"
+    assert violated_rules(again, lost=lost) == "(step)"
+    assert violated_rules([*again, *other], lost=lost) == "(step) step"
+    assert violated_rules([*again, began(4)], lost=lost) == "(step) step"
+
+
+def test_only_a_lost_answer_excuses_a_second_one() -> None:
+    """Other writes may name the request too."""
+    twice = [("approval-accepted", "r1")] * 2
+    answer = lost_write(f'HSET journal:{A} 1 {{"value":["r1"]}}')
+    question = lost_write(f'HSET journal:{A} 1 {{"request":"r1"}}')
+
+    assert violated_rules(twice, lost=[answer]) == "(approval)"
+    assert violated_rules(twice, lost=[question]) == "approval"
+
+
+@pytest.mark.parametrize(("ms", "rule"), [(15, "(output)"), (25, "output")])
+def test_lost_output_excuses_only_a_later_refusal(ms: int, rule: str) -> None:
+    """The reader is refused at 20 ms."""
+    lost = [lost_write(f"HSET output:{A} last 1", ms)]
+
+    assert violated_rules([("output-refused", "output-lost")], lost=lost) == rule

@@ -7,6 +7,7 @@ import pytest
 from chaos.checks.checker import check
 from chaos.checks.deliveries import HELD_MS
 from chaos.history.bus_history import ListenerRun, TranscriptTurn
+from chaos.history.lost_writes import PUBLISHED
 from chaos.workload.listeners import (
     BURST_CAPACITY,
     BURST_TOPIC,
@@ -291,10 +292,11 @@ def test_forbidden_deliveries_are_found(build: BuildHistory, rule: str) -> None:
     assert broken_rules(build) == {rule}
 
 
-def test_counters_are_not_checked_after_a_failover() -> None:
-    """They are whatever survived."""
+@pytest.mark.parametrize(("handled", "is_excused"), [(0, False), (1, True), (3, False)])
+def test_a_counter_may_be_short_by_the_lost_messages(handled: int, *, is_excused: bool) -> None:
+    """One of two messages was lost."""
     builder = HistoryBuilder()
-    acknowledged_twice(builder)
-    builder.history.rollbacks = {1: [(0, 1)]}
+    right_counters(builder, handled=handled)
+    builder.lose_message(PUBLISHED, ONE)
 
-    assert check(builder.history).violations == ()
+    assert (check(builder.history).violations == ()) is is_excused

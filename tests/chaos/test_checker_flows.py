@@ -6,12 +6,20 @@ end.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from chaos.checks.checker import CheckResult, check
 from chaos.checks.flows import EXPECTED_ENDS
 from chaos.history.history import AcknowledgedTask, FinalState, SubmittedFlow
-from tests.chaos.history_builder import START_MS, A, BuildHistory, HistoryBuilder, broken_rules
+from tests.chaos.history_builder import (
+    START_MS,
+    A,
+    BuildHistory,
+    HistoryBuilder,
+    broken_rules,
+)
 
 FLOW = f"{A[:20]}vv"
 IDS = {key: f"{A[:20]}{number:02}" for number, key in enumerate(EXPECTED_ENDS)}
@@ -135,46 +143,36 @@ def submitted_only(builder: HistoryBuilder) -> None:
     )
 
 
-def check_after_failover(
-    build: BuildHistory, *, window: tuple[int, int] | None = None, replicated: bool = False
-) -> CheckResult:
-    """Checks the flow after a failover that lost the writes of a period."""
+def check_with_lost_start(build: BuildHistory) -> CheckResult:
+    """Checks the flow after a failover that lost its start."""
     builder = HistoryBuilder()
+    builder.event(FLOW, "flow-started", 1)
+    builder.lose_last_event()
     build(builder)
-    builder.history.replicated = replicated
-    if window is not None:
-        builder.history.rollbacks[0] = [window]
     return check(builder.history)
 
 
-def test_a_start_lost_by_a_failover_is_excused_and_counted() -> None:
-    """The flow was acknowledged and waits for ever: exactly that was lost."""
-    checked = check_after_failover(submitted_only, window=(START_MS - 5, START_MS + 5))
+def test_a_flow_may_not_wait_for_ever_for_its_lost_start() -> None:
+    """The loss explains that it has not run, but not that it is left behind."""
+    checked = check_with_lost_start(submitted_only)
 
-    assert checked.violations == ()
-    assert {one.subject for one in checked.excused} == {FLOW, *IDS.values()}
-
-
-@pytest.mark.parametrize(
-    ("window", "replicated"),
-    [(None, False), ((START_MS - 60_000, START_MS - 50_000), False), ((START_MS, START_MS), True)],
-    ids=["no failover", "an earlier failover", "it was on a replica"],
-)
-def test_a_flow_that_waits_for_ever_is_found(
-    window: tuple[int, int] | None,
-    replicated: bool,  # noqa: FBT001 - a parameter of the test
-) -> None:
-    """A failover excuses only what was acknowledged then, and nothing that a replica had."""
-    checked = check_after_failover(submitted_only, window=window, replicated=replicated)
-
-    assert {"stuck", "flow"} <= {one.rule for one in checked.violations}
-    assert checked.excused == ()
+    assert {one.rule for one in checked.violations} == {"stuck", "flow"}
+    assert {one.rule for one in checked.excused} == {"flow"}
 
 
-def test_a_flow_hit_by_a_failover_may_end_in_another_way() -> None:
-    """A handler was waiting for tasks that it had added, and that are lost."""
-    hit = (START_MS + 10, START_MS + 12)
-    build = lambda builder: flow(builder, state="failed")  # noqa: E731 - a history with an argument
+def test_a_flow_may_stay_if_its_start_is_lost_and_waiters_are_told() -> None:
+    """The error alone is no excuse."""
 
-    assert check_after_failover(build, window=hit).violations == ()
-    assert {one.rule for one in check_after_failover(build).violations} == {"flow"}
+    def build(builder: HistoryBuilder) -> None:
+        submitted_only(builder)
+        builder.history.final_state = replace(builder.history.final_state, refused_flows=[FLOW])
+
+    assert check_with_lost_start(build).violations == ()
+    assert broken_rules(build) == {"stuck", "flow"}
+
+
+def test_a_flow_that_has_started_keeps_its_shape_over_a_failover() -> None:
+    """What was lost of it is done again."""
+    checked = check_with_lost_start(lambda builder: flow(builder, state="failed"))
+
+    assert {one.rule for one in checked.violations} == {"flow"}

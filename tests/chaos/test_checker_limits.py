@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from chaos.history.history import FinalState
 from chaos.workload.tasks import LIMITS
 from coordq import new_id
-from tests.chaos.history_builder import A, BuildHistory, HistoryBuilder, broken_rules
+from tests.chaos.history_builder import A, BuildHistory, HistoryBuilder, broken_rules, lost_write
 
 SLOT_LIMIT, RATE_LIMIT = ("slots:1",), ("rate:1",)
 SLOTS: int = LIMITS["slots"]["concurrency"]
@@ -198,18 +200,35 @@ def test_exceeded_limits_are_found(build: BuildHistory) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shard", "lost_ago_ms", "rules"), [(1, 0, set()), (0, 0, {"limit"}), (1, 60_000, {"limit"})]
+    ("shard", "too_many", "rules"), [(1, 1, set()), (0, 1, {"limit"}), (1, 2, {"limit"})]
 )
-def test_a_failover_excuses_only_permits_that_it_may_have_lost(
-    shard: int, lost_ago_ms: int, rules: set[str]
+def test_a_lost_permit_excuses_one_holder_too_many(
+    shard: int, too_many: int, rules: set[str]
 ) -> None:
     """On shard 0 a task and its slot are lost together."""
 
     def build(builder: HistoryBuilder) -> None:
-        builder.history.rollbacks[0] = [(builder.ms - lost_ago_ms, builder.ms - lost_ago_ms + 10)]
-        for fence in range(1, SLOTS + 2):
-            task_id = new_id(shard)
+        ids = [new_id(shard) for _ in range(SLOTS + too_many)]
+        builder.lose(lost_write(f"SET permit:{ids[0]} granted", builder.ms))
+        for fence, task_id in enumerate(ids, 1):
             builder.history.limits[task_id] = SLOT_LIMIT
             builder.event(task_id, "running", 1, fence, shard=shard)
+
+    assert broken_rules(build) & {"limit"} == rules
+
+
+@pytest.mark.parametrize(("after_ms", "rules"), [(1, {"limit"}), (100, set())])
+def test_a_lost_permit_excuses_only_until_it_is_granted_again(
+    after_ms: int, rules: set[str]
+) -> None:
+    """From then on shard 0 counts the task."""
+
+    def build(builder: HistoryBuilder) -> None:
+        ids = [new_id(1) for _ in range(SLOTS + 1)]
+        permit = lost_write(f"SET permit:{ids[0]} granted", builder.ms)
+        builder.lose(replace(permit, granted_again_ms={ids[0]: builder.ms + after_ms}))
+        for fence, task_id in enumerate(ids, 1):
+            builder.history.limits[task_id] = SLOT_LIMIT
+            builder.event(task_id, "running", 1, fence, shard=1)
 
     assert broken_rules(build) & {"limit"} == rules

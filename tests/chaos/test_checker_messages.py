@@ -9,9 +9,12 @@ from __future__ import annotations
 import pytest
 
 from chaos.checks.checker import check
+from chaos.checks.messages import check_messages
 from chaos.history.bus_history import AcknowledgedMessage, TranscriptTurn
+from chaos.history.lost_writes import ACKNOWLEDGED, DELIVERED, PUBLISHED
 from chaos.workload.listeners import BURST_TOPIC, ORDERED, SLOW, UNORDERED
 from chaos.workload.polls import POLL_MAILBOXES
+from coordq.base.ids import created_ms
 from tests.chaos.history_builder import A, BuildHistory, HistoryBuilder, broken_rules
 from tests.chaos.message_builder import (
     ONE,
@@ -211,16 +214,14 @@ def test_lost_and_leftover_messages_are_found(build: BuildHistory) -> None:
     assert broken_rules(build) - {"unread"} == {"message"}
 
 
-@pytest.mark.parametrize(("failover_ms", "rules"), [(-60_000, []), (-30_000, ["message"])])
+@pytest.mark.parametrize(("lost_id", "rules"), [(ONE, []), (OTHERS[0], ["message"])])
 def test_only_a_message_that_a_failover_lost_may_be_overtaken(
-    failover_ms: int, rules: list[str]
+    lost_id: str, rules: list[str]
 ) -> None:
     """The failover may be over long before a slow handler has ended."""
     builder = HistoryBuilder()
     out_of_order(builder)
-    messages = builder.history.bus.messages
-    messages[ONE] = messages[ONE]._replace(requested_ms=-60_000, ms=-60_000)
-    builder.history.rollbacks[0] = [(failover_ms, failover_ms)]
+    builder.lose_message(PUBLISHED, lost_id)
 
     assert [one.rule for one in check(builder.history).violations] == rules
 
@@ -229,9 +230,16 @@ def test_only_a_message_that_a_failover_lost_may_be_overtaken(
 def test_a_poll_is_given_up_only_after_crashes(reason: str, rules: list[str]) -> None:
     """A second fault may kill the worker while the message runs alone."""
     builder = HistoryBuilder()
-    leave(builder, dead_letters={(min(POLL_MAILBOXES), ONE): reason})
+    letter = min(POLL_MAILBOXES), ONE
+    leave(builder, dead_letters={letter: reason}, given_up_ms={letter: created_ms(ONE) + 1000})
+    builder.ms = created_ms(ONE) + 60_000
+    builder.event(TWO, "crashed", 3)
+    assert [one.rule for one in check_messages(builder.history, {})] == ["answer"], "too late"
 
-    assert [one.rule for one in check(builder.history).violations] == rules
+    builder.ms = created_ms(ONE)
+    builder.event(TWO, "crashed", 3)
+
+    assert [one.rule for one in check_messages(builder.history, {})] == rules
 
 
 def redelivered_after_the_acknowledgement(builder: HistoryBuilder) -> None:
@@ -389,45 +397,33 @@ def test_broken_sessions_are_found(build: BuildHistory) -> None:
 
 
 @pytest.mark.parametrize(
-    "build", [not_handled_by_one_group, redelivered_after_the_acknowledgement, a_missing_turn]
+    ("build", "lost", "is_excused"),
+    [
+        (not_handled_by_one_group, (PUBLISHED, ONE), True),
+        (not_handled_by_one_group, (PUBLISHED, TWO), False),
+        (not_handled_by_one_group, (DELIVERED, ONE, ORDERED), False),
+        (redelivered_after_the_acknowledgement, (ACKNOWLEDGED, ONE, UNORDERED), True),
+        (redelivered_after_the_acknowledgement, (DELIVERED, ONE, UNORDERED), True),
+        (redelivered_after_the_acknowledgement, (ACKNOWLEDGED, ONE, ORDERED), False),
+    ],
 )
-def test_losses_by_a_failover_are_excused_and_counted(build: BuildHistory) -> None:
+def test_a_finding_is_excused_only_by_the_write_that_it_follows_from(
+    build: BuildHistory, lost: tuple[str, ...], *, is_excused: bool
+) -> None:
     """Everything else is coordq's responsibility."""
     builder = HistoryBuilder()
     build(builder)
-    assert check(builder.history).violations
+    builder.lose_message(*lost)
 
-    builder.history.rollbacks = {0: [(builder.ms - 10, builder.ms)], 1: [(builder.ms, builder.ms)]}
     checked = check(builder.history)
 
-    assert checked.violations == ()
-    assert checked.excused
-
-
-@pytest.mark.parametrize(
-    ("confirmed_ago_ms", "is_last_link", "is_excused"),
-    [(300, False, True), (60_000, False, False), (-60_000, False, False), (300, True, False)],
-)
-def test_a_failover_that_no_tailer_noticed_excuses_only_its_own_moment(
-    *, confirmed_ago_ms: int, is_last_link: bool, is_excused: bool
-) -> None:
-    """Messages write no events, so only the end of the replication link shows what was at risk."""
-    builder = HistoryBuilder()
-    not_handled_by_one_group(builder)
-    history = builder.history
-    end = builder.ms - history.offset_ms - confirmed_ago_ms
-    history.events = {0: [], 1: []} | history.events
-    history.state.replicated = {0: 0, 1: end} | ({} if is_last_link else {end + 1: end + 600_000})
-
-    history.add_unseen_rollbacks()
-
-    assert (check(history).violations == ()) == is_excused
+    assert (bool(checked.excused), bool(checked.violations)) == (is_excused, not is_excused)
 
 
 def test_leftovers_are_excused_by_no_failover() -> None:
     """Whatever was lost, nothing may stay in flight for ever."""
     builder = HistoryBuilder()
     in_flight_for_ever(builder)
-    builder.history.rollbacks = {0: [(builder.ms - 10, builder.ms)]}
+    builder.lose_message(ACKNOWLEDGED, ONE, UNORDERED)
 
     assert [one.rule for one in check(builder.history).violations] == ["message"]

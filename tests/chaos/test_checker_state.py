@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 from chaos.checks.checker import check
 from chaos.history.history import History, read_history
 from chaos.history.journal import Journal
-from chaos.history.replication_monitor import confirmed_link
+from chaos.history.lost_writes import FailoverLosses, LostWrite
 from chaos.history.state_history import (
     TOTAL,
     FinalMemory,
@@ -22,18 +21,15 @@ from chaos.history.state_history import (
     StateHistory,
 )
 from coordq.work.tasks.events.model import Event
-from tests.replicas import Pair
-from tests.waiting import wait_until
+from tests.chaos.history_builder import lost_write
 
 GOOD = FinalReplica("bob", 90, 91, "d", {"ada-1": 1, TOTAL: 1}, ["ada-1"], ["ada-1"], ["ada-1"])
 EMPTY = FinalReplica("bob", 90, 91, "e", {}, [], [], [])
-FAILOVER = {0: 20, 50: 100}
-"""Writes between 20 and 50 ms may be lost."""
 
 
-def violated_rules(**state: Any) -> str:
+def violated_rules(*lost: LostWrite, **state: Any) -> str:
     """The broken rules; those that a failover excuses in brackets."""
-    result = check(History(state=StateHistory(**state)))
+    result = check(History(state=StateHistory(**state), lost=FailoverLosses(lost)))
     rules = [one.rule for one in result.violations] + [f"({one.rule})" for one in result.excused]
     return " ".join(sorted(rules))
 
@@ -68,32 +64,30 @@ def test_a_plan_has_each_acknowledged_edit_once(changes: dict[str, Any], expecte
 
 
 def test_replicas_must_converge() -> None:
-    """Only a failover while they are compared excuses a difference."""
+    """They are compared after the last fault, so nothing excuses a difference."""
     diverged = Event("1-0", 0, "release", "plan-diverged", 0, 0, "", "", "")
 
-    assert violated_rules(replicas=[GOOD, EMPTY], replicated=FAILOVER) == "converged"
-    assert violated_rules(replicas=[GOOD, EMPTY], replicated={0: 90}) == "(converged)"
+    assert violated_rules(replicas=[GOOD, EMPTY]) == "converged"
     assert violated_rules(unfinished={"0"}) == "converged"
     assert [one.rule for one in check(History(events={0: [diverged]})).violations] == ["converged"]
 
 
 @pytest.mark.parametrize(
-    ("synced_ms", "survivor", "expected"),
+    ("lost_key", "survivor", "expected"),
     [
-        ([30], "bob", "(edit-lost)"),
-        ([30], "ada", "edit-lost"),
-        ([10, 30], "bob", "edit-lost"),
-        ([30, 60], "bob", "edit-lost"),
+        ("ada-1", "bob", "(edit-lost)"),
+        ("ada-1", "ada", "edit-lost"),
+        ("ada-11", "bob", "edit-lost"),
     ],
 )
-def test_a_failover_excuses_only_the_last_edits_of_a_killed_replica(
-    synced_ms: list[int], survivor: str, expected: str
+def test_a_failover_excuses_only_the_lost_edits_of_a_killed_replica(
+    lost_key: str, survivor: str, expected: str
 ) -> None:
     """An open replica must send again what Redis has lost."""
-    syncs = [PlanSync("ada", 1, ms, ms + 1) for ms in synced_ms]
+    lost = lost_write(f'XADD plan-deltas:release "fields.{lost_key}"')
     final = replace(EMPTY, name=survivor)
 
-    assert violated_rules(syncs=syncs, replicas=[final], replicated=FAILOVER) == expected
+    assert violated_rules(lost, syncs=[PlanSync("ada", 1, 1, 2)], replicas=[final]) == expected
 
 
 @pytest.mark.parametrize(
@@ -121,8 +115,13 @@ def test_a_failover_excuses_only_the_last_edits_of_a_killed_replica(
     ],
 )
 def test_calls_about_a_fact_agree_with_earlier_writes(text: str, expected: str) -> None:
-    """Concurrent calls and unknown outcomes raise no alarm; a failover excuses only its period."""
-    assert violated_rules(calls=calls(text), replicated=FAILOVER, full=[(25, 35)]) == expected
+    """Concurrent calls and unknown outcomes raise no alarm; a lost write excuses who met it."""
+    lost = (
+        lost_write("HSET memory:entry:e1 body", 20, 25),
+        lost_write("ZADD memory:forgotten 1 e1", 30, 35),
+    )
+
+    assert violated_rules(*lost, calls=calls(text), entry_ids={"fact": "e1"}) == expected
 
 
 @pytest.mark.parametrize(
@@ -149,20 +148,3 @@ def test_the_last_call_of_a_killed_producer_stays_unknown(tmp_path: Path) -> Non
 
     assert [call.found for call in state.calls] == [None, 1]
     assert not state.unfinished
-
-
-def test_a_replica_that_was_master_for_a_while_ends_a_durable_period() -> None:
-    """What it accepted is lost, though the first master has kept its replication id."""
-    with Pair() as pair:
-
-        def link() -> tuple[str, ...] | None:
-            with suppress(OSError):
-                return confirmed_link(pair.master.port, pair.replica.port)
-            return None
-
-        first = wait_until(link, what="replication")
-        pair.replica.ask("REPLICAOF", "NO", "ONE")
-        assert link() is None
-        pair.replica.ask("REPLICAOF", *pair.master.address.split(":"))
-
-        assert wait_until(link, what="replication again") != first

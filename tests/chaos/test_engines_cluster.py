@@ -19,7 +19,7 @@ from coordq.errors import RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.typed_options import EnqueueOptionsDict
-from tests.chaos.execution_log import ExecutionLog, Producer
+from tests.chaos.execution_log import ExecutionLog, Producer, wait_for_replica
 from tests.clusters import Cluster, SlotMigration
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
@@ -196,17 +196,19 @@ def test_a_primary_is_lost_under_load_and_its_replica_takes_over(
             log.fleet(url, namespace) as fleet,
         ):
             with Producer(client, log) as producer:
-                producer.durability = "replica"
+                producer.wait_for(50)
                 log.wait_for_runs(50)
                 slot = cluster.slot_of(namespace)
                 lost = cluster.primary_of(slot)
+                confirmed = set(producer.acknowledged)
+                wait_for_replica(lost)
 
                 lost.kill9()
                 assert cluster.primary_of(slot) is not lost
                 producer.wait_for(50)
             gone = log.check(client, producer.acknowledged, may_be_gone=True)
 
-            assert not producer.confirmed & set(gone)
+            assert not confirmed & set(gone)
             assert "cancelling what runs" not in fleet.log()
             asyncio.run(_run_async(url, namespace))
 

@@ -15,7 +15,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import TaskNotFound
 from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
 from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
-from tests.chaos.execution_log import ExecutionLog, Producer
+from tests.chaos.execution_log import ExecutionLog, Producer, wait_for_replica
 from tests.lua_keys import lua_key
 from tests.replicas import SentinelGroup, cut, is_master
 from tests.waiting import wait_until
@@ -45,20 +45,21 @@ def test_a_failover_under_load_loses_nothing_that_a_replica_had(
     """The master is killed while tasks are enqueued, run and end; every client finds the new one.
 
     Only what no replica had may be lost. That is how asynchronous replication works, and why there
-    is `durability="replica"`.
+    is `?durability=replicas`.
     """
     log = ExecutionLog(tmp_path)
     with log.fleet(sentinel_group.url, namespace, processes=2) as fleet:
         with Producer(client, log) as producer:
-            producer.durability = "replica"
+            producer.wait_for(50)
             log.wait_for_runs(50)
-            wait_until(lambda: len(producer.confirmed) >= 50, what="what a replica has")
+            confirmed = set(producer.acknowledged)
+            wait_for_replica(sentinel_group.master)
 
             sentinel_group.fail_over()
             producer.wait_for(50)
         gone = log.check(client, producer.acknowledged, may_be_gone=True)
 
-        assert not producer.confirmed & set(gone)
+        assert not confirmed & set(gone)
         assert fleet.running
         assert "cancelling what runs" not in fleet.log(), "a failover costs no lease"
 
@@ -73,7 +74,8 @@ def test_claims_lost_by_a_failover_are_released(
     gate = tmp_path / "gate"
     with ExecutionLog(tmp_path).fleet(sentinel_group.url, namespace):
         client.queues.pause("default")
-        handle = client.tasks.enqueue("gated", {"path": str(gate)}, durability="replica")
+        handle = client.tasks.enqueue("gated", {"path": str(gate)})
+        wait_for_replica(sentinel_group.master)
         cut(sentinel_group.master)
         client.queues.resume("default")
         wait_until(lambda: started(gate), what="a start that the replica does not know of")

@@ -88,19 +88,17 @@ def test_a_restarted_producer_repeats_its_last_flow(
     )
     with coordq.connect(redis_url, namespace=namespace) as client:
         with pytest.raises(ProducerKilled):
-            FlowProducer(plan_file, first, set()).keep_up(
-                client, 1, share=0.1, durability="primary"
-            )
+            FlowProducer(plan_file, first, set()).keep_up(client, 1, share=0.1)
         records = read_history(tmp_path).flows
         assert [one.acknowledged for one in records.values()] == [False]
 
         restarted = FlowProducer(plan_file, Journal(next_one), set())
-        restarted.keep_up(client, 1, share=0.1, durability="primary")
+        restarted.keep_up(client, 1, share=0.1)
         assert [view.id for view in client.flows.list()] == list(records)
         assert [one.acknowledged for one in read_history(tmp_path).flows.values()] == [True]
 
         last = FlowProducer(plan_file, Journal(next_one), set(records))
-        last.keep_up(client, 2 * TASKS_PER_FLOW * 9, share=0.1, durability="primary")
+        last.keep_up(client, 2 * TASKS_PER_FLOW * 9, share=0.1)
         assert len(client.flows.list()) == 2
 
 
@@ -179,7 +177,6 @@ def test_events_lost_by_a_failover_leave_the_history(tmp_path: Path) -> None:
 
     assert [event.at for event in history.events[0]] == ["1-0", "5-0", "6-0", "12-0"]
     assert [[event.at for event in lost] for lost in history.rolled_back_events[0]] == [["9-0"]]
-    assert history.rollbacks[0] == [(9, 1009)]
 
 
 def test_events_that_were_not_read_again_after_a_failover_are_a_gap(tmp_path: Path) -> None:

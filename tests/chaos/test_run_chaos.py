@@ -81,7 +81,7 @@ def test_an_interrupted_run_leaves_nothing_behind(tmp_path: Path, number: signal
         (["--messages", "11"], "messages"),
         (["--engine", "other"], "sentinel"),
         (["--only", "redis-failover"], "faults"),
-        (["--durability", "replica"], "replica"),
+        (["--durability", "replicas"], "replicas"),
         (["--bug", "no-such"], "no-fence"),
         (["--lease", "soon"], "not a duration"),
     ],

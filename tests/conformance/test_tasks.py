@@ -14,13 +14,11 @@ import pytest
 
 from coordq import Client, connect, connect_async
 from coordq.base.ids import new_id, shard_of
-from coordq.engine import keys, replication
+from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import (
     Conflict,
     DuplicateTask,
-    InvalidOption,
-    NotReplicated,
     QueueFull,
     TaskCancelled,
     TaskFailed,
@@ -336,26 +334,6 @@ def test_the_async_client_does_the_same(
     assert client.namespace == namespace
 
     asyncio.run(_async_scenario(engine_url, namespace, worker))
-
-
-def test_a_replica_is_waited_for_where_there_is_one(
-    client: Client,
-    worker: SimulatedWorker,
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Behind a Sentinel it confirms; where there is none, nothing is enqueued."""
-    monkeypatch.setattr(replication, "WAIT_S", 60.0)
-    if request.node.callspec.params["engine_url"] == "sentinel":
-        client.tasks.enqueue_many([("job", {})] * 3, durability="replica")
-        assert worker.run() == 3
-        return
-
-    with pytest.raises((NotReplicated, InvalidOption)) as caught:
-        client.tasks.enqueue("job", durability="replica")
-
-    assert not getattr(caught.value, "ids", [])
-    assert worker.run() == 0
 
 
 def test_brief_heartbeats_renew_leases(engine_url: str, namespace: str) -> None:

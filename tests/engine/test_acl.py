@@ -335,9 +335,10 @@ def test_a_sentinel_needs_only_the_rules_of_the_guide(
     url = sentinel_group.url.replace("://", f"://{namespace}-writer:secret@")
 
     with connect(
-        f"{url}?sentinel_username={namespace}&sentinel_password=PASSWORD", namespace=namespace
+        f"{url}?durability=replicas&sentinel_username={namespace}&sentinel_password=PASSWORD",
+        namespace=namespace,
     ) as client:
-        client.tasks.enqueue("t", durability="replica")
+        client.tasks.enqueue("t")
 
     assert denials(sentinel_group.master, namespace) == []
     assert denials(sentinel_group.sentinel, namespace) == []

@@ -6,12 +6,12 @@ import math
 
 import pytest
 
-from coordq.engine import replication, schema
+from coordq.engine import schema
 from coordq.engine.call import Call, blocking, chunks, next_page
 from coordq.engine.deadline import Deadline
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.redis_url import parse
-from coordq.engine.wire import limit_timeouts, pack
+from coordq.engine.wire import limit_timeouts
 
 DAY_S = 86_400
 
@@ -46,10 +46,8 @@ def test_a_deadline_only_shortens_the_timeouts_of_a_url() -> None:
 
 
 def test_times_cross_the_wire_in_the_units_of_redis() -> None:
-    """Blocking commands take seconds, WAIT takes milliseconds, and TIME has microseconds."""
+    """Blocking commands take seconds, and TIME has microseconds."""
     assert [blocking(0), blocking(1.5)] == ["0.002", "1.500"]
-    _, wait = replication.wait("main", Call("any", 0, (), int, replicas=1))
-    assert wait == pack(("WAIT", 1, 1000))
     assert schema.read_time([b"2", b"345678"]) == 2345
 
 

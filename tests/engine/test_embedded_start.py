@@ -325,7 +325,7 @@ def test_broken_data_is_reported_and_kept(data_dir: Path) -> None:
     wait_until(lambda: is_gone(data_dir), what="server and runtime files are gone")
     [file] = [*data_dir.glob("appendonlydir/*.incr.aof"), *data_dir.glob("appendonly.aof")]
     file.write_bytes(b"nonsense\r\n" + file.read_bytes())
-    with raises_code("embedded-server-failed", match="Bad file format"):
+    with raises_code("embedded-server-failed", match="is damaged after 0 of"):
         attach(data_dir)
     assert file.read_bytes().startswith(b"nonsense")
 

@@ -50,7 +50,8 @@ def test_a_client_with_another_number_is_refused(server: Server, before: int, af
         for write in WRITES.values():
             with pytest.raises(errors.SchemaMismatch, match=f"and now has {after}"):
                 write(client)
-    assert server.ask("DBSIZE") == 1
+    kinds = {key.split(b":")[2] for key in server.ask("KEYS", "*")}
+    assert kinds == {b"meta", b"marks", b"data-losses", b"events"}
 
 
 async def test_the_first_write_stores_the_number_again(server: Server) -> None:

@@ -26,7 +26,6 @@ from coordq.errors import (
     is_error,
 )
 from tests.engine.stub_server import StubServer, bulk
-from tests.lua_keys import lua_key
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -60,7 +59,7 @@ def test_a_server_that_is_too_old_is_refused(version: str) -> None:
 def test_a_server_that_is_new_enough_is_accepted(version: str) -> None:
     """Versions are compared as numbers, not as text."""
     info = bulk(f"redis_version:{version}\r\n".encode())
-    hello = b"*2\r\n$1\r\n%d\r\n$1\r\n1\r\n" % SCHEMA
+    hello = b"*3\r\n$1\r\n%d\r\n$1\r\n1\r\n$3\r\noff\r\n" % SCHEMA
     with StubServer(info=info, evalsha=hello) as server:
         open_engine(server.url).close()
 
@@ -94,9 +93,7 @@ def test_a_namespace_of_another_key_space_is_refused(
     redis_server: Server, namespace: str, schema: int
 ) -> None:
     """Older and newer data would be misread. The message says what to do."""
-    redis_server.ask(
-        "HSET", lua_key(keys.root(namespace, 0), "meta"), "schema", schema, "shards", "1"
-    )
+    redis_server.ask("HSET", keys.meta(keys.root(namespace, 0)), "schema", schema, "shards", "1")
 
     error = open_error(redis_server.url, namespace=namespace)
 
@@ -112,7 +109,7 @@ def test_the_advice_for_an_old_embedded_server_works(tmp_path: Path) -> None:
     folder = tmp_path / "my data"
     url = f"embedded://{folder}"
     with coordq.connect(url) as client:
-        meta = lua_key(keys.root(client.namespace, 0), "meta")
+        meta = keys.meta(keys.root(client.namespace, 0))
         client.engine.execute(0, "HSET", meta, "schema", SCHEMA - 1)
         _, _, command = str(open_error(url)).rpartition(": ")
     wait_until(lambda: not watchdog.is_locked(str(folder / watchdog.SERVER)))
@@ -144,14 +141,14 @@ def test_an_invalid_layout_is_refused(
     redis_server: Server, namespace: str, fields: tuple[str, ...]
 ) -> None:
     """The error is SchemaMismatch, not a ValueError."""
-    redis_server.ask("HSET", lua_key(keys.root(namespace, 0), "meta"), *fields)
+    redis_server.ask("HSET", keys.meta(keys.root(namespace, 0)), *fields)
 
     assert isinstance(open_error(redis_server.url, namespace=namespace), SchemaMismatch)
 
 
 def test_a_layout_of_the_wrong_type_is_unrecognized(redis_server: Server, namespace: str) -> None:
     """Another program may use the same key."""
-    redis_server.ask("SET", lua_key(keys.root(namespace, 0), "meta"), "junk")
+    redis_server.ask("SET", keys.meta(keys.root(namespace, 0)), "junk")
 
     assert isinstance(open_error(redis_server.url, namespace=namespace), UnrecognizedData)
 
@@ -206,7 +203,7 @@ def test_a_server_that_is_still_loading_is_waited_for(redis_server: Server) -> N
     """It will be ready soon: no work is refused for that."""
     answers = iter([b"-LOADING Redis is loading the dataset in memory\r\n"] * 3)
     info = bulk(b"redis_version:7.0.0\r\n")
-    hello = b"*2\r\n$1\r\n%d\r\n$1\r\n1\r\n" % SCHEMA
+    hello = b"*3\r\n$1\r\n%d\r\n$1\r\n1\r\n$3\r\noff\r\n" % SCHEMA
     with StubServer(info=lambda _: next(answers, info), evalsha=hello) as server:
         open_engine(server.url, redis_timeout_s=10).close()
         assert len([command for command in server.received if command[0] == b"INFO"]) == 4

@@ -16,6 +16,7 @@ import pytest
 from tests.coordination.consensus.stores import require_etcd
 from tests.examples.console import Shell, matches, parse
 from tests.pages import DOCS
+from tests.replicas import Trio
 from tests.servers import Server
 
 EXAMPLES = DOCS / "examples"
@@ -28,11 +29,17 @@ def as_parameter(session: Path) -> Any:
 
 
 @pytest.mark.parametrize("session", [*map(as_parameter, sorted(EXAMPLES.rglob("*.console")))])
-def test_session(session: Path, redis_server: Server, tmp_path: Path) -> None:
+def test_session(
+    session: Path, redis_server: Server, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     """It runs in a copy of its folder, on an empty Redis."""
     text = session.read_text()
     for name in " ".join(re.findall(r"^#! needs (.*)", text, re.MULTILINE)).split():
         require_etcd() if name == "etcd" else pytest.importorskip(name)
+    if "#! replicas\n" in text:
+        trio = Trio(redis_server.binary).start()
+        request.addfinalizer(trio.close)
+        redis_server = trio.master
     redis_server.ask("FLUSHALL")
     recorded = text.partition("$ ")[0]
 

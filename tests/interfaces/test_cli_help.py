@@ -47,6 +47,7 @@ COMMAND_FLAGS = {
     "queue pause": "",
     "queue resume": "",
     "queue set": "--max-backlog --resume-at --max-bytes --strict-priority --aged",
+    "queue blob-retention": "",
     "queue purge": "--yes",
     "queue tenant list": "",
     "queue tenant weight": "",

@@ -235,10 +235,6 @@ class AsyncMemoryAPI(AsyncAPIBase):
         The task's own record stays.
 
         Where Redis has a replica, it waits for that.
-
-        Raises:
-            NotReplicated: No replica has confirmed it, or none is connected behind Sentinel. The
-                entry is gone, but a failover may undo that.
         """
         if is_id(validation.check_forgettable_id(entry_id)):
             return await self._eraser.forget_task(entry_id)
@@ -253,7 +249,6 @@ class AsyncMemoryAPI(AsyncAPIBase):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
                 but the cold store still has their rows. Call it again.
-            NotReplicated: As for `forget`.
         """
         scope = self._scope(scope)
         if scope.startswith("tenant:"):

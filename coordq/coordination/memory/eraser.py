@@ -1,11 +1,10 @@
-"""Forgets entries in Redis and in the cold store, and waits until a replica knows it."""
+"""Forgets entries in Redis and in the cold store."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
@@ -18,18 +17,10 @@ from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
-from coordq.engine.replication import replicated
 from coordq.engine.scan import scan_pairs
 from coordq.errors import (
-    InvalidOption,
-    NotReplicated,
-    RedisAccessDenied,
-    RedisFull,
     suppress_errors,
 )
-
-T = TypeVar("T")
 
 
 class MemoryEraser:
@@ -42,7 +33,7 @@ class MemoryEraser:
     async def forget_task(self, task_id: str) -> bool:
         """Removes the outcome of a task from past work. Returns whether it was there."""
         ended = await task_summaries.ended_version(self._engine, task_id)
-        return await self._forget_confirmed(task_id, forget_summary(task_id, ended))
+        return await self._engine.run(forget_summary(task_id, ended))
 
     async def forget_entries(self, ids: Sequence[str]) -> bool:
         """Forgets one or more entries with their earlier versions. Returns whether any existed."""
@@ -57,8 +48,6 @@ class MemoryEraser:
             any_existed |= bool(existed)
             versions.append(version)
         await self._cold.forget(since_us=versions[0])
-        # A replica that confirms this repeat of the last call also has all earlier ones.
-        await self._forget_confirmed(ids[-1], call)
         return any_existed
 
     async def forget_scope(self, namespace: str, scope: str) -> int:
@@ -74,30 +63,6 @@ class MemoryEraser:
             ids = ids + [row.id for row in rows]
             after = rows[-1].id
         return len(set(ids))
-
-    async def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
-        """Runs a call that forgets; where Redis has a replica, waits for it. Raises NotReplicated.
-
-        Behind Sentinel a replica is required: a master without one may have been replaced by it.
-        """
-        needs_replica = self._engine.address.kind == "sentinel"
-        try:
-            result, confirmed = await self._engine.run(
-                replicated(call, lambda reply, ok: (reply, ok))
-            )
-        except NotReplicated:
-            result = await self._engine.run(call)
-            confirmed = not needs_replica
-        except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
-            result = await self._engine.run(call)
-            confirmed = True
-        if not confirmed:
-            raise NotReplicated(
-                f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so "
-                "a failover may bring it back. Check the replicas, and forget it again.",
-                ids=[entry_id],
-            )
-        return result
 
     async def _forget_outcome(self, entry_id: str) -> None:
         """If a rule made the entry, forgets its task's summary, which `past_work` would show."""

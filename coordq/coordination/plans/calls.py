@@ -146,7 +146,9 @@ def stage_chunk(cursor: PlanCursor, snapshot_id: str, number: int, chunk: bytes)
     return named_call("plans/stage_chunk", cursor.shard, args, bool)
 
 
-def finish_trim(cursor: PlanCursor, snapshot_id: str, chunks: int, size: int) -> Call[bool]:
+def finish_trim(
+    cursor: PlanCursor, snapshot_id: str, chunks: int, size: int, conflicts: int = 0
+) -> Call[bool]:
     """Starts the next generation; the result is whether it has this snapshot."""
     args: NamedArguments = {
         "name": cursor.name,
@@ -156,6 +158,7 @@ def finish_trim(cursor: PlanCursor, snapshot_id: str, chunks: int, size: int) ->
         "position": cursor.position,
         "chunks": chunks,
         "size": size,
+        "conflicts": conflicts,
     }
     return named_call("plans/finish_trim", cursor.shard, args, bool)
 

@@ -68,7 +68,7 @@ from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
-from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
+from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.options import DEFAULTS, to_unix_ms
 from coordq.work.tasks.spec import PRIORITIES
 
@@ -231,7 +231,6 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         self._check_ready(start.item, None, again=again)
         result = await self._start_item(fields, flow, options, start)
         run = await self._started_run(start.item, result)
-        check_replicated([result])
         return self._handle(run, result)
 
     async def claim(

@@ -4,6 +4,9 @@
 |---|---|
 | `appendonlydir/` | the data |
 | `blobs/` | arguments and results over 1 MiB, unless COORDQ_BLOB_URL is set |
+| `damaged-*` | copies of a data file from before its repair, see append_only_file.py |
+| `last-loss` | nothing; it is touched when a start finds that writes may be missing |
+| `unwritten` | nothing; it exists while the server waits for room on the disk, see watchdog.py |
 | `version` | the version of the server that wrote it; an older one must not use it |
 | `redis.log` | the server's log, emptied at a start when larger than 1 MiB |
 | `redis.sock` | the socket while it runs; a link if the path is too long for a socket |
@@ -28,9 +31,10 @@ from coordq.engine.embedded.watchdog import SERVER, SOCKET
 from coordq.errors import RedisUnreachable, is_error
 
 LOG: Final = "redis.log"
+LAST_LOSS: Final = "last-loss"
 VERSION: Final = "version"
 
-_MULTI_PART: Final = "appendonlydir"
+MULTI_PART: Final = "appendonlydir"
 _MULTI_PART_SINCE: Final[Version] = (7, 0, 0)
 _LONGEST_SOCKET: Final = 103  # What fits everywhere: Linux takes 107 bytes, macOS 103.
 _LOG_LIMIT: Final = 1 << 20
@@ -38,6 +42,14 @@ _TAIL_LINES: Final = 4
 _TAIL_BYTES: Final = 16_384
 _ACCESS_FOR_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _LOG_PREFIX: Final = re.compile(r"^\d+:\w \d.*?\.\d{3} [.\-*#] ")
+
+
+def last_loss_ms(directory: Path) -> int:
+    """Returns when a start last found that writes may be missing; 0 if none has."""
+    try:
+        return int((directory.expanduser() / LAST_LOSS).stat().st_mtime * 1000)
+    except OSError:
+        return 0
 
 
 def default_path() -> Path:
@@ -182,7 +194,7 @@ def oldest_usable(directory: Path) -> Version:
     with contextlib.suppress(OSError, ValueError):
         major, minor, *_ = map(int, (directory / VERSION).read_text().split("."))
         written = (major, minor, 0)  # Patch releases never change the format.
-    if (directory / _MULTI_PART).exists():
+    if (directory / MULTI_PART).exists():
         return max(written, _MULTI_PART_SINCE)
     return max(written, OLDEST)
 

@@ -5,7 +5,7 @@ the last one has ended, even by a kill. `ensure` starts a server again that died
 agree is described in watchdog.py, the files of the directory in data_dir.py.
 
 Acknowledged writes survive a crash of the server. A crash of the whole machine can lose the last
-second (`appendfsync everysec`).
+second (`appendfsync everysec`); append_only_file.py repairs what it leaves in the file.
 
 A child that is forked while its parent has a handle has it too: the server stays until both have
 ended, or have closed it.
@@ -30,7 +30,7 @@ from typing import Final, Self
 
 from coordq.base.clock import monotonic
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.embedded import data_dir, watchdog
+from coordq.engine.embedded import append_only_file, data_dir, watchdog
 from coordq.engine.embedded.redis_binary import (
     RedisBinary,
     find_binary,
@@ -281,13 +281,19 @@ class StartingServer:
     def died(self) -> RedisUnreachable:
         """Returns the error for a server that ended instead of starting."""
         log = self.directory / data_dir.LOG
+        if damage := append_only_file.describe_damage(self.directory, _find_python()):
+            return server_failed(
+                f"the embedded server cannot load its data: {damage} Its log: {log}.",
+                path=self.directory,
+                log=log,
+            )
         output = data_dir.log_tail(self.directory, self.log_from) or "nothing"
         return server_failed(
             f"the embedded server in {self.directory} ended right after its start "
             f"({self.binary.path}, {format_version(self.binary.version)}). "
             f"Its last output: {output}. Its log: {log}. "
-            "Solve the problem that it reports, or move the directory away to begin with an empty "
-            "server.",
+            "Solve the problem that it reports, restore a backup, or move the directory away to "
+            "begin with an empty server.",
             path=self.directory,
             log=log,
         )
@@ -299,6 +305,8 @@ def start(directory: Path, socket: Path) -> StartingServer | None:
     On return the server holds `server.lock`, but does not answer yet.
     """
     binary = find_binary(at_least=data_dir.oldest_usable(directory))
+    append_only_file.cut_trailing_zeros(directory)
+    append_only_file.report_unwritten_data(directory)
     log, log_from = data_dir.open_log(directory)
     try:
         exit_code = subprocess.run(

@@ -14,11 +14,15 @@ next command of a shell script follows. Then it takes `start.lock`, ends the ser
 that leaves. It is the server's parent, so the server's pid cannot be reused by another process.
 When the watchdog itself is killed, the kernel (on Linux) asks the server to shut down.
 
+On a full disk, Redis acknowledges the first writes that do not fit, keeps them in memory, and
+refuses further ones. It would drop them at its exit, so it is not stopped until they are written.
+
 This file is run by path with `python -I -S`, so it imports little and nothing of coordq.
 """
 
 from __future__ import annotations
 
+import _socket
 import _thread
 import contextlib
 import fcntl
@@ -35,6 +39,7 @@ START = "start.lock"
 CLIENTS = "clients.lock"
 SERVER = "server.lock"
 SOCKET = "redis.sock"
+UNWRITTEN = "unwritten"
 
 LINGER_S = 1.0
 PAUSE_S = 0.01
@@ -42,6 +47,7 @@ BUSY = 3
 """Exit code: another server holds `server.lock`."""
 
 _BUSY_TRIES = 100
+_ANSWER_TIMEOUT_S = 2
 _STOP_TIMEOUT_S = 10
 _PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
@@ -191,10 +197,39 @@ class _Watchdog:
             self._until_unused()
             start = self._start_lock()
             # Stop if the directory is gone, or if no client has joined in the meantime.
-            if start is None or try_lock(self.clients):
+            if start is None or (try_lock(self.clients) and not self._has_unwritten_data()):
                 self._stop()
                 self._clean_up_and_exit()
             unlock(start)
+
+    def _has_unwritten_data(self) -> bool:
+        """Returns whether the server has writes that are not in its file yet.
+
+        A marker tells the next start if the server is ended all the same, for example by a reboot.
+        It is an empty file, for which even a full disk usually has room.
+        """
+        try:
+            status = self._persistence_status()
+        except OSError:
+            return False  # a server that is dead or hangs will not write any more
+        has_failed = b"aof_last_write_status:err" in status
+        with contextlib.suppress(OSError):
+            if has_failed:
+                os.close(os.open(self._file(UNWRITTEN), os.O_CREAT, 0o600))
+            else:
+                os.unlink(self._file(UNWRITTEN))  # noqa: PTH108
+        return has_failed
+
+    def _persistence_status(self) -> bytes:
+        """Returns the server's reply to `INFO persistence`. Raises OSError."""
+        with contextlib.closing(_socket.socket(_socket.AF_UNIX)) as connection:
+            connection.settimeout(_ANSWER_TIMEOUT_S)
+            connection.connect(self.socket)
+            connection.sendall(b"INFO persistence\r\nQUIT\r\n")
+            reply = b""
+            while part := connection.recv(4096):
+                reply += part
+            return reply
 
     def _wait_for_server(self) -> None:
         """Waits for the server to end. If it was not stopped by us, its clients may start another.

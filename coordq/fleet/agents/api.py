@@ -38,7 +38,6 @@ from coordq.fleet.agents.recommend import Recommendation, recommend
 from coordq.fleet.agents.selection import AGENTS_MAX, update_directory
 from coordq.fleet.supervisor import cache_invalidation
 from coordq.fleet.supervisor.calls import get_leader_reports
-from coordq.fleet.supervisor.fleet_settings import write_in_lease_mode
 from coordq.fleet.supervisor.stored_settings import NO_OVERRIDES, StoredSettings
 from coordq.work.claims.claim_next import external_holders
 from coordq.work.tasks.calls.agent_totals import read_totals
@@ -182,9 +181,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
             expected = record.version if expected_version is None else expected_version
             with cache_invalidation.AGENTS.changing():
                 call = calls.override_agent(name, text, version=expected, by=by)
-                result = await write_in_lease_mode(
-                    self._engine, call, lambda reply: reply.status == "ok"
-                )
+                result = await self._engine.run(call)
             if result.status == "ok":
                 return await self.get(name)
             if result.status == "unknown" or expected_version is not None:
@@ -200,7 +197,6 @@ class AsyncAgentsAPI(AsyncAPIBase):
         Raises:
             AgentNotFound: There is no such agent.
             Refused: Workers host this agent.
-            NotReplicated: With `forget`, no replica of Redis has confirmed the change.
         """
         check_agent_name(name)
 
@@ -211,9 +207,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         with cache_invalidation.AGENTS.changing():
             try:
                 if forget:
-                    result = await write_in_lease_mode(
-                        self._engine, call, lambda reply: reply.status == "gone"
-                    )
+                    result = await self._engine.run(call)
                 else:
                     result = await self._engine.run(call)
             except WrongConsensusStore:

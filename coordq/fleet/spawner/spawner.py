@@ -65,6 +65,8 @@ class Spawner:
             shared.url, namespace=shared.namespace, name=f"coordq:fleet.{shared.fleet}"
         )
         engine.limit_only_retries(REDIS_TIMEOUT_S)
+        # It must keep workers running. What a failover loses of its writes, it does again.
+        engine.durability.ignore()
         async with engine:
             return await self._run(engine)
 

@@ -14,6 +14,7 @@ from coordq.base.number_validation import is_whole
 from coordq.base.wording import join_names, pluralize
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.data_loss import DataLoss
 from coordq.errors import InvalidOption, NotFound, Refused
 from coordq.fleet.supervisor import fleet_settings
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
@@ -59,6 +60,17 @@ class AsyncFleetAPI(AsyncAPIBase):
             view, leadership, groups=tuple(groups), rates=reports.get("rates")
         )
         return replace(fleet_status, consensus=binding.url or None)
+
+    async def data_losses(self) -> list[DataLoss]:
+        """Returns the periods of which Redis has lost writes, or may have, newest first.
+
+        A report is kept for seven days, and each shard keeps at most 50.
+        """
+        losses: list[DataLoss] = []
+        for shard in range(self._engine.shards):
+            await self._engine.check_data_loss(shard)
+            losses += self._engine.loss_detector.losses(shard)
+        return sorted(losses, key=lambda loss: loss.until_ms, reverse=True)
 
     async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.
@@ -123,7 +135,6 @@ class AsyncFleetAPI(AsyncAPIBase):
             InvalidOption: An argument is not valid.
             NoMajority: The consensus store has no majority.
             WrongConsensusStore: The consensus store is not the fleet's own.
-            NotReplicated: No replica of Redis has confirmed the change.
         """
         if size is not None and not is_whole(size, 1, EXPECTED_MAX):
             raise InvalidOption(
@@ -140,7 +151,6 @@ class AsyncFleetAPI(AsyncAPIBase):
 
         Raises:
             Refused: A supervisor still leads through the store.
-            NotReplicated: No replica of Redis has confirmed the change. It is safe to repeat.
         """
         leadership = await self._engine.run(get_leader())
         if leadership.leader and (await self._engine.run(get_binding())).store_id:
@@ -148,7 +158,7 @@ class AsyncFleetAPI(AsyncAPIBase):
         changed = False
         # Shard 0 comes last: it would elect leaders that a shard which is still bound deposes.
         for shard in reversed(range(self._shards)):
-            changed |= await fleet_settings.write_in_lease_mode(self._engine, unbind(shard))
+            changed |= await self._engine.run(unbind(shard))
         return changed
 
     async def set_read_only(self, on: bool, reason: str = "", *, by: str = "operator") -> bool:  # noqa: FBT001 - there is nothing else to say

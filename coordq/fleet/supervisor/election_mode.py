@@ -41,7 +41,6 @@ class StoreBinding:
     """The version of the fleet's settings whose copy was last begun."""
     copied: int
     """The version whose copy was last completed."""
-    has_replicas: bool
     now_ms: int
 
 
@@ -61,7 +60,7 @@ def get_binding(shard: int = 0) -> Call[StoreBinding]:
     """Reads the binding of a shard."""
 
     def read(reply: Any) -> StoreBinding:
-        store_id, url, majority, unbound_us, copying, copied, replicas, now_ms = reply
+        store_id, url, majority, unbound_us, copying, copied, now_ms = reply
         return StoreBinding(
             store_id=_text(store_id),
             url=_text(url),
@@ -69,7 +68,6 @@ def get_binding(shard: int = 0) -> Call[StoreBinding]:
             unbound_us=unbound_us,
             copying=copying,
             copied=copied,
-            has_replicas=replicas == 1,
             now_ms=now_ms,
         )
 

@@ -24,6 +24,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.durability import not_waiting
 from coordq.errors import CoordqError, SchemaMismatch, StaleEpoch, WrongConsensusStore
 from coordq.fleet.supervisor.calls import (
     ElectionReply,
@@ -161,7 +162,8 @@ class LeaderElection:
         key = keys.handover(keys.root(self._engine.namespace, 0))
         try:
             async with asyncio.timeout(wait_s + 1):
-                await connection.block("BLPOP", key, timeout_s=wait_s)
+                with not_waiting():
+                    await connection.block("BLPOP", key, timeout_s=wait_s)
         except (CoordqError, TimeoutError) as error:
             self._outage.failed(error)
             await _short_pause()

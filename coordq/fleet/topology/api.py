@@ -74,7 +74,6 @@ class AsyncTopologyAPI(AsyncAPIBase):
             Conflict: The current version is not the expected one.
             NoMajority: The consensus store has no majority.
             WrongConsensusStore: The consensus store is not the fleet's own.
-            NotReplicated: No replica of Redis has confirmed the change.
         """
         _check_arguments(expected_version, by, reason)
         topology = await self._build(kind, members, options)

@@ -84,8 +84,10 @@ def version_conflict(version: int, expected: int | None) -> Conflict:
     )
 
 
-def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:
-    """Returns the current topology; None when it is still version `known`.
+def get_topology(
+    known: int | None = None, set_ms: int | None = None
+) -> Call[TopologyVersion | None]:
+    """Returns the current topology; None when it is still version `known`, set at `set_ms`.
 
     Raises UnrecognizedData.
     """
@@ -103,7 +105,8 @@ def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:
             )
         return current
 
-    return Call("topology/get", 0, ("" if known is None else known,), read)
+    args = ("" if known is None else known, "" if set_ms is None else set_ms)
+    return Call("topology/get", 0, args, read)
 
 
 def get_history() -> Call[tuple[TopologyVersion, ...]]:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.supervisor import cache_invalidation
 from coordq.fleet.supervisor.election_mode import get_binding
-from coordq.fleet.supervisor.fleet_settings import write_in_lease_mode
 from coordq.fleet.supervisor.stored_settings import StoredSettings, StoredTopology
 from coordq.fleet.topology import calls
 from coordq.fleet.topology.access import AccessView
@@ -31,32 +30,33 @@ class TopologyCache:
 
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine
-        self._known = AccessView(), float("-inf")
-        """The view, and when it was compared. One tuple, so that threads replace both at once."""
+        self._known = AccessView(), 0, float("-inf")
+        """The view, when it was set, and when it was compared. Threads replace all at once."""
 
     @property
     def view(self) -> AccessView:
         """The topology of the last comparison."""
-        view, _ = self._known
+        view, _, _ = self._known
         return view
 
     def fresh(self, now_s: float, max_age_s: float) -> bool:
         """Returns whether it need not be compared."""
-        _, compared_s = self._known
+        _, _, compared_s = self._known
         return now_s - compared_s < max_age_s and not cache_invalidation.TOPOLOGY.changed_since(
             compared_s
         )
 
     async def compare(self, now_s: float) -> AccessView:
         """Reads the version, and the topology only if there is a newer one."""
-        view, compared_s = self._known
+        view, set_ms, compared_s = self._known
         known_version = view.version if compared_s >= 0 else None  # None: never compared
-        newer = await self._engine.run(calls.get_topology(known_version))
+        newer = await self._engine.run(calls.get_topology(known_version, set_ms))
         if newer is not None:
             view = AccessView(newer.version, newer.topology)
-        _, compared_s = self._known
+            set_ms = newer.set_ms
+        _, _, compared_s = self._known
         if now_s >= compared_s:  # else a later comparison was faster
-            self._known = view, now_s
+            self._known = view, set_ms, now_s
         return view
 
 
@@ -90,4 +90,4 @@ async def set_topology(
         call = calls.set_topology(
             topology, expected_version=expected_version, by=by, reason=reason, epoch=epoch
         )
-        await write_in_lease_mode(engine, call)
+        await engine.run(call)

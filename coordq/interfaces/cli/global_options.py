@@ -19,11 +19,14 @@ from coordq.interfaces.cli.views.table import (
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.engine.engine_base import EngineBase
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 T = TypeVar("T")
 REDIS_TIMEOUT_S: Final = 3.0
 """Shorter than for programs, because a person waits."""
+DURABLE_TIMEOUT_S: Final = 10.0
+"""With `durability=replicas`, a call has to outlast the pause after one replica has failed."""
 
 
 @dataclass(slots=True)
@@ -33,10 +36,21 @@ class GlobalOptions:
     url: str | None = None
     namespace: str | None = None
     json: bool = False
-    redis_timeout: float = REDIS_TIMEOUT_S
+    redis_timeout: float | None = None
+    """None unless the user has chosen one; see `timeout_s`."""
     consensus: str | None = None
     """Only commands with `consensus_option` set it."""
     _client: Client | None = None
+
+    @property
+    def timeout_s(self) -> float:
+        """The `redis_timeout` to connect with."""
+        return REDIS_TIMEOUT_S if self.redis_timeout is None else self.redis_timeout
+
+    def extend_timeout(self, engine: EngineBase) -> None:
+        """Gives calls that wait for replicas more time, unless the user has chosen a timeout."""
+        if self.redis_timeout is None and engine.durability.is_on:
+            engine.redis_timeout_s = DURABLE_TIMEOUT_S
 
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
@@ -46,12 +60,24 @@ class GlobalOptions:
 
         set_last_resort()
         start_from_environment(own_process=True)
-        return connect(
+        client = connect(
             self.url,
             namespace=self.namespace,
-            redis_timeout=self.redis_timeout,
+            redis_timeout=self.timeout_s,
             consensus=self.consensus,
         )
+        self.extend_timeout(client.engine)
+        return client
+
+    def stop_waiting_for_replicas(self) -> None:
+        """Lets a command that only monitors work without replicas, and says if they are missing."""
+        from coordq.engine.durability import not_waiting
+        from coordq.interfaces.cli.views.rates import replica_warnings
+
+        click.get_current_context().with_resource(not_waiting())
+        if self.client.engine.durability.is_on:
+            for warning in replica_warnings(self.client):
+                self.print_note(warning.text)
 
     @property
     def client(self) -> Client:
@@ -116,7 +142,8 @@ OPTIONS: Final = (
         type=click.FloatRange(0, 86400),
         metavar="SECONDS",
         envvar="COORDQ_REDIS_TIMEOUT",
-        help="How long to retry while Redis is unreachable, also COORDQ_REDIS_TIMEOUT. Default: 3.",
+        help="How long to retry while Redis is unreachable, also COORDQ_REDIS_TIMEOUT. "
+        "Default: 3, or 10 with durability.",
     ),
     _option("--json", is_flag=True, envvar="COORDQ_JSON", help="Print JSON, also COORDQ_JSON."),
 )

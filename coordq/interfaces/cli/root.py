@@ -89,6 +89,9 @@ SECTIONS: Final[Sections] = {
         "doctor": CommandSpec(
             "doctor.command", "Check the settings and the state of Redis and the fleet."
         ),
+        "durability": CommandSpec(
+            "fleet.durability", "Show or set whether calls wait for the replicas of Redis."
+        ),
         "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
         "demo": CommandSpec("demo.command", "Run a demo: a worker is killed, and no task is lost."),
     },

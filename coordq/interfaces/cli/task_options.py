@@ -78,11 +78,6 @@ enqueue_options = option_group(
     ),
     option("--on-full-timeout", "Time limit of --on-full wait. Default: 30s.", type=DURATION),
     option("--id ID", "Id of the task, to enqueue it only once."),
-    option(
-        "--durability",
-        "replica: fail if no replica of Redis confirms the task.",
-        choices=("primary", "replica"),
-    ),
     option("--force", "Enqueue even if the fleet is read-only.", is_flag=True, default=None),
 )
 """Options for single tasks, which schedules do not have."""

@@ -83,6 +83,20 @@ DEADLOCKS: Final = Metric(
     "coordq_deadlocks_broken_total", "Cycles of waits that were found and broken.", "kind"
 )
 EVENTS: Final = Metric("coordq_events_total", "Other events of the fleet.", "event")
+DATA_LOSS: Final = Metric(
+    "coordq_last_data_loss_timestamp_seconds",
+    "When the last certain or possible loss of writes ended; 0 if none in seven days.",
+    "kind",
+)
+DATA_LOSS_START: Final = Metric(
+    "coordq_last_data_loss_start_timestamp_seconds",
+    "When the period of that loss began; 0 if Redis came back empty.",
+    "kind",
+)
+DURABILITY: Final = Metric("coordq_durability", "1 if calls wait for the replicas of Redis.")
+REDIS_REPLICAS: Final = Metric(
+    "coordq_redis_replicas", "Replicas that are known to keep up, at the primary with the fewest."
+)
 REDIS_MEMORY: Final = Metric(
     "coordq_redis_memory_used_bytes", "Memory that the server of a shard uses.", "shard"
 )

@@ -40,9 +40,10 @@ class MetricsExporter:
     def __init__(
         self, engine: AsyncEngine, role: str, status: Callable[[], dict[str, Any]]
     ) -> None:
-        # An engine of its own, which does not wait for Redis to come back.
+        # An engine of its own, which does not wait for Redis or its replicas to come back.
         self._engine = AsyncEngine(engine.address, redis_timeout_s=0, name="coordq:metrics")
         self._engine.limit_only_retries(0)
+        self._engine.durability.ignore()
         self._engine.shards = engine.shards
         self._role = role
         self._status = status

@@ -12,11 +12,13 @@ from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
+from coordq.engine.durability_setting import read_status
 from coordq.engine.scan import scan_pairs
 from coordq.engine.schema import read_info, read_time
 from coordq.fleet.breakers.api import read_states
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.queries import ChannelView, list_channels
+from coordq.fleet.supervisor.api import AsyncFleetAPI
 from coordq.fleet.supervisor.calls import get_leader
 from coordq.fleet.supervisor.membership.member_list import STATE_FIELD
 from coordq.fleet.supervisor.membership.partition import read_detector_state
@@ -60,6 +62,8 @@ class FleetReader:
             "counters": self._read_counters,  # "judges" needs them
             "leader": self._read_leader,
             "redis": self._read_servers,
+            "durability": self._read_durability,
+            "data-loss": self._read_data_losses,
             "schedules": self._read_schedules,
             "workers": self._read_workers,
             "judges": self._read_judges,
@@ -179,6 +183,20 @@ class FleetReader:
             with suppress(KeyError, ValueError):  # a managed Redis may leave them out
                 yield defined.REDIS_MEMORY, (str(shard),), int(info["used_memory"])
                 yield defined.REDIS_MAX_MEMORY, (str(shard),), int(info["maxmemory"])
+
+    async def _read_durability(self) -> AsyncIterator[Sample]:
+        status = await read_status(self._engine)
+        yield defined.DURABILITY, (), status.is_on
+        # A server that hides its replicas confirms no call either, so the same alert applies.
+        yield defined.REDIS_REPLICAS, (), status.replicas or 0
+
+    async def _read_data_losses(self) -> AsyncIterator[Sample]:
+        # These are times, because a counter would be set back by the loss that it counts.
+        losses = await AsyncFleetAPI(self._engine).data_losses()
+        for kind, certain in (("certain", True), ("possible", False)):
+            last = next((loss for loss in losses if loss.certain == certain), None)
+            yield defined.DATA_LOSS, (kind,), last.until_ms / 1000 if last else 0
+            yield defined.DATA_LOSS_START, (kind,), last.since_ms / 1000 if last else 0
 
     async def _read_judges(self) -> AsyncIterator[Sample]:
         from coordq.coordination.verdicts.keys import judge_records

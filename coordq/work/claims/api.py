@@ -19,7 +19,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims.calls import ClaimStatus, renew_claim
-from coordq.work.claims.claim_next import claim_next, from_token
+from coordq.work.claims.claim_next import claim_next, from_token, run_renewal
 from coordq.work.claims.model import (
     PLAN_ITEMS_QUEUE,
     HeldClaim,
@@ -240,7 +240,7 @@ class AsyncClaimedTask(AsyncAPIBase):
             StaleClaim: If the claim was lost, has timed out or has ended.
         """
         task_id = self.id
-        status = await self._engine.run(renew_claim(self.claim.key, lease_ms))
+        status = await run_renewal(self._engine, renew_claim(self.claim.key, lease_ms))
         if status is None:
             raise claim_lost(task_id)
         if status.standing == "held" or status.state in accepted_states:

@@ -29,7 +29,8 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import blocking
+from coordq.engine.call import Call, blocking
+from coordq.engine.durability import not_waiting
 from coordq.errors import (
     BlobStoreUnavailable,
     Conflict,
@@ -255,6 +256,19 @@ async def _run_flow_node(engine: AsyncEngine, node: Claim) -> Any:
     return expansion.result
 
 
+async def run_renewal(engine: AsyncEngine, call: Call[ClaimStatus | None]) -> ClaimStatus | None:
+    """Runs `renew_claim`, which waits for the replicas only if the claim has an outcome.
+
+    Until then it is a heartbeat. Afterwards it tells a repeated `finish` that its result is stored.
+    """
+    with not_waiting():
+        status = await engine.run(call)
+    has_ended = status is not None and status.standing == "ended"
+    if has_ended and engine.durability.applies_to(call.script):
+        return await engine.run(call)
+    return status
+
+
 async def from_token(engine: AsyncEngine, token: object, me: str) -> HeldClaim:
     """Reads and renews the claim of a token. Raises InvalidOption, Refused, StaleClaim."""
     match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
@@ -268,7 +282,7 @@ async def from_token(engine: AsyncEngine, token: object, me: str) -> HeldClaim:
     status: ClaimStatus | None = None
     if shard_of(task_id) < engine.shards:
         key = f"{task_id}|{fence}"
-        status = await engine.run(renew_claim(key, lease_ms, with_args=True, me=me))
+        status = await run_renewal(engine, renew_claim(key, lease_ms, with_args=True, me=me))
     if status is None:
         raise claim_lost(task_id)
     claim = await with_inputs(engine, status.claim)

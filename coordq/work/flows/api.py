@@ -17,7 +17,7 @@ from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import per_loop
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.replication import replicated
+from coordq.engine.durability import with_ids
 from coordq.errors import (
     CoordqError,
     FlowFailed,
@@ -113,26 +113,23 @@ class AsyncFlowsAPI(AsyncAPIBase):
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, FLOWS))
         self._poller = AsyncFlowPoller(engine, FLOWS)
 
-    async def run(
-        self, flow: Flow | CompiledFlow, *, force: bool = False, durability: str = "primary"
-    ) -> AsyncFlowHandle:
+    async def run(self, flow: Flow | CompiledFlow, *, force: bool = False) -> AsyncFlowHandle:
         """Submits a flow, completely or not at all, and starts it.
 
         Args:
             flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
             force: Also while the fleet is read-only.
-            durability: As in coordq.TaskOptions. Defaults to "primary".
 
         Raises:
             InvalidInput: The flow (`InvalidFlow`) or an option is not valid.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
-            NotReplicated: Too few replicas confirmed the write that `durability` asks for.
+            NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
+                may have started. To be able to repeat the call, pass a compiled flow.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         compiled = to_compiled(flow, self._shards)
-        check_choice("durability", durability, ("primary", "replica"))
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(
                 compiled, nodes=await blobs.store_flow_args(self._engine, compiled.nodes)
@@ -140,22 +137,10 @@ class AsyncFlowsAPI(AsyncAPIBase):
             for call in calls.stage_pages(compiled, force=force):
                 await self._engine.run(call)
             note([compiled])
-            return await self._start(compiled, force=force, durability=durability)
-
-    async def _start(
-        self, compiled: CompiledFlow, *, force: bool, durability: str
-    ) -> AsyncFlowHandle:
-        launch = calls.start(compiled, force=force)
-        if durability == "primary":
-            await self._engine.run(launch)
-            return AsyncFlowHandle(self, compiled.id)
-        if not await self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
-            raise NotReplicated(
-                f"No replica confirmed flow {compiled.name!r} ({compiled.id}) in time. "
-                f"It is on the "
-                "primary and runs, unless that is lost before a replica has caught up.",
-                ids=[compiled.id],
-            )
+            try:
+                await self._engine.run(calls.start(compiled, force=force))
+            except NotReplicated as error:
+                raise with_ids(error, [compiled.id]) from None
         return AsyncFlowHandle(self, compiled.id)
 
     async def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
@@ -375,9 +360,11 @@ class AsyncFlowPoller(AsyncProgressPoller[FlowProgress]):
         snapshots: dict[str, FlowProgress | CoordqError] = {}
         for flow_id in ids:
             try:
-                snapshots[flow_id] = await read_flow_progress(
-                    self._engine, await get_flow_view(self._engine, flow_id, nodes=True)
-                )
+                view = await get_flow_view(self._engine, flow_id, nodes=True)
+                if status_calls.is_abandoned(view):
+                    snapshots[flow_id] = status_calls.not_started(flow_id)
+                else:
+                    snapshots[flow_id] = await read_flow_progress(self._engine, view)
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise
             except CoordqError as error:

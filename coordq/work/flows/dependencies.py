@@ -12,8 +12,8 @@ from typing import Any, Final
 from coordq.base.ids import is_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.engine.replication import replicated
-from coordq.errors import InvalidOption, RedisUnreachable
+from coordq.engine.durability import with_ids
+from coordq.errors import InvalidOption, NotReplicated, RedisUnreachable
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.blobs import api as blobs
@@ -47,7 +47,10 @@ async def enqueue_after(
     for parent in parents:
         if shards - {shard_of(parent)}:  # the calls cannot see that it is missing
             await engine.run(get_task(parent))
-    results = await engine.run_many(calls)
+    try:
+        results = await engine.run_many(calls)
+    except NotReplicated as error:
+        raise with_ids(error, [request.id for request, _delay in checked]) from None
     # Other shards are told now, since a parent may expire before a worker does it.
     for shard in shards:
         for other in set(map(shard_of, parents)) - {shard}:
@@ -83,10 +86,7 @@ def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[Enque
         add_call.read(reply)
         return EnqueueResult(request.id)
 
-    call = Call(add_call.script, add_call.shard, add_call.args, read)
-    if not request.template.durable:
-        return call
-    return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
+    return Call(add_call.script, add_call.shard, add_call.args, read)
 
 
 def _ids(depends_on: Any) -> list[str]:

@@ -26,11 +26,10 @@ _NOT_IN_FLOWS: Final = {
     "on_duplicate": "tasks of a flow have no unique keys",
     "on_full": "a flow is accepted as a whole, also by full queues",
     "on_full_timeout": "a flow is accepted as a whole, also by full queues",
-    "durability": "give it for the whole flow, where you run it",
     "force": "give it for the whole flow, where you run it",
 }
 """Options that tasks of a flow cannot have, and why."""
-_IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "durability", "force")
+_IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "force")
 """Options that are ignored when they come from the definition of a task."""
 SEARCH_DEPTH: Final = 10
 """Levels of an argument that are searched for a node, to name its place in an error."""

@@ -54,7 +54,7 @@ def as_spawn(
     parent = claim_key.partition("|")[0]
 
     def read(reply: Any) -> T:
-        match reply[0] if call.replicas else reply:
+        match reply:
             case [b"stale"]:
                 raise StaleClaim(f"Task {parent} has lost its claim: nothing was spawned.")
             case [b"hole"]:

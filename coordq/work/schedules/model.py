@@ -35,7 +35,6 @@ _NOT_ALLOWED: Final = {
     "unique_for": 'overlap="skip" keeps runs from piling up',
     "on_duplicate": 'overlap="skip" keeps runs from piling up',
     "force": "while the fleet is read-only, occurrences stay due",
-    "durability": "if a failover loses the run, the occurrence is due again",
     "on_full_timeout": "while the queue is full, the occurrence stays due",
 }
 

@@ -40,10 +40,8 @@ ON_DUPLICATE: Final = {
 """Values of on_duplicate, as tasks/enqueue takes them."""
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most so many delays, unless `unique_for` says how long."""
-DURABILITY: Final = ("primary", "replica")
 
 Seconds = float | int | timedelta
-BatchKey = tuple[bool, bool]
 
 _CACHE_MAX: Final = 1024
 
@@ -105,8 +103,6 @@ class TaskOptions:
     InvalidInput (id-conflict)."""
     headers: Mapping[str, str] | None = None
     """Short strings that travel with the task, such as a request id."""
-    durability: str = "primary"
-    """With `replica`, `enqueue` returns when a replica has the task, or raises NotReplicated."""
     force: bool = False
     """Enqueue even while the fleet is read-only. The task starts when that has ended."""
     limits: tuple[str, ...] = ()
@@ -187,7 +183,6 @@ def _check(options: TaskOptions) -> None:
     check_choice("priority", options.priority, PRIORITIES)
     check_choice("on_full", options.on_full, ON_FULL)
     check_choice("on_duplicate", options.on_duplicate, ON_DUPLICATE)
-    check_choice("durability", options.durability, DURABILITY)
     if not isinstance(options.force, bool):
         raise InvalidOption(f"force={options.force!r}: use True or False.", option="force")
     _check_times(options)
@@ -327,17 +322,10 @@ class TaskTemplate:
     on_full_timeout_s: float
     reject_duplicate: bool
     """Whether a duplicate is refused, instead of returned."""
-    durable: bool = False
-    """Whether enqueueing waits until a replica has the task."""
     force: bool = False
     """Whether it is enqueued even while the fleet is read-only."""
     on_duplicate: str = ""
     """What happens to a waiting task when another comes with its unique key."""
-
-    @cached_property
-    def batch_key(self) -> BatchKey:
-        """Tasks are sent in one call only if this is equal."""
-        return self.durable, self.force
 
     def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
         """Returns a copy for a task that `parent` spawns.
@@ -419,7 +407,6 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         on_full_timeout_s=to_seconds("on_full_timeout", options.on_full_timeout),
         reject_duplicate=options.on_duplicate == "reject",
         on_duplicate=ON_DUPLICATE[options.on_duplicate] if unique else "",
-        durable=options.durability == "replica",
         force=options.force,
     )
 

@@ -16,14 +16,14 @@ from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
-from coordq.work.tasks.options import BatchKey, TaskTemplate, TaskTemplateCache
+from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
-Lane = tuple[int, str, BatchKey]
+Lane = tuple[int, str, bool]
 """The shard, the `on_full` and the batch key, which all tasks of one call have in common."""
 
 
@@ -123,14 +123,14 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
     costs: dict[Lane, int] = {}
     template = None
     on_full = ""
-    lane: Lane = (0, on_full, (False, False))
+    lane: Lane = (0, on_full, False)
     for position, request in enumerate(requests):
         # Most bulks share one template on one shard, so their lane is computed only once.
         if shards > 1 or request.template is not template:
             template = request.template
             on_full = template.on_full
             shard = 0 if shards == 1 else shard_of(request.id)
-            lane = shard, on_full, template.batch_key
+            lane = shard, on_full, template.force
         positions = open_batches.get(lane)
         if positions is None or costs[lane] >= BULK_MAX or sizes[lane] >= PAGE_BYTES:
             positions = open_batches[lane] = []
@@ -148,12 +148,12 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
 
 
 class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
-    """The calls that enqueue tasks: those of a shard, mode and durability share one."""
+    """The calls that enqueue tasks: those of a shard, mode and `force` share one."""
 
     def lane(self, request: TaskRequest) -> Lane:
-        """Returns shard, mode and durability."""
+        """Returns shard, mode and `force`."""
         template = request.template
-        return shard_of(request.id), _shared_mode(template.on_full), template.batch_key
+        return shard_of(request.id), _shared_mode(template.on_full), template.force
 
     def size(self, request: TaskRequest) -> int:
         """Returns the size of the arguments and options."""

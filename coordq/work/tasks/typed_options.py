@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 Priority = Literal["critical", "high", "normal", "low"]
 OnDuplicate = Literal["return", "reject", "throttle", "replace", "debounce", "keep-last"]
 OnFull = Literal["wait", "reject", "shed", "force"]
-Durability = Literal["primary", "replica"]
 Names = tuple[str, ...] | list[str] | set[str] | frozenset[str]
 """Several names. `Collection[str]` would also accept a single string."""
 
@@ -58,7 +57,6 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     on_duplicate: OnDuplicate
     on_full: OnFull
     on_full_timeout: float | timedelta
-    durability: Durability
     force: bool
 
 

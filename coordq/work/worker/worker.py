@@ -23,8 +23,9 @@ from coordq.base.settings import get as get_setting
 from coordq.base.wording import closest, pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import Call
+from coordq.engine.durability import not_waiting
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
-from coordq.work.process import logs
+from coordq.work.process import data_loss_monitor, logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
 from coordq.work.process.main_process import run_main
 from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
@@ -177,6 +178,7 @@ class Worker:
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
+        data_loss_monitor.start(self._engine, self._loops, name=self._name)
         store_url = settings.consensus or get_setting("CONSENSUS")
         if store_url:
             with features.loading:
@@ -228,7 +230,8 @@ class Worker:
         await self._loops.close()
         await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
         if not is_cut_off:
-            await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
+            with not_waiting():  # statistics are acknowledged to nobody
+                await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
         if self._health is not None:
             await self._health.close()
         await self._schedules.flush()

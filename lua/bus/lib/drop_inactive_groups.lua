@@ -6,6 +6,8 @@ since a publisher found the channel full (field `blocks` of bus:g:<group>).
 ]]
 --- @include bus/lib/remove_group
 --- @include bus/lib/detach_group
+--- @include bus/lib/has_live_member
+--- @include durability/lib/last_stall
 local GROUPS_PER_CHECK = 100
 
 local function is_inactive(group)
@@ -19,9 +21,10 @@ local function is_inactive(group)
       tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
     )
   end
+  if not last_call and has_live_member(group) then return false end
   local seen, blocking_since = unpack(redis.call('HMGET', key, 'seen', 'blocks'))
   blocking_since = tonumber(blocking_since) or 0
-  last_call = last_call or tonumber(seen) or 0
+  last_call = math.max(last_call or tonumber(seen) or 0, last_stall_ms())
   if blocking_since < last_call then -- it has called since, so the time begins again
     blocking_since = now
     redis.call('HSET', key, 'blocks', string.format('%.0f', now))

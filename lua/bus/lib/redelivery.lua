@@ -6,6 +6,7 @@ bus:in-flight:<group>. Notes and routes are explained in bus/lib/listener_delive
 ]]
 --- @include bus/lib/receiver
 --- @include bus/lib/pending_entry
+--- @include durability/lib/last_stall
 local NOTES_MS = 7 * 86400 * 1000
 
 local function write_note(group, member, note)
@@ -31,13 +32,21 @@ local function count_crash(note, deliveries, deliveries_max)
   return math.max(0, math.min(deliveries, deliveries_max - 1))
 end
 
--- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of
--- this one.
+-- Returns until when consumers keep their messages after a stall. The upper bound keeps a replica
+-- that stalls now and then from putting off a redelivery for ever.
+local function end_of_stall_grace(settings)
+  local GRACE_MIN_MS = 5000
+  local GRACE_MAX_MS = 30000
+  return last_stall_ms() + math.max(GRACE_MIN_MS, math.min(settings.visibility, GRACE_MAX_MS))
+end
+
+-- Keeps a due message where it is, if its consumer was extended or stalled, or it is deferred for a
+-- listener of this one.
 local function postpone(receiver, group, settings, member, holder, note)
   local DEFERRED_MS = 10000
   local moment = 0
   if holder ~= CONSUMER.NOBODY then
-    moment = extended_until(holder, settings)
+    moment = math.max(extended_until(holder, settings), end_of_stall_grace(settings))
   elseif
     note.route ~= ''
     and string.find(receiver.limits, ' ' .. note.route .. ' ', 1, true)

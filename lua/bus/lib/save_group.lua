@@ -44,6 +44,10 @@ end
 
 local function save_group(group, settings, wants_events)
   local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
+  -- From now on, more than sessions need this mailbox; see bus/subscribe.
+  if redis.pcall('HEXISTS', KEYS[1] .. 'bus:g:' .. group, 'session_at') == 1 then
+    redis.call('HDEL', KEYS[1] .. 'bus:g:' .. group, 'session_at')
+  end
   if before == settings then return end
   redis.call('HSET', KEYS[1] .. 'bus:groups', group, settings)
   redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)

@@ -19,6 +19,7 @@ A position is the id of a stream entry. It ends with the time in microseconds, s
 which lost entries in a failover does not give their positions to others.
 ]]
 --- @include lib/clock
+local CONFLICT_IDS_MAX = 100000
 local TRIM_LEASE_MS = 3000
 
 -- Returns the fields of a plan, with `key` and `deltas_key`. It has no `id` if it does not exist.

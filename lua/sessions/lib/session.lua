@@ -234,4 +234,8 @@ local function remove_from_session(id, name)
   redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, stream)
   redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id, group)
   redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. name, id)
+  -- Turns leave a marker even for a participant whose mailbox was removed meanwhile.
+  if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', group) == 0 then
+    redis.call('UNLINK', KEYS[1] .. 'bus:marker:' .. group)
+  end
 end

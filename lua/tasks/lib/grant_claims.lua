@@ -51,7 +51,9 @@ end
 
 local function count_starts(starts)
   for tenant, amount in pairs(starts) do
-    redis.pcall('HINCRBY', KEYS[1] .. 'tenant-starts', tenant, amount)
+    local total = redis.pcall('HINCRBY', KEYS[1] .. 'tenant-starts', tenant, amount)
+    -- A queue without turns has not registered the tenant, and the count would never be removed.
+    if total == amount then redis.pcall('HSETNX', KEYS[1] .. 'tenants', tenant, '1') end
   end
 end
 

@@ -14,6 +14,7 @@ from coordq.coordination.memory.tiers import calls as tiers
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
+from coordq.engine.durability import not_waiting
 from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
@@ -27,6 +28,7 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.supervisor import services
 from coordq.integrations.rq import calls as rq
 from coordq.testing import InProcessWorker
+from coordq.work.tasks.tenants.calls import remove_unused_tenants
 from coordq.work.worker.remote_commands import reply_to_command
 
 ROUNDS_MAX = 10
@@ -49,6 +51,8 @@ async def leader(run: ScenarioRun) -> None:
             for _ in range(ROUNDS_MAX):
                 if await one_round() > 0.5:
                     break
+    tenants = [f"t{index}" for index in range(100)]
+    await run.call(remove_unused_tenants(0, "find", tenants, epoch=term.epoch))
     await run.client.fleet.status()
     await run.client.fleet.set_expected_size(None)
     await run.call(member_list.forget_worker(0, run.name, 0))
@@ -303,3 +307,13 @@ async def integrations(run: ScenarioRun) -> None:
     await run.call(
         Call("verdicts/record", 0, (run.name, run.name, "[]", counts, 60, "decided"), id)
     )
+
+
+@with_values
+async def durability(run: ScenarioRun) -> None:
+    """The scripts of the wait for replicas, on a shard that no client uses."""
+    shard = run.client.engine.shards
+    with not_waiting():
+        await run.call(Call("durability/set", shard, ("replicas",), id))
+        await run.call(Call("durability/prepare_wait", shard, ("",), id))
+        await run.call(Call("durability/get", shard, (), id))

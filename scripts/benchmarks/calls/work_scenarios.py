@@ -18,6 +18,7 @@ from benchmarks.calls.scenarios import (
     with_values,
 )
 from coordq.engine.call import SMALL_PAGE, Call
+from coordq.engine.data_loss import LossDetector
 from coordq.errors import FlowFailed, QueueFull
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
@@ -199,6 +200,7 @@ async def lost_workers(run: ScenarioRun) -> None:
     await run.client.queues.purge(run.name)
     await run.client.tasks.cancel_many(queue=run.name)
     await run.call(add_event(0, run.name, "stalled"))
+    await run.call(LossDetector("plain").check(0, durable=False, marking=True))
     await run.call(register_code_version(run.name, [run.name], []))
     await run.call(list_code_versions())
 
@@ -408,5 +410,6 @@ async def blobs(run: ScenarioRun) -> None:
     """The notes about values in a blob store; the store itself is not needed for them."""
     names = [f"{coordq.new_id()}-args" for _ in range(SWEEP_PAGE)]
     await run_concurrently(run.call(Call("blobs/track", 0, (name, 0), bool)) for name in names)
+    await run.client.queues.set_blob_retention(await run.client.queues.blob_retention())
     await run.call(Call("blobs/sweep", 0, (SWEEP_PAGE,), tuple))
     await run_concurrently(run.call(Call("blobs/forget", 0, (name,), bool)) for name in names)

@@ -7,22 +7,24 @@ executions are compared by their fences, and not by the clock.
 What a killed worker has spent last may never be booked. But a run books its total with each step
 that it stores, so all that it had spent until then must count.
 
-Steps and chunks write no events, so nobody sees which of them a failover has lost. A violation is
-excused unless Redis had one master, and a replica that kept up, for the whole life of the run.
+The records of writes that a failover lost are taken out one by one, see `lost_records`.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import combinations
 from typing import Any, Final
 
 from chaos.checks.flows import CRASHED_TOO_OFTEN
+from chaos.checks.lost_records import Findings, LostRecords, as_stored
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.agent_run_history import AgentRun, Review, StoredResult
 from chaos.history.history import History
+from chaos.history.lost_writes import LostWrite
 
 AT_THE_CAP: Final = ("budget-exceeded", "task-failed")
 """The reasons of a run that its budget has stopped, or one of its children."""
@@ -40,17 +42,72 @@ def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> It
     }
     for root, run in history.agent_runs.items():
         timeline = timelines.get(root, TaskTimeline())
-        excused = not history.state.is_durable(run.first_ms, run.last_ms)
-        for rule, problems in (
-            ("step", _check_steps(run)),
-            ("approval", _check_approvals(run)),
-            ("output", _check_output(run, timeline)),
-            ("budget", _check_spending(run)),
-            ("budget", _check_cap(run)),
-            ("failed", () if root[ID_TIME] in poisoned else _check_failure(run, timeline)),
-        ):
-            for evidence in dict.fromkeys(problems):
-                yield Violation(rule, root, evidence, excused=excused)
+        records = LostRecords()
+        rest = _without_lost(history, root, timeline, records)
+        yield from records.judge(
+            root,
+            of_all=_check_run(run, timeline, run),
+            of_rest=_check_run(rest, timeline, run),
+        )
+        if root[ID_TIME] not in poisoned:
+            for evidence in _check_failure(run, timeline):
+                yield Violation("failed", root, evidence)
+
+
+def _check_run(run: AgentRun, timeline: TaskTimeline, whole: AgentRun) -> Findings:
+    """`whole` also has the executions under lost claims, which another shard may have booked."""
+    for rule, problems in (
+        ("step", _check_steps(run)),
+        ("approval", _check_approvals(run)),
+        ("output", _check_output(run, timeline)),
+        ("budget", _check_spending(replace(run, executions=whole.executions))),
+        ("budget", _check_cap(run)),
+    ):
+        for evidence in problems:
+            yield rule, evidence
+
+
+def _without_lost(
+    history: History, root: str, timeline: TaskTimeline, records: LostRecords
+) -> AgentRun:
+    run = history.agent_runs[root]
+    lost = history.lost
+
+    def lost_end(review: Review) -> LostWrite | None:
+        saw_real_end = timeline.ended and review.ms + history.offset_ms >= timeline.ended_ms
+        return None if saw_real_end else lost.with_event(root, "succeeded", "failed")
+
+    def lost_output(refusal: tuple[int, str]) -> LostWrite | None:
+        ms, code = refusal
+        if code != "output-lost":
+            return lost.creation(root)
+        writers = (root, *(execution.task_id for execution in run.executions))
+        for task_id in writers:
+            for write in lost.all_to_key(f"output:{task_id}", "HSET ", " last "):
+                if write.ms <= ms + history.offset_ms:
+                    return write
+        return None
+
+    # Each lost answer makes up for one acceptance of its request.
+    answers = {
+        request: lost.all_to_key(f"journal:{root}", "HSET ", f'"value":["{request}"')
+        for request in run.accepted
+    }
+    return replace(
+        run,
+        results=records.remove(
+            run.results, lambda result: lost.journal_entry(result.task_id, as_stored(result.words))
+        ),
+        executions=records.remove(
+            run.executions, lambda execution: lost.claim(execution.task_id, execution.fence)
+        ),
+        approvals=records.remove(
+            run.approvals, lambda approval: lost.journal_entry(root, as_stored(approval.value))
+        ),
+        accepted=records.remove(run.accepted, lambda request: next(answers[request], None)),
+        refusals=records.remove(run.refusals, lost_output),
+        reviews=records.remove(run.reviews, lost_end),
+    )
 
 
 def _first_results(run: AgentRun) -> dict[tuple[str, str], StoredResult]:
@@ -107,7 +164,7 @@ def _check_approvals(run: AgentRun) -> Iterator[str]:
 def _check_output(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
     """After the drops, a reader has the words of the stored steps, and those of the last run."""
     if timeline.ended != "failed":  # a dead letter may have been purged
-        yield from (f"its reader was told {code}" for code in run.refusals)
+        yield from (f"its reader was told {code}" for _, code in run.refusals)
     for review in run.reviews:
         read = _apply_drops(review)
         expected = {(task_id, step): words for task_id, step, words, _ in review.steps}

@@ -14,7 +14,6 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
 from chaos.workload.containers import KILLED
-from coordq.base.ids import shard_of
 
 
 def check_blame(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -35,5 +34,4 @@ def check_blame(history: History, timelines: dict[str, TaskTimeline]) -> Iterato
             run = history.runs.get((task_id, other.fence))
             if run is None or run.outcome or run.began_ms > fatal.began_ms:
                 evidence = f"{other.name} is a dead letter, but {hog_id} has killed {hog.worker}"
-                window = shard_of(task_id), (run or fatal).began_ms, fatal.ended_ms
-                yield Violation("blame", task_id, evidence, window)
+                yield Violation("blame", task_id, evidence)

@@ -62,18 +62,18 @@ proof. The journals cannot show that nothing was acknowledged twice or never. Th
 `group-counters`: it is the only rule that uses coordq's own counters, and only compares them with
 the journals.
 
-What a failover of Redis lost is removed from the history, except that fences still have to grow. A
-task, flow, message or turn that was acknowledged in the lost period may be missing, and a message
-whose acknowledgement was lost comes again: these violations are `excused`. A flow of which
-something was lost may end in another way than its shape says, but it must end. `plans`, `memory`
-and `agent_runs` say what a failover excuses there.
+Events that a failover lost are removed from the history, except that fences still have to grow. A
+finding is excused only if its rule names the lost write from which it follows, such as the creation
+of the missing task, or the acknowledgement of the message that came again. These writes are read
+from the files of the replaced servers, see `append_only_files`. With `durability=replicas` the
+rules are not told of any, so nothing is excused.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 
 from chaos.checks.agent_runs import check_agent_runs
@@ -82,7 +82,7 @@ from chaos.checks.blame import check_blame
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
 from chaos.checks.failures import check_failures
-from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, never_started
+from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, lost_starts
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
@@ -95,6 +95,7 @@ from chaos.checks.spawned_tasks import check_spawned_tasks
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
 from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
+from chaos.history.lost_writes import FailoverLosses
 from chaos.workload.tasks import MADE_BY_HANDLERS
 from coordq.base.ids import child_id
 
@@ -118,34 +119,22 @@ class CheckResult:
 
     violations: tuple[Violation, ...]
     excused: tuple[Violation, ...]
-    """Acknowledged writes that an asynchronous failover lost; these are not guaranteed."""
+    """Findings that follow directly from a write that a failover lost."""
     timelines: dict[str, TaskTimeline]
 
 
 def check(history: History) -> CheckResult:
     """Finds all violations in a history."""
+    if history.is_durable:
+        history = replace(history, lost=FailoverLosses())
     timelines, violations = check_timelines(history)
     for rule in RULES:
         violations += rule(history, timelines)
-    not_started = never_started(history)
-    excused = {
-        violation for violation in violations if _is_excused(history, not_started, violation)
-    }
     return CheckResult(
-        tuple(violation for violation in violations if violation not in excused),
-        tuple(violation for violation in violations if violation in excused),
+        tuple(violation for violation in violations if not violation.excused),
+        tuple(violation for violation in violations if violation.excused),
         timelines,
     )
-
-
-def _is_excused(history: History, never_started: set[str], violation: Violation) -> bool:
-    if violation.excused:
-        return True
-    if violation.subject in never_started:
-        return violation.rule in {"lost", "stuck", "flow"}
-    if violation.window is not None:
-        return history.rolled_back_monotonic(*violation.window)
-    return violation.rule == "lost" and history.lost_by_failover(violation.subject)
 
 
 def _incomplete(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -157,19 +146,30 @@ def _lost(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Viol
     for task_id, ack in history.acknowledged.items():
         if task_id not in timelines:
             evidence = f"{ack.name} was acknowledged at {ack.ms} ms and no event names it"
-            yield Violation("lost", task_id, evidence)
+            yield Violation("lost", task_id, evidence, history.lost.creation(task_id))
+
+
+def _shown_and_lost(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
+    """With the setting, a reader gets only what the replicas have. The tailers are such readers."""
+    if history.is_durable:
+        for event in chain.from_iterable(chain.from_iterable(history.rolled_back_events.values())):
+            evidence = f"{event.at}: its event {event.kind} was read, and is gone"
+            yield Violation("lost", event.subject, evidence)
 
 
 def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     final = history.final_state
-    unanswered = _orders_without_approver(history, timelines)
+    starts = lost_starts(history)
     for task_id, timeline in timelines.items():
-        if not timeline.ended and task_id not in unanswered:
+        approver = _approver_of(task_id, timelines)
+        if not timeline.ended and approver.detail != CRASHED_TOO_OFTEN:
             has_lease = any(task_id in member for member in final.leases)
             lease = " under a lease" if has_lease else ""
             state = final.open_tasks.get(task_id, "gone")
             evidence = f"its last event is {timeline.last}; its record is {state}{lease}"
-            yield Violation("stuck", task_id, evidence)
+            # An approver stops answering when it has seen the end of its order.
+            cause = history.lost.with_event(task_id, "succeeded") if approver.ended else None
+            yield Violation("stuck", task_id, evidence, cause or starts.get(task_id))
     for task_id, state in final.open_tasks.items():
         if task_id not in timelines or timelines[task_id].ended:
             yield Violation("stuck", task_id, f"its record is still {state}")
@@ -179,23 +179,12 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
 
 
-def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline]) -> set[str]:
-    """Orders that rightly still wait, since their approver has ended.
-
-    It was given up after three crashes, or it saw an end of the order that a failover then lost.
-    """
-    lost = chain.from_iterable(chain.from_iterable(history.rolled_back_events.values()))
-    lost_ends = {event.subject for event in lost if event.kind == "succeeded"}
-    orders = set()
-    for task_id, timeline in timelines.items():
-        if (timeline.name, timeline.last) != ("order", "suspended"):
-            continue
-        approver = timelines.get(child_id(task_id, "approver"))
-        if approver is None:
-            continue
-        if approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends):
-            orders.add(task_id)
-    return orders
+def _approver_of(task_id: str, timelines: dict[str, TaskTimeline]) -> TaskTimeline:
+    """The task that a waiting order needs; an empty timeline for any other task."""
+    timeline = timelines[task_id]
+    if (timeline.name, timeline.last) != ("order", "suspended"):
+        return TaskTimeline()
+    return timelines.get(child_id(task_id, "approver"), TaskTimeline())
 
 
 def _is_expiry(member: str, history: History, timelines: dict[str, TaskTimeline]) -> bool:
@@ -329,6 +318,7 @@ def _leader(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]
 RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], ...] = (
     _incomplete,
     _lost,
+    _shown_and_lost,
     _stuck,
     _premature_success,
     _fenced_writes,

@@ -12,17 +12,20 @@ acknowledgement to the publisher until the end of its successful run.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
+from chaos.checks.lost_deliveries import lost_delivery
 from chaos.checks.message_order import CRITICAL, MessageOrder
 from chaos.checks.messages import runs_of
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.bus_history import AcknowledgedMessage, ListenerRun
 from chaos.history.history import History
+from chaos.history.lost_writes import LostWrite
 from chaos.workload.listeners import (
     BURST_CAPACITY,
     BURST_TOPIC,
@@ -35,7 +38,6 @@ from chaos.workload.listeners import (
     UNORDERED,
     VISIBILITY_S,
 )
-from coordq.base.ids import shard_of
 
 HELD_MS: Final = int(VISIBILITY_S * 1000)
 HELD_TO_END: Final = ("done", "failed")
@@ -69,8 +71,8 @@ def _concurrent(history: History) -> Iterator[Violation]:
                     evidence = (
                         f"{group} delivered it to {other.process} while {run.process} still had it"
                     )
-                    window = run.shard, message.requested_ms, other.began_ms
-                    yield Violation("concurrent", message_id, evidence, window)
+                    cause = lost_delivery(history, run, runs) or lost_delivery(history, other, runs)
+                    yield Violation("concurrent", message_id, evidence, cause)
 
 
 def _still_held(run: ListenerRun, other: ListenerRun) -> bool:
@@ -98,9 +100,7 @@ def _priority(history: History) -> Iterator[Violation]:
         )
         if later_ms < run.began_ms:
             evidence = f"{run.group} received it after what was published {OVERTAKE_MS} ms later"
-            yield Violation(
-                "priority", run.id, evidence, (run.shard, message.requested_ms, run.began_ms)
-            )
+            yield Violation("priority", run.id, evidence, lost_delivery(history, run))
 
 
 def _has_single_line(group: str) -> bool:
@@ -150,9 +150,29 @@ def _missed(
         if message_id in runs or not (is_alive or message.ms < until_ms):
             continue
         evidence = f"{process} did not receive it, but a later one"
-        # a failover may also lose the group, which is as young as its process
-        window = shard_of(message_id), began_ms - HELD_MS, message.ms
-        yield Violation("message", message_id, evidence, window)
+        cause = history.lost.publication(message_id) or _lost_group(history, runs, message)
+        yield Violation("message", message_id, evidence, cause)
+
+
+def _lost_group(
+    history: History, runs: dict[str, ListenerRun], missed: AcknowledgedMessage
+) -> LostWrite | None:
+    """The lost creation of the group through which a process had received everything before."""
+    earlier = [run for run in runs.values() if run.began_ms < missed.requested_ms]
+    for creation in history.lost.all_to_key("bus:groups", "HSET ", FANOUT):
+        for group in re.findall(rf"bus:groups ({FANOUT}:\S+)", " ".join(creation.commands)):
+            if earlier and all(_came_through(history, run, group, creation) for run in earlier):
+                return creation
+    return None
+
+
+def _came_through(history: History, run: ListenerRun, group: str, creation: LostWrite) -> bool:
+    """Whether the server that created a group gave it the message of this run."""
+    return any(
+        write.until_ms == creation.until_ms and f" {group} " in command
+        for write in history.lost.deliveries(run.id, run.group, run.attempt)
+        for command in write.commands
+    )
 
 
 def _capacity(history: History) -> Iterator[Violation]:
@@ -163,14 +183,16 @@ def _capacity(history: History) -> Iterator[Violation]:
             ended[run.id] = min(run.ended_ms, ended.get(run.id, run.ended_ms))
     changes: list[tuple[int, int, str]] = []
     for message_id, message in history.bus.messages.items():
+        if history.lost.publication(message_id):
+            continue  # it takes no room on the new primary
         if message.channel == BURST_TOPIC and ended.get(message_id, 0) > message.ms:
             changes += (message.ms, 1, message_id), (ended[message_id], -1, message_id)
     waiting = 0
-    for ms, change, message_id in sorted(changes):
+    for _, change, message_id in sorted(changes):
         waiting += change
         if waiting > BURST_CAPACITY:
             evidence = (
                 f"{waiting} messages wait in {BURST_TOPIC}, whose capacity is {BURST_CAPACITY}"
             )
-            yield Violation("capacity", message_id, evidence, (shard_of(message_id), ms, ms))
+            yield Violation("capacity", message_id, evidence)
             return

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from math import inf
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from chaos.checks.task_timeline import ENDS, TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History, SubmittedFlow
-from coordq.base.ids import shard_of
+from chaos.history.lost_writes import LostWrite
 from coordq.work.tasks.events.model import Event
 
 EXPECTED_ENDS: Final = {
@@ -52,30 +51,35 @@ CRASHED_TOO_OFTEN: Final = "poison"
 
 def check_flows(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     """Checks the flows that producers have submitted."""
+    causes = lost_starts(history)
     for flow_id in history.final_state.open_flows:
-        yield Violation("flow", flow_id, "it is left behind among the flows that have not ended")
+        evidence = "it is left behind among the flows that have not ended"
+        yield Violation("flow", flow_id, evidence, causes.get(flow_id))
     flow_events = _read_flow_events(history)
     for flow_id, flow in history.flows.items():
         if not flow.acknowledged:
             yield Violation(
                 "flow", flow_id, "its producer never got the acknowledgement of its start"
             )
-        elif "join" in flow.ids and not _hit_by_failover(history, flow_id, flow_events):
-            yield from _check_shape(flow_id, flow, timelines, flow_events)
+        elif "join" in flow.ids:
+            # Without its start a flow cannot have its shape.
+            has_started = flow_id in flow_events.started
+            cause = None if has_started else history.lost.with_event(flow_id, "flow-started")
+            for violation in _check_shape(flow_id, flow, timelines, flow_events):
+                yield replace(violation, cause=cause)
             yield from _check_results(history, flow, timelines)
 
 
-def never_started(history: History) -> set[str]:
-    """Flows whose acknowledged start a failover lost, and their tasks: these wait for ever."""
-    if history.replicated or not any(history.rollbacks.values()):
-        return set()
-    flow_events = _read_flow_events(history)
-    lost = {
-        flow_id
-        for flow_id in history.flows
-        if flow_id not in flow_events.started and _hit_by_failover(history, flow_id, flow_events)
+def lost_starts(history: History) -> dict[str, LostWrite | None]:
+    """The lost start of each flow that nobody can wait for, by its id and by those of its tasks.
+
+    What is stored of such a flow stays until the cleanup, an hour later.
+    """
+    return {
+        subject: history.lost.with_event(flow_id, "flow-started")
+        for flow_id in history.final_state.refused_flows
+        for subject in (flow_id, *history.flows[flow_id].ids.values())
     }
-    return lost | {task_id for flow_id in lost for task_id in history.flows[flow_id].ids.values()}
 
 
 @dataclass(slots=True)
@@ -103,16 +107,6 @@ def _read_flow_events(history: History) -> _FlowTimeline:
             elif event.kind == "flow-ended":
                 flow_events.end_events.setdefault(event.subject, []).append(event)
     return flow_events
-
-
-def _hit_by_failover(history: History, flow_id: str, flow_events: _FlowTimeline) -> bool:
-    """Whether a failover lost something that happened while the flow was running.
-
-    Then a handler may rely on something that is gone, such as the ids of tasks that it had added.
-    """
-    since_ms = history.flows[flow_id].requested_ms + history.offset_ms
-    until_ms = max((end.ms for end in flow_events.end_events.get(flow_id, ())), default=inf)
-    return history.rolled_back(shard_of(flow_id), since_ms, until_ms)
 
 
 def _check_shape(

@@ -16,21 +16,23 @@ a release. No period may have more of them than the rate. The time of a start is
 the microsecond of its claim; the event is written a little later, in the same script.
 
 Shard 0 counts for the tasks of other shards. A failover may lose such a task's permit, or lose its
-end although shard 0 has learnt of it. So it excuses an excess if one of these tasks had started by
-the time whose writes were lost.
+end although shard 0 has learnt of it. Such a write excuses an excess of which that task is a part,
+until the task next gives up its slot, or is granted the permit again.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from chaos.checks.task_timeline import ENDS, TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History, TaskRun
+from chaos.history.lost_writes import LostWrite
 from chaos.workload.tasks import LIMITS
 from coordq.base.ids import shard_of
+from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.events.model import Event
 
 FREES_SLOT: Final = ENDS | {"retrying", "snoozed", "suspended", "released", "limit-slots-released"}
@@ -49,7 +51,7 @@ def check_limits(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viola
     for slot, entries in history.final_state.waiting_for_limits.items():
         for entry in entries:
             yield Violation("limit", entry[:22], f"{slot} holds it up at the end")
-    permits = _PermitPeriods(history)
+    permits = _LostPermits(history)
     for events in history.events.values():
         scan = _LimitEventScan(history, permits)
         for event in events:
@@ -58,30 +60,39 @@ def check_limits(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viola
     yield from _overlapping_runs(history, permits)
 
 
-class _PermitPeriods:
-    """Since when the limited tasks outside shard 0 may have had a permit."""
+class _LostPermits:
+    """Finds the lost write because of which shard 0 does not count a task of another shard."""
 
     def __init__(self, history: History) -> None:
-        self._history = history
-        self._since_ms: dict[str, int] = {}
-        for shard, events in history.events.items():
-            for event in events if shard else ():
-                if event.kind == "running" and event.subject in history.limits:
-                    self._since_ms.setdefault(event.subject, event.ms)
+        self._lost = history.lost
+        self._freed_ms: dict[str, list[int]] = {}
+        for events in history.events.values():
+            for event in events:
+                if event.kind in FREES_SLOT and event.subject in history.limits:
+                    self._freed_ms.setdefault(event.subject, []).append(event.ms)
 
-    def may_be_lost(self, ids: Iterable[str], until_ms: int) -> bool:
-        """Whether a failover may have lost the permit of one of these tasks by then."""
-        return any(
-            self._history.rolled_back(shard, self._since_ms[task_id], until_ms)
-            for task_id in self._since_ms.keys() & ids
-            for shard in (0, shard_of(task_id))
+    def explain(self, holders: Collection[str], allowed: int, at_ms: int) -> LostWrite | None:
+        """Returns one such write, if there is one for each holder too many."""
+        causes = [cause for task_id in holders if (cause := self._find(task_id, at_ms))]
+        return causes[0] if causes and len(holders) - len(causes) <= allowed else None
+
+    def _find(self, task_id: str, at_ms: int) -> LostWrite | None:
+        if shard_of(task_id) == LIMITS_SHARD:
+            return None
+        since_ms = max((ms for ms in self._freed_ms.get(task_id, ()) if ms < at_ms), default=0)
+        permits = (
+            write
+            for write in self._lost.all_to_key(f"permit:{task_id}", "SET ")
+            if at_ms <= write.granted_again_ms.get(task_id, at_ms)
         )
+        ends = self._lost.all_with_event(task_id, FREES_SLOT)
+        return next((write for write in (*permits, *ends) if since_ms <= write.ms <= at_ms), None)
 
 
 class _LimitEventScan:
     """Reads the events of one shard in order."""
 
-    def __init__(self, history: History, permits: _PermitPeriods) -> None:
+    def __init__(self, history: History, permits: _LostPermits) -> None:
         self._permits = permits
         self._limits = history.limits
         self._holders: dict[str, set[str]] = {}
@@ -107,8 +118,8 @@ class _LimitEventScan:
         holders.add(event.subject)
         if len(holders) > limit.get("concurrency", len(holders)):
             evidence = f"{event.at}: it is one of {len(holders)} that hold a slot of {slot}"
-            excused = self._permits.may_be_lost(holders, event.ms)
-            yield Violation("limit", event.subject, evidence, excused=excused)
+            cause = self._permits.explain(holders, limit["concurrency"], event.ms)
+            yield Violation("limit", event.subject, evidence, cause)
 
     def _start(self, event: Event, slot: str, limit: dict[str, Any]) -> Iterator[Violation]:
         if "rate" not in limit or event.subject in self._counted:
@@ -119,11 +130,10 @@ class _LimitEventScan:
         took_us = starts[-1] - starts[0]
         if len(starts) > max_starts and took_us < period_s * 1e6 - CLAIM_US:
             evidence = f"{event.at}: {len(starts)} of {slot} started within {took_us} microseconds"
-            excused = self._permits.may_be_lost([event.subject], event.ms)
-            yield Violation("limit", event.subject, evidence, excused=excused)
+            yield Violation("limit", event.subject, evidence)
 
 
-def _overlapping_runs(history: History, permits: _PermitPeriods) -> Iterator[Violation]:
+def _overlapping_runs(history: History, permits: _LostPermits) -> Iterator[Violation]:
     """Finds more handlers at once than a limit allows, among runs that ended their own claim."""
     moments: dict[str, list[tuple[int, int, str]]] = {}
     for run in _finished_runs(history):
@@ -140,8 +150,8 @@ def _overlapping_runs(history: History, permits: _PermitPeriods) -> Iterator[Vio
                 del running[task_id]
             if change > 0 and (amount := running.total()) > max_running:
                 evidence = f"it is one of {amount} of {slot} whose handlers ran {ms} ms after boot"
-                excused = permits.may_be_lost(running, ms + history.offset_ms)
-                yield Violation("limit", task_id, evidence, excused=excused)
+                cause = permits.explain(running, max_running, ms + history.offset_ms)
+                yield Violation("limit", task_id, evidence, cause)
 
 
 def _finished_runs(history: History) -> Iterator[TaskRun]:

@@ -2,12 +2,16 @@
 
 A read must agree with a write that returned before it began, unless an opposite write may have
 taken effect between them. Calls in the same millisecond count as concurrent. A call with an unknown
-outcome proves nothing, and may take effect at any later time. A failover excuses a violation unless
-both calls are durable. A forget that returned is, unless Redis was full: it waits for the replica.
+outcome proves nothing, and may take effect at any later time.
+
+Two calls may disagree if a failover lost the creation or removal of that very entry, and one of
+them was made while the replaced primary still had that write. A read may also miss a write
+to the new primary, if the reader's next add shows that it still talked to the replaced one.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import combinations
@@ -15,7 +19,8 @@ from itertools import combinations
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
-from chaos.history.state_history import MemoryCall, StateHistory
+from chaos.history.lost_writes import LostWrite
+from chaos.history.state_history import MemoryCall
 
 
 def check_memory(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -34,12 +39,14 @@ def check_memory(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viola
                 yield Violation("duplicate", fact, f"{adds[fact]} adds are counted as {count}")
     for calls in by_fact.values():
         first: dict[str, Violation] = {}
-        for violation in sorted(_check_fact(state, calls), key=lambda violation: violation.excused):
+        for violation in sorted(
+            _check_fact(history, calls), key=lambda violation: violation.excused
+        ):
             first.setdefault(violation.rule, violation)
         yield from first.values()
 
 
-def _check_fact(state: StateHistory, calls: list[MemoryCall]) -> Iterator[Violation]:
+def _check_fact(history: History, calls: list[MemoryCall]) -> Iterator[Violation]:
     adds = [call for call in calls if call.kind == "add"]
     forgets = [call for call in calls if call.kind == "forget"]
     for read in calls:
@@ -50,10 +57,10 @@ def _check_fact(state: StateHistory, calls: list[MemoryCall]) -> Iterator[Violat
         writes, opposite = (forgets, adds) if read.found else (adds, forgets)
         for write in writes:
             if write.ended_ms < read.began_ms and not _any_between(opposite, write, read):
-                yield _violation(state, "forgotten" if read.found else "entry-lost", write, read)
+                yield _violation(history, "forgotten" if read.found else "entry-lost", write, read)
     for first, other in combinations((add for add in adds if add.found == 0), 2):
         if not _any_between(forgets, first, other):
-            yield _violation(state, "duplicate", first, other)
+            yield _violation(history, "duplicate", first, other)
 
 
 def _any_between(calls: list[MemoryCall], *pair: MemoryCall) -> bool:
@@ -65,15 +72,50 @@ def _any_between(calls: list[MemoryCall], *pair: MemoryCall) -> bool:
     )
 
 
-def _violation(state: StateHistory, rule: str, *pair: MemoryCall) -> Violation:
-    durable = all(_is_durable(state, call) for call in pair)
-    return Violation(rule, pair[0].fact, "; ".join(map(_describe, pair)), excused=not durable)
+def _violation(history: History, rule: str, *pair: MemoryCall) -> Violation:
+    fact = pair[0].fact
+    entry_id = history.state.entry_ids.get(fact, "unknown")
+    lost = history.lost
+    changes = (
+        *lost.all_to_key(f"memory:entry:{entry_id}", "HSET "),
+        *lost.all_to_key("memory:forgotten", "ZADD ", entry_id),
+    )
+    causes = (write for write in changes for call in pair if _may_have_met(history, call, write))
+    cause = next(causes, None)
+    if cause is None and rule != "duplicate":
+        cause = _stale_read(history, *pair)
+    return Violation(rule, fact, "; ".join(map(_describe, pair)), cause)
 
 
-def _is_durable(state: StateHistory, call: MemoryCall) -> bool:
-    was_full = any(since <= call.ended_ms and call.began_ms <= until for since, until in state.full)
-    has_waited = call.kind == "forget" and not was_full
-    return has_waited or state.is_durable(call.began_ms, call.ended_ms)
+def _stale_read(history: History, write: MemoryCall, read: MemoryCall) -> LostWrite | None:
+    """The reader's next add, if it went to a primary that was replaced before `write`."""
+    adds = (
+        call
+        for call in history.state.calls
+        if (call.kind, call.process) == ("add", read.process) and call.began_ms >= read.began_ms
+    )
+    next_add = next(adds, None)
+    proof = _lost_add(history, next_add) if next_add else None
+    if proof is None or write.process == read.process or _lost_add(history, write):
+        return None
+    replaced_ms = min(lost.ms for lost in history.lost.writes if lost.until_ms == proof.until_ms)
+    return proof if replaced_ms <= write.ended_ms + history.offset_ms else None
+
+
+def _lost_add(history: History, call: MemoryCall) -> LostWrite | None:
+    """The lost write of this call. An entry's version is the microsecond of its last add."""
+    prefix = f"memory:known {history.state.entry_ids.get(call.fact)} "
+    for write in history.lost.all_to_key("memory:known", "HSET ", prefix):
+        for version in re.findall(rf"{prefix}(\d+)", " ".join(write.commands)):
+            if call.began_ms - 1 <= int(version) // 1000 - history.offset_ms <= call.ended_ms + 1:
+                return write
+    return None
+
+
+def _may_have_met(history: History, call: MemoryCall, write: LostWrite) -> bool:
+    """Whether a call was made between a lost write and the last write of its server."""
+    offset_ms = history.offset_ms
+    return write.ms <= call.ended_ms + offset_ms + 1 and call.began_ms + offset_ms <= write.until_ms
 
 
 def _describe(call: MemoryCall) -> str:

@@ -17,22 +17,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
+from chaos.checks.lost_deliveries import lost_acknowledgement, lost_delivery
 from chaos.checks.message_order import CRITICAL, MessageOrder
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.bus_history import BusHistory, ListenerRun
 from chaos.history.history import History
+from chaos.history.lost_writes import LostWrite
 from chaos.workload.listeners import FANOUT, IN_THREADS, ORDERED, groups_for
 from chaos.workload.polls import POLL_MAILBOXES
-from coordq.base.ids import shard_of
+from coordq.base.ids import created_ms
 
 CALLS_TO_REDIS: Final = 3
 """After so many calls of its process an acknowledgement is in Redis; one more than necessary."""
 CRASHED: Final = "crashed: "
 FAILURES: Final = ("exception: ", "too many deliveries", CRASHED)
 """How the reasons of dead letters begin: a handler failed, or workers died."""
-STOPPED_MS: Final = 5_000
-"""A message may have been published so long before its run, when its worker was stopped."""
+CRASH_EVENTS: Final = frozenset({"crashed", "lease-expired"})
+CRASH_NOTICED_MS: Final = 5000
+"""The leases of a dead process may expire after its messages were given up."""
 
 
 def check_messages(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -56,18 +59,18 @@ def runs_of(bus: BusHistory) -> dict[tuple[str, str], list[ListenerRun]]:
 
 def _lost(history: History, runs: dict[tuple[str, str], list[ListenerRun]]) -> Iterator[Violation]:
     for message_id, message in history.bus.messages.items():
-        window = shard_of(message_id), message.requested_ms, message.ms
+        cause = history.lost.publication(message_id)
         groups = groups_for(message.channel)
         if groups and message.receivers != len(groups):
             evidence = f"it was taken for {message.receivers} of the groups {', '.join(groups)}"
-            yield Violation("message", message_id, evidence, window)
+            yield Violation("message", message_id, evidence)
         for group in groups:
             done = any(run.outcome == "done" for run in runs.get((group, message_id), ()))
             if not done and (group, message_id) not in history.final_state.bus.dead_letters:
                 evidence = (
                     f"{group} has neither handled it nor made it a dead letter, in {message.stream}"
                 )
-                yield Violation("message", message_id, evidence, window)
+                yield Violation("message", message_id, evidence, cause)
 
 
 def _dead_letters(
@@ -75,7 +78,7 @@ def _dead_letters(
 ) -> Iterator[Violation]:
     for (group, message_id), reason in history.final_state.bus.dead_letters.items():
         if group in POLL_MAILBOXES:  # their runs are not recorded, and fail only with their worker
-            if not reason.startswith(CRASHED):
+            if not (reason.startswith(CRASHED) and _has_crash(history, group, message_id)):
                 yield Violation("answer", message_id, f"{group} has given it up: {reason}")
         elif (group, message_id) not in runs and not group.startswith(FANOUT):
             evidence = f"no handler of {group} has seen it, and it is a dead letter: {reason}"
@@ -87,6 +90,17 @@ def _dead_letters(
         elif not reason.startswith(FAILURES):
             evidence = f"{group} has a dead letter of it for an unexpected reason: {reason}"
             yield Violation("message", message_id, evidence)
+
+
+def _has_crash(history: History, group: str, message_id: str) -> bool:
+    """Whether the events show that a process died between a message and its dead letter."""
+    sent_ms = created_ms(message_id)
+    until_ms = history.final_state.bus.given_up_ms.get((group, message_id), 0) + CRASH_NOTICED_MS
+    return any(
+        event.kind in CRASH_EVENTS and sent_ms <= event.ms <= until_ms
+        for events in history.events.values()
+        for event in events
+    )
 
 
 def _left_behind(history: History) -> Iterator[Violation]:
@@ -106,8 +120,8 @@ def _never_sent(history: History) -> Iterator[Violation]:
     for run in bus.runs:
         if run.id not in bus.attempted and run.id not in bus.turns and run.id not in written:
             evidence = f"{run.group} received it, and nobody has sent it"
-            window = run.shard, run.began_ms - STOPPED_MS, run.began_ms
-            yield Violation("message", run.id, evidence, window)
+            cause = history.lost.publication(run.id)
+            yield Violation("message", run.id, evidence, cause)
 
 
 def _out_of_order(
@@ -115,7 +129,7 @@ def _out_of_order(
 ) -> Iterator[Violation]:
     """An ordered group handles the messages of one producer and stream one by one, in order.
 
-    A message that a failover may have lost is left out. The new primary does not know it, and
+    A message that a failover has lost is left out. The new primary does not know it, and
     delivers the next ones while a worker still handles it.
     """
     streams: dict[tuple[str, str], list[str]] = defaultdict(list)
@@ -123,35 +137,34 @@ def _out_of_order(
     for message_id, message in sorted(
         history.bus.messages.items(), key=lambda item: item[1].requested_ms
     ):
-        may_be_lost = history.rolled_back_monotonic(
-            shard_of(message_id), message.requested_ms, message.ms
-        )
-        if ORDERED in groups_for(message.channel) and not may_be_lost:
+        if ORDERED in groups_for(message.channel) and not history.lost.publication(message_id):
             streams[message.producer, message.stream].append(message_id)
     for (_, stream), ids in streams.items():
-        for message_id, evidence, window in find_out_of_order(
-            [runs.get((ORDERED, message_id), []) for message_id in ids]
+        for message_id, evidence, cause in find_out_of_order(
+            [runs.get((ORDERED, message_id), []) for message_id in ids], history
         ):
-            yield Violation("message", message_id, f"{evidence}, to {ORDERED} in {stream}", window)
+            yield Violation("message", message_id, f"{evidence}, to {ORDERED} in {stream}", cause)
 
 
 def find_out_of_order(
-    series: Iterable[Sequence[ListenerRun]],
-) -> Iterator[tuple[str, str, tuple[int, int, int]]]:
+    series: Iterable[Sequence[ListenerRun]], history: History
+) -> Iterator[tuple[str, str, LostWrite | None]]:
     """Yields the messages that were delivered before the previous one was handled."""
     ended_ms = 0
-    previous = ""
+    previous: ListenerRun | None = None
     for runs in series:
         if not runs:
             continue  # lost or dead before any run, which other rules report
         first = min(runs, key=lambda run: run.began_ms)
-        if first.began_ms < ended_ms:
-            evidence = f"it came {ended_ms - first.began_ms} ms before {previous} had been handled"
-            yield first.id, evidence, (first.shard, first.began_ms, ended_ms)
+        if previous and first.began_ms < ended_ms:
+            evidence = (
+                f"it came {ended_ms - first.began_ms} ms before {previous.id} had been handled"
+            )
+            yield first.id, evidence, lost_acknowledgement(history, previous, first.began_ms)
         ends = [run.ended_ms for run in runs if run.outcome == "done"]
         if ends:
             ended_ms = max(ended_ms, min(ends))
-            previous = first.id
+            previous = first
 
 
 def _redelivered(
@@ -168,10 +181,21 @@ def _redelivered(
                 evidence = (
                     f"{group} received it in attempt {run.attempt}, after it had acknowledged it"
                 )
-                ended_ms = min(finished.ended_ms for finished in done)
-                yield Violation(
-                    "redelivered", message_id, evidence, (run.shard, ended_ms, run.began_ms)
-                )
+                before = [other for other in done if _in_redis(order, other) < run.began_ms]
+                cause = _explain_redelivery(history, run, before, group_runs)
+                yield Violation("redelivered", message_id, evidence, cause)
+
+
+def _explain_redelivery(
+    history: History, run: ListenerRun, before: list[ListenerRun], runs: list[ListenerRun]
+) -> LostWrite | None:
+    """Either none of the acknowledgements before has counted, or a replaced primary delivered."""
+    # Redis ignores the acknowledgement of a delivery that it does not know.
+    causes = [
+        lost_acknowledgement(history, done, run.began_ms) or lost_delivery(history, done, runs)
+        for done in before
+    ]
+    return causes[0] if causes and all(causes) else lost_delivery(history, run, runs)
 
 
 def count_proven(bus: BusHistory) -> tuple[int, int]:

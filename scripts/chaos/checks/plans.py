@@ -3,8 +3,8 @@
 In each round a replica increments a counter named by a new key, then the total, then adds the key
 as a label and as a field. Of a round that no sync acknowledged, any first part may have arrived.
 
-A failover excuses a lost edit only if its replica was killed before a durable sync covered it: a
-replica that stays open sends it again. Nothing excuses counting or reporting twice.
+A missing edit is excused only if a lost write has it, and its replica was killed before it could
+send it again. Nothing excuses counting or reporting twice.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
-from chaos.history.state_history import TOTAL, FinalReplica, StateHistory
+from chaos.history.state_history import TOTAL, FinalReplica
+from chaos.workload.shared_state import PLAN
 
 
 def check_plans(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -24,16 +25,12 @@ def check_plans(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violat
     yield from _not_in_sync(history)
     if not state.replicas:
         return
-    calm_end = state.is_durable(
-        min(replica.began_ms for replica in state.replicas),
-        max(replica.ended_ms for replica in state.replicas),
-    )
     different = {replica.digest: replica for replica in state.replicas}.values()
     if len(different) > 1:
         evidence = ", ".join(f"{replica.name} has {replica.digest}" for replica in state.replicas)
-        yield Violation("converged", "plan", evidence, excused=not calm_end)
+        yield Violation("converged", "plan", evidence)
     for replica in different:
-        yield from _lost_edits(state, replica, calm_end=calm_end)
+        yield from _lost_edits(history, replica)
         yield from _increments(replica)
     reports = Counter[str]()
     for replica in state.replicas:
@@ -53,17 +50,9 @@ def _not_in_sync(history: History) -> Iterator[Violation]:
                 yield Violation("converged", event.subject, f"{event.at}: {event.detail}")
 
 
-def _lost_edits(state: StateHistory, final: FinalReplica, *, calm_end: bool) -> Iterator[Violation]:
-    acknowledged = Counter[str]()
-    promised = Counter[str]()
-    for sync in state.syncs:
-        acknowledged[sync.replica] = sync.rounds
-        if state.is_durable(sync.began_ms, sync.ended_ms):
-            promised[sync.replica] = sync.rounds
-    if calm_end:
-        promised |= Counter(
-            {replica.name: acknowledged[replica.name] for replica in state.replicas}
-        )
+def _lost_edits(history: History, final: FinalReplica) -> Iterator[Violation]:
+    acknowledged = {sync.replica: sync.rounds for sync in history.state.syncs}
+    survivors = {replica.name for replica in history.state.replicas}
     counted = {key for key, value in final.counters.items() if value}
     parts = {"increment": counted, "label": set(final.labels), "field": set(final.fields)}
     for writer, rounds in acknowledged.items():
@@ -71,7 +60,10 @@ def _lost_edits(state: StateHistory, final: FinalReplica, *, calm_end: bool) -> 
             key = f"{writer}-{number}"
             if missing := [name for name, keys in parts.items() if key not in keys]:
                 evidence = f"it was acknowledged, and {final.name} lacks its {', '.join(missing)}"
-                yield Violation("edit-lost", key, evidence, excused=number > promised[writer])
+                # A replica that has stored a later edit had the chance to repeat this one.
+                could_repeat = writer in survivors or f"{writer}-{rounds}" in parts["field"]
+                edit = history.lost.to_key(f"plan-deltas:{PLAN}", f'{key}"')
+                yield Violation("edit-lost", key, evidence, None if could_repeat else edit)
 
 
 def _increments(final: FinalReplica) -> Iterator[Violation]:

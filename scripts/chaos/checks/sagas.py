@@ -1,31 +1,66 @@
 """Checks the rule for failing steps on the bookings of `workload.sagas`. No I/O.
 
-As in `agent_runs`, attempts are compared by their fences, and a failover may excuse a violation.
+As in `agent_runs`, attempts are compared by their fences, and lost records are taken out.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from functools import partial
+from typing import Final
 
 from chaos.checks.flows import CRASHED_TOO_OFTEN
+from chaos.checks.lost_records import Findings, LostRecords, as_stored
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
-from chaos.history.saga_history import COMPENSATION, Saga, SagaOutcome
+from chaos.history.lost_writes import FailoverLosses, LostWrite
+from chaos.history.saga_history import COMPENSATION, Saga, SagaAttempt, SagaOutcome
+
+BEGINS_COMPENSATION: Final = re.compile('"kind":"(handled|clean-up)"')
+"""The entries of a journal that record that the handler has acted on an error."""
 
 
 def check_sagas(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     """Checks each booking."""
     for task_id, saga in history.sagas.items():
         timeline = timelines.get(task_id, TaskTimeline())
-        excused = not history.state.is_durable(min(saga.moments_ms), max(saga.moments_ms))
-        for rule, problems in (
-            ("step-retry", _check_retries(saga)),
-            ("replay", _check_replays(saga)),
-            ("compensation", _check_compensation(saga, timeline)),
-        ):
-            for evidence in dict.fromkeys(problems):
-                yield Violation(rule, task_id, evidence, excused=excused)
+        for evidence in dict.fromkeys(_check_retries(saga)):
+            yield Violation("step-retry", task_id, evidence)
+        records = LostRecords()
+        rest = Saga(
+            records.remove(saga.attempts, partial(_lost_run, history.lost, task_id)),
+            set(records.remove(saga.outcomes, partial(_lost_outcome, history.lost, task_id))),
+        )
+        yield from records.judge(
+            task_id, of_all=_check_saga(saga, timeline), of_rest=_check_saga(rest, timeline)
+        )
+        if timeline.ended == "failed" and timeline.detail != CRASHED_TOO_OFTEN:
+            missing = set(COMPENSATION) - {outcome.step for outcome in saga.outcomes}
+            if missing:
+                evidence = f"it failed without {sorted(missing)}: {timeline.detail}"
+                yield Violation("compensation", task_id, evidence)
+
+
+def _lost_run(lost: FailoverLosses, task_id: str, attempt: SagaAttempt) -> LostWrite | None:
+    """The claim of the attempt's run, or the write with which that run began to compensate."""
+    if attempt.step in COMPENSATION:
+        for write in lost.all_to_key(f"journal:{task_id}", f"last_write {attempt.fence} "):
+            if any(map(BEGINS_COMPENSATION.search, write.commands)):
+                return write
+    return lost.claim(task_id, attempt.fence)
+
+
+def _lost_outcome(lost: FailoverLosses, task_id: str, outcome: SagaOutcome) -> LostWrite | None:
+    origin = outcome.fence, outcome.number
+    content = str(origin) if outcome.status == "failed" else as_stored(origin)
+    return lost.journal_entry(task_id, f'"{outcome.step}#1"', content)
+
+
+def _check_saga(saga: Saga, timeline: TaskTimeline) -> Findings:
+    yield from (("replay", evidence) for evidence in _check_replays(saga))
+    yield from (("compensation", evidence) for evidence in _check_compensation(saga, timeline))
 
 
 def _check_retries(saga: Saga) -> Iterator[str]:
@@ -54,7 +89,7 @@ def _check_replays(saga: Saga) -> Iterator[str]:
 
 
 def _check_compensation(saga: Saga, timeline: TaskTimeline) -> Iterator[str]:
-    """A booking whose compensation has begun completes that, does nothing else, and fails."""
+    """A booking whose compensation has begun does nothing else, and fails."""
     fences = [attempt.fence for attempt in saga.attempts if attempt.step in COMPENSATION]
     if fences:
         for step, fence, _, _ in saga.attempts:
@@ -62,7 +97,3 @@ def _check_compensation(saga: Saga, timeline: TaskTimeline) -> Iterator[str]:
                 yield f"{step} ran under fence {fence}, after the compensation of {min(fences)}"
         if timeline.ended == "succeeded":
             yield "it succeeded after its compensation"
-    if timeline.ended == "failed" and timeline.detail != CRASHED_TOO_OFTEN:
-        missing = set(COMPENSATION) - {outcome.step for outcome in saga.outcomes}
-        if missing:
-            yield f"it failed without {sorted(missing)}: {timeline.detail}"

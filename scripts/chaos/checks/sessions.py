@@ -16,8 +16,8 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.bus_history import ListenerRun, TranscriptTurn
 from chaos.history.history import History
+from chaos.history.lost_writes import FailoverLosses
 from chaos.workload.listeners import PARTICIPANTS
-from coordq.base.ids import shard_of
 
 Runs = dict[tuple[str, str], list[ListenerRun]]
 
@@ -35,7 +35,7 @@ def check_sessions(history: History, _: dict[str, TaskTimeline]) -> Iterator[Vio
         yield from _twice(session_id, turns)
         for name in PARTICIPANTS:
             yield from _check_participant(history, runs, session_id, name)
-        yield from _answers(runs, session_id, turns)
+        yield from _answers(history.lost, runs, session_id, turns)
 
 
 def _lost(history: History) -> Iterator[Violation]:
@@ -46,8 +46,8 @@ def _lost(history: History) -> Iterator[Violation]:
         # For a turn, `receivers` holds its number.
         if not any(entry.number == turn.receivers and entry.id == message_id for entry in turns):
             evidence = f"turn {turn.receivers}, {message_id}, was acknowledged, and is missing"
-            window = shard_of(session_id), turn.requested_ms, turn.ms
-            yield Violation("session", session_id, evidence, window)
+            cause = history.lost.publication(message_id)
+            yield Violation("session", session_id, evidence, cause)
 
 
 def _twice(session_id: str, turns: Sequence[TranscriptTurn]) -> Iterator[Violation]:
@@ -74,10 +74,10 @@ def _check_participant(
     group = f"@{name}"
     turns = history.final_state.bus.transcripts[session_id]
     expected = [turn for turn in turns if turn.speaker not in {"", name}]
-    for _, evidence, window in find_out_of_order(
-        [runs.get((group, turn.id), []) for turn in expected]
+    for _, evidence, cause in find_out_of_order(
+        [runs.get((group, turn.id), []) for turn in expected], history
     ):
-        yield Violation("session", session_id, f"{evidence}, to {name}", window)
+        yield Violation("session", session_id, f"{evidence}, to {name}", cause)
     for turn in expected:
         done = any(run.outcome == "done" for run in runs.get((group, turn.id), ()))
         if not done and (group, turn.id) not in history.final_state.bus.dead_letters:
@@ -85,7 +85,9 @@ def _check_participant(
             yield Violation("session", session_id, evidence)
 
 
-def _answers(runs: Runs, session_id: str, turns: Sequence[TranscriptTurn]) -> Iterator[Violation]:
+def _answers(
+    lost: FailoverLosses, runs: Runs, session_id: str, turns: Sequence[TranscriptTurn]
+) -> Iterator[Violation]:
     answered = {turn.body["re"] for turn in turns if "re" in (turn.body or ())}
     for turn in turns:
         if turn.id in answered or "n" not in (turn.body or ()):
@@ -94,5 +96,5 @@ def _answers(runs: Runs, session_id: str, turns: Sequence[TranscriptTurn]) -> It
             done = [run for run in runs.get((f"@{name}", turn.id), ()) if run.outcome == "done"]
             if done:
                 evidence = f"{name} has handled turn {turn.number}, and the answer is missing"
-                window = done[0].shard, done[0].began_ms, done[-1].ended_ms
-                yield Violation("session", session_id, evidence, window)
+                cause = lost.to_key(f"bus:s:n~{session_id}", f'"re":"{turn.id}"')
+                yield Violation("session", session_id, evidence, cause)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from chaos.history.lost_writes import LostWrite
+
 
 @dataclass(frozen=True, slots=True)
 class Violation:
@@ -15,12 +17,15 @@ class Violation:
     subject: str
     """A task, queue, message or epoch."""
     evidence: str
-    window: tuple[int, int, int] | None = None
-    """(shard, from, to) in ms of the machine's monotonic clock: a failover that lost writes of that
-    period excuses the violation. None when nothing does."""
-    excused: bool = False
-    """Whether the rule itself has found a failover that excuses it."""
+    cause: LostWrite | None = None
+    """The lost write from which it follows directly, if there is one."""
+
+    @property
+    def excused(self) -> bool:
+        """Whether a lost write explains it."""
+        return self.cause is not None
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""
-        return {"rule": self.rule, "subject": self.subject, "evidence": self.evidence}
+        cause = {"cause": str(self.cause)} if self.cause else {}
+        return {"rule": self.rule, "subject": self.subject, "evidence": self.evidence, **cause}

@@ -1,9 +1,8 @@
 """Cut a fleet in two, watch both sides, reconnect them, and check coordq's guarantees.
 
 There are two network namespaces with a link between them. Side A has the primary Redis, one of
-three Sentinels, one supervisor, two of five workers, and producers. Side B has two replicas, two
-Sentinels, two supervisors, three workers, and producers. Half of the producers use
-durability="replica".
+three Sentinels, one supervisor, two of five workers, and a producer. Side B has two replicas, two
+Sentinels, two supervisors, three workers, and a producer.
 
   whole   everybody works
   split   the link is cut. A sees that most of the fleet is gone, and becomes read-only: it rejects
@@ -11,9 +10,9 @@ durability="replica".
           replica, elects a leader with a higher epoch, and continues
   heal    the link is back. A's Redis follows B's, A's workers join as new incarnations, their late
           results are refused, and one event says what each side did
-  result  nothing that B acknowledged is lost, nothing that was acknowledged with a replica is lost,
-          and nothing is committed twice. What A acknowledged alone and lost is counted: that is the
-          limit of asynchronous replication. With --min-replicas A's Redis refuses to write alone
+  result  nothing that B acknowledged is lost, and nothing is committed twice. What A acknowledged
+          alone and lost is counted: that is the limit of asynchronous replication.
+          With --min-replicas A's Redis refuses to write alone
           (min-replicas-to-write 1, min-replicas-max-lag 2), which reduces that number
 
 With --consensus A has one of three voters and every leader: that of the supervisors, that of an
@@ -195,16 +194,12 @@ class SplitFleet:
             )
 
     def produce(self) -> None:
-        """Starts producers on both sides, with both kinds of durability."""
+        """Starts a producer on each side."""
         rng = random.Random(self.options.seed)
         for place, side in ((self.network.a, "a"), (self.network.b, "b")):
-            for durability in ("primary", "replica"):
-                words = [self.redis.url(place), side, durability, str(self.options.rate)]
-                program = [sys.executable, "-m", partition_tasks.__name__, *words]
-                name = f"p-{side}-{durability}"
-                seed = str(rng.randrange(2**31))
-                started = self.processes.start(name, [*program, seed], prefix=place.prefix)
-                self.producers.append(started)
+            words = [self.redis.url(place), side, str(self.options.rate), str(rng.randrange(2**31))]
+            program = [sys.executable, "-m", partition_tasks.__name__, *words]
+            self.producers.append(self.processes.start(f"p-{side}", program, prefix=place.prefix))
 
     def stop_producing(self) -> None:
         """Ends the producers and the clients."""
@@ -255,7 +250,7 @@ def run_connected(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> N
     )
     fleet.until(lambda: client.fleet.status().leader is not None, "a leader")
     fleet.produce()
-    fleet.until(lambda: len(list(fleet.folder.glob("producer-*"))) == 4, "all producers enqueue")
+    fleet.until(lambda: len(list(fleet.folder.glob("producer-*"))) == 2, "both producers enqueue")
     fleet.settle(fleet.options.whole)
     fleet.wait_for_clients("whole", times)
     fleet.output.say("A", f"{_queue(client).succeeded} tasks done, the replicas follow")
@@ -286,7 +281,7 @@ def _stopped(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> bool:
     if event is not None:
         times.read_only = event.ms
     elif fleet.options.min_replicas:
-        records = partition_tasks.read(fleet.folder, "producer-a-primary.jsonl")
+        records = partition_tasks.read(fleet.folder, "producer-a.jsonl")
         refused = [line["ms"] for line in records if line.get("refused") == "read-only"]
         times.read_only = next((ms for ms in refused if ms > times.split), 0)
     return times.read_only > 0
@@ -318,7 +313,7 @@ def inspect_both_sides(fleet: SplitFleet, times: partition_tasks.PartitionTimes)
 
 
 def _first_ack(fleet: SplitFleet, since_ms: int) -> int:
-    records = partition_tasks.read(fleet.folder, "producer-b-*.jsonl")
+    records = partition_tasks.read(fleet.folder, "producer-b.jsonl")
     acknowledged = [line["ms"] for line in records if "refused" not in line]
     return min((ms for ms in acknowledged if ms > since_ms + partition_tasks.MARGIN_MS), default=0)
 

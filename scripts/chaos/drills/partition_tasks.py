@@ -74,21 +74,21 @@ def block(ctx: Context, seconds: float) -> None:
 # ---------------------------------------------------------------- who enqueues
 
 
-def produce(url: str, side: str, durability: Any, rate: float, seed: int) -> None:
+def produce(url: str, side: str, rate: float, seed: int) -> None:
     """Enqueues for ever, and records what was tried, acknowledged and rejected."""
     rng = random.Random(seed)
-    name = f"producer-{side}-{durability}"
+    name = f"producer-{side}"
     with _connect(url) as client:
         while True:
             task_id = coordq.new_id()
             blocks = rng.random() < BLOCKING_SHARE
             task, seconds = ("block", rng.uniform(2, 12)) if blocks else ("sleep", rng.random())
             try:
-                client.tasks.enqueue(task, {"seconds": seconds}, id=task_id, durability=durability)
+                client.tasks.enqueue(task, {"seconds": seconds}, id=task_id)
             except CoordqError as error:
-                write(name, side=side, id=task_id, refused=error.code, durability=durability)
+                write(name, side=side, id=task_id, refused=error.code)
             else:
-                write(name, side=side, id=task_id, durability=durability)
+                write(name, side=side, id=task_id)
             time.sleep(1 / rate)
 
 
@@ -163,19 +163,14 @@ def _check_acknowledged(
     """Every acknowledged task must be known and done, unless only the minority had it."""
     lost = [line for line in acknowledged if line["id"] not in last]
     result.facts["acknowledged"] = len(acknowledged)
-    result.facts["... with durability=replica"] = sum(_is_replicated(line) for line in acknowledged)
     excused = [
-        line
-        for line in lost
-        if line["side"] == "a"
-        and not _is_replicated(line)
-        and line["ms"] >= times.split - MARGIN_MS
+        line for line in lost if line["side"] == "a" and line["ms"] >= times.split - MARGIN_MS
     ]
     result.facts["acknowledged by A during the split, and lost (the limit)"] = len(excused)
     for line in lost:
         if line not in excused:
             detail = f"acknowledged by {line['side'].upper()} {_when(line['ms'], times)}"
-            result.violations.append(f"lost: {line['id']}, {line['durability']}, {detail}")
+            result.violations.append(f"lost: {line['id']}, {detail}")
     for line in acknowledged:
         if line["id"] in last and not committed[line["id"]]:
             event = last[line["id"]]
@@ -212,9 +207,6 @@ def _check_rejections(
     result.facts["refused by A as read-only"] = sum(
         line.get("refused") == "read-only" for line in during_split
     )
-    result.facts["not confirmed by a replica, so not acknowledged"] = sum(
-        line.get("refused") == "not-replicated" for line in during_split
-    )
     late = [
         line
         for line in during_split
@@ -233,10 +225,6 @@ def _check_epochs(result: PartitionResult, surviving: list[Event]) -> None:
         result.violations.append(f"epochs do not grow: {epochs}")
 
 
-def _is_replicated(line: dict[str, Any]) -> bool:
-    return bool(line["durability"] == "replica")
-
-
 def _when(ms: int, times: PartitionTimes) -> str:
     for name, began_ms in (("split", times.split), ("heal", times.healed)):
         if ms < began_ms:
@@ -245,4 +233,4 @@ def _when(ms: int, times: PartitionTimes) -> str:
 
 
 if __name__ == "__main__":
-    produce(sys.argv[1], sys.argv[2], sys.argv[3], float(sys.argv[4]), int(sys.argv[5]))
+    produce(sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4]))

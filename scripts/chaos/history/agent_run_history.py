@@ -70,14 +70,13 @@ class Review(NamedTuple):
     results: Mapping[str, Sequence[str]]
     """Of the tasks that have succeeded: what they have emitted outside steps."""
     spent: float
+    ms: int
 
 
 @dataclass(slots=True)
 class AgentRun:
     """A `research` with its children. Moments are of the machine's monotonic clock."""
 
-    first_ms: int
-    last_ms: int
     executions: list[StepExecution] = field(default_factory=list)
     results: list[StoredResult] = field(default_factory=list)
     """Those that handlers got, and those that reviewers found."""
@@ -86,8 +85,8 @@ class AgentRun:
     """A request for each answer that Redis has accepted."""
     caps: list[tuple[int, int]] = field(default_factory=list)
     """The moment before which a cap was not in force, and the cap."""
-    refusals: list[str] = field(default_factory=list)
-    """The codes with which reviewers were told that something is gone."""
+    refusals: list[tuple[int, str]] = field(default_factory=list)
+    """When reviewers were told that something is gone, and the code."""
     reviews: list[Review] = field(default_factory=list)
 
 
@@ -95,9 +94,7 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
     """Adds a line of one of KINDS to the run that it names."""
     kind, root, ms_text, *fields = line
     ms = int(ms_text)
-    run = runs.setdefault(root, AgentRun(ms, ms))
-    run.first_ms = min(run.first_ms, ms)
-    run.last_ms = max(run.last_ms, ms)
+    run = runs.setdefault(root, AgentRun())
     match kind, *fields:
         case "step-began", task_id, step, *numbers:
             run.executions.append(StepExecution._make([task_id, step, *map(int, numbers), ms]))
@@ -111,9 +108,9 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
         case "budget-set", cap:
             run.caps.append((ms, int(cap)))
         case "output-refused", code:
-            run.refusals.append(code)
+            run.refusals.append((ms, code))
         case "run-reviewed", facts:
-            review = Review(*json.loads(facts))
+            review = Review._make([*json.loads(facts), ms])
             run.reviews.append(review)
             run.results += [
                 StoredResult(task, key, result, ms) for task, key, result, _ in review.steps

@@ -90,6 +90,8 @@ class BusFinalState:
     """By session."""
     counters: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """What the groups have counted, see `coordq.fleet.bus.calls.queries.FIGURES`."""
+    given_up_ms: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """When each dead letter was made, on Redis's clock."""
 
 
 @dataclass(slots=True)

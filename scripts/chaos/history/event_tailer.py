@@ -38,6 +38,8 @@ class Tailer:
         self._journal = journal
         self._key = keys.events(keys.root(engine.namespace, shard))
         self._last = b""
+        self._last_entry: Any = None
+        """With its content, since two primaries may give one id to different entries."""
         self._ending = False
 
     def run(self) -> None:
@@ -58,7 +60,7 @@ class Tailer:
     def _copy_page(self) -> int:
         """Copies one page; returns the number of entries."""
         entries = self._read(self._last or b"-")
-        if self._last and entries and entries[0][0] == self._last:
+        if self._last and entries and entries[0] == self._last_entry:
             entries = entries[1:]
         elif self._last:
             entries = self._start_again()
@@ -68,6 +70,7 @@ class Tailer:
         if entries:
             self._journal.write_all(lines)
             self._last = entries[-1][0]
+            self._last_entry = entries[-1]
         return len(entries)
 
     def _read(self, since: bytes) -> Any:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from chaos.checks.checker import GAUGES, TOTALS
 from chaos.history.bus_history import BusFinalState, TranscriptTurn
 from chaos.history.history import FinalState
 from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
+from coordq import Client
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError, FlowNotFound
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
@@ -20,6 +22,7 @@ from coordq.work.tasks.blobs.model import inline_part
 
 PAGE: Final = 1000
 DEAD_LETTERS_PAGE: Final = 500
+FLOWS_AWAITED_MAX: Final = 20
 _ENDED: Final = b"sfc"
 _STATES: Final = {
     b"w": "waiting",
@@ -75,6 +78,19 @@ def read_final_state(engine: Engine) -> FinalState:
     )
 
 
+def find_refused_flows(client: Client, open_flows: Sequence[str]) -> list[str]:
+    """Waits for each flow as a user would, and returns those for which that ends with an error."""
+    refused = []
+    for flow_id in open_flows[:FLOWS_AWAITED_MAX]:
+        try:
+            client.flows.result(flow_id, timeout=1)
+        except FlowNotFound:
+            refused.append(flow_id)
+        except CoordqError:
+            continue
+    return refused
+
+
 def read_bus_state(engine: Engine) -> BusFinalState:
     """Reads what is left of messages.
 
@@ -84,6 +100,7 @@ def read_bus_state(engine: Engine) -> BusFinalState:
     ready_streams: dict[str, list[str]] = {}
     entries: dict[str, int] = {}
     dead_letters: dict[tuple[str, str], str] = {}
+    given_up_ms: dict[tuple[str, str], int] = {}
     transcripts: dict[str, list[TranscriptTurn]] = {}
     for shard in range(engine.shards):
         root = keys.root(engine.namespace, shard)
@@ -94,13 +111,17 @@ def read_bus_state(engine: Engine) -> BusFinalState:
             for group, members in _group_sets(engine, shard, prefix(root, "")):
                 by_group.setdefault(group, []).extend(members)
         entries |= _entries(engine, shard, bus_keys.stream(root, ""))
-        dead_letters |= _dead_messages(engine, shard)
+        for letter, reason, ms in _dead_messages(engine, shard):
+            dead_letters[letter] = reason
+            given_up_ms[letter] = ms
         for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)
     shards = range(engine.shards)
     views = merge_groups(view for shard in shards for view in engine.run(get_groups(shard)))
     counters = {view.name: view.counters for view in views if not view.group.ephemeral}
-    return BusFinalState(in_flight, ready_streams, entries, dead_letters, transcripts, counters)
+    return BusFinalState(
+        in_flight, ready_streams, entries, dead_letters, transcripts, counters, given_up_ms
+    )
 
 
 def _group_sets(engine: Engine, shard: int, prefix: str) -> Iterator[tuple[str, list[str]]]:
@@ -121,13 +142,13 @@ def _entries(engine: Engine, shard: int, prefix: str) -> dict[str, int]:
     return lengths
 
 
-def _dead_messages(engine: Engine, shard: int) -> dict[tuple[str, str], str]:
-    reasons: dict[tuple[str, str], str] = {}
+def _dead_messages(engine: Engine, shard: int) -> Iterator[tuple[tuple[str, str], str, int]]:
+    """Yields the group and message of each dead letter, its reason, and its time."""
     before = "+"
     while page := engine.run(dead_messages(shard, before, limit=DEAD_LETTERS_PAGE)):
-        reasons |= {(letter.group, letter.message().id): letter.reason for letter in page}
+        for letter in page:
+            yield (letter.group, letter.message().id), letter.reason, letter.at_ms
         before = page[-1].id.partition("/")[2]
-    return reasons
 
 
 def _transcript(engine: Engine, session_id: str) -> list[TranscriptTurn]:

@@ -10,14 +10,14 @@ from sys import intern
 from typing import Final
 
 from chaos.history.agent_run_history import KINDS, AgentRun, read_agent_run_line
+from chaos.history.append_only_files import read_lost_writes
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
+from chaos.history.lost_writes import FailoverLosses
 from chaos.history.order_history import OrderHistory
 from chaos.history.saga_history import Saga, read_saga_line
 from chaos.history.state_history import StateHistory
-from coordq.base.ids import shard_of
 from coordq.base.terminal import CONTINUATION
-from coordq.engine.server_discovery import MASTER_VALID_S
 from coordq.work.tasks.events.model import Event
 
 FLOW_TASK: Final = "member"
@@ -79,6 +79,8 @@ class FinalState:
     counters: Mapping[int, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
     """By shard, queue and field."""
     bus: BusFinalState = field(default_factory=BusFinalState)
+    refused_flows: Sequence[str] = ()
+    """Open flows for which a waiter is told that they have not started."""
 
 
 @dataclass(slots=True)
@@ -107,9 +109,9 @@ class History:
     events: dict[int, list[Event]] = field(default_factory=dict)
     """By shard, in the order of the stream, without those that failovers lost."""
     rolled_back_events: dict[int, list[list[Event]]] = field(default_factory=dict)
-    """Events that failovers lost, by shard and failover."""
-    rollbacks: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
-    """By shard, the periods (Redis's clock, ms) whose writes failovers lost."""
+    """Events that a tailer had read and failovers lost, by shard and failover."""
+    lost: FailoverLosses = field(default_factory=FailoverLosses)
+    """The writes that replaced primaries had, and their successors did not."""
     tracebacks: list[tuple[str, str]] = field(default_factory=list)
     """Unexpected errors: the name of the log, and the last line of the traceback."""
     unexpected_exits: Mapping[str, int] = field(default_factory=dict)
@@ -118,47 +120,14 @@ class History:
     """Places where the stream had dropped events that nobody had read: nothing can be concluded
     then."""
     final_state: FinalState = field(default_factory=FinalState)
-    replicated: bool = False
-    """Whether each acknowledged task was on a replica too: then a failover excuses nothing."""
+    failovers: int = 0
+    """How often a replica was promoted."""
+    is_durable: bool = False
+    """Whether calls waited for the replicas: then a lost write excuses nothing."""
     live_pids: frozenset[int] = frozenset()
     """The pids of workers that ran at the end."""
     offset_ms: int = 0
     """Redis's clock minus the machine's monotonic clock."""
-
-    def add_unseen_rollbacks(self) -> None:
-        """Assumes that a failover lost writes whenever a replication link was replaced by another.
-
-        A tailer notices a failover only if it had already read a lost event, and messages write
-        no events at all. Call this once `offset_ms` is set.
-        """
-        ends = sorted(end for start, end in (self.state.replicated or {}).items() if start)
-        for end in ends[:-1]:
-            since_ms = end + self.offset_ms
-            for shard in self.events:
-                period = since_ms, since_ms + int(MASTER_VALID_S * 1000)
-                self.rollbacks.setdefault(shard, []).append(period)
-
-    def lost_by_failover(self, task_id: str) -> bool:
-        """Whether a task was acknowledged in a period whose writes a failover lost."""
-        ack = self.acknowledged.get(task_id)
-        if ack is None or self.replicated:
-            return False
-        return self.rolled_back_monotonic(shard_of(task_id), ack.requested_ms, ack.ms)
-
-    def rolled_back_monotonic(self, shard: int, since_ms: float, until_ms: float) -> bool:
-        """As `rolled_back`, with moments of the machine's monotonic clock."""
-        return self.rolled_back(shard, since_ms + self.offset_ms, until_ms + self.offset_ms)
-
-    def rolled_back(self, shard: int, since_ms: float, until_ms: float) -> bool:
-        """Whether a failover lost writes of about that period, by Redis's clock."""
-        return any(
-            since_ms <= until + MARGIN_MS and until_ms >= since - MARGIN_MS
-            for since, until in self.rollbacks.get(shard, ())
-        )
-
-
-MARGIN_MS = 1000
-"""A generous limit for the time between a write in Redis and its line in a journal."""
 
 
 def read_history(folder: Path) -> History:
@@ -171,6 +140,8 @@ def read_history(folder: Path) -> History:
         history.tracebacks += [(path.stem, error) for error in _tracebacks(path)]
     for path in sorted(folder.glob("tail-*.journal")):
         _read_events(history, int(path.stem.split("-")[1]), lines(path))
+    survived = {event for events in history.events.values() for event in events}
+    history.lost = FailoverLosses(read_lost_writes(folder, survived))
     return history
 
 
@@ -278,12 +249,6 @@ def _find_lost_events(history: History, shard: int) -> None:
     for number, read in enumerate(history.rolled_back_events[shard]):
         lost = [event for event in read if event not in survived]
         history.rolled_back_events[shard][number] = lost
-        since_ms = until_ms = 0
-        if read:
-            since_ms = lost[0].ms if lost else read[-1].ms
-            # Others may learn of the failover later than the tailer, and write until then.
-            until_ms = read[-1].ms + int(MASTER_VALID_S * 1000)
-        history.rollbacks.setdefault(shard, []).append((since_ms, until_ms))
 
 
 def position(entry_id: str) -> tuple[int, int]:

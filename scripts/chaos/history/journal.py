@@ -18,6 +18,7 @@ A producer's thread for the plan and the memory
     plan-synced <replica> <rounds> <began ms> <ms>
     plan-final <replica> <state, JSON> <began ms> <ms>
     memory-calling <kind> <fact> <ms>
+    memory-entry <fact> <id>
     memory-returned <entries found> <ms>
     memory-final <entries, JSON> <began ms> <ms>
 A handler
@@ -49,8 +50,6 @@ An event tailer
     event <at> <kind> <subject> <version> <fence> <queue> <name> <detail>
     gap <last entry read> <oldest entry>
     rewind <oldest entry>
-The replication monitor
-    replicated <since ms> <until ms>
 """
 
 from __future__ import annotations

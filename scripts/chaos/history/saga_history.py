@@ -34,16 +34,14 @@ class SagaOutcome(NamedTuple):
 class Saga:
     """All runs of a `booking`."""
 
-    moments_ms: list[int] = field(default_factory=list)
     attempts: list[SagaAttempt] = field(default_factory=list)
     outcomes: set[SagaOutcome] = field(default_factory=set)
 
 
 def read_saga_line(sagas: dict[str, Saga], line: Sequence[str]) -> None:
     """Adds a `saga-attempt` or a `saga-outcome` to the booking that it names."""
-    kind, task_id, ms, step, *fields = line
+    kind, task_id, _ms, step, *fields = line
     saga = sagas.setdefault(task_id, Saga())
-    saga.moments_ms.append(int(ms))
     if kind == "saga-attempt":
         saga.attempts.append(SagaAttempt(step, *map(int, fields)))
     else:

@@ -49,6 +49,8 @@ class MemoryCall:
     """A call that failed, or whose process died, may take effect at any later time."""
     found: int | None = None
     """How many entries it met, so 0 for an add that was new; None if that is unknown."""
+    process: int = 0
+    """The number of the process that made it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,16 +73,9 @@ class StateHistory:
     memories: list[FinalMemory] = field(default_factory=list)
     unfinished: set[str] = field(default_factory=set)
     """The producers that began this work, and never recorded their final state."""
-    replicated: dict[int, int] | None = None
-    """The end of each period by its start, see `replication_monitor`; None for a single Redis."""
-    full: Sequence[tuple[int, int]] = ()
-    """The periods in which Redis was full."""
-
-    def is_durable(self, since_ms: float, until_ms: float) -> bool:
-        """Whether Redis had one master in that period, and no failover can have lost its writes."""
-        return self.replicated is None or any(
-            start < since_ms and until_ms < end for start, end in self.replicated.items()
-        )
+    entry_ids: dict[str, str] = field(default_factory=dict)
+    """The id of the memory's entry, by fact."""
+    _processes: int = 0
 
     def read(self, records: Iterable[list[str]]) -> None:
         """Reads the lines of all journals, file by file."""
@@ -89,6 +84,7 @@ class StateHistory:
             match line:
                 case ["state-began", producer]:
                     self.unfinished.add(producer)
+                    self._processes += 1
                 case ["state-finished", producer]:
                     finished.add(producer)
                 case ["plan-synced", replica, rounds, began, ms]:
@@ -96,8 +92,6 @@ class StateHistory:
                 case ["plan-final", replica, state, began, ms]:
                     final = FinalReplica(replica, int(began), int(ms), **json.loads(state))
                     self.replicas.append(final)
-                case ["replicated", since, until]:
-                    self.replicated = (self.replicated or {}) | {int(since): int(until)}
                 case _:
                     self._read_memory(line)
         self.unfinished -= finished
@@ -105,10 +99,12 @@ class StateHistory:
     def _read_memory(self, line: list[str]) -> None:
         match line:
             case ["memory-calling", kind, fact, ms]:
-                self.calls.append(MemoryCall(kind, fact, int(ms)))
+                self.calls.append(MemoryCall(kind, fact, int(ms), process=self._processes))
             case ["memory-returned", found, ms]:
                 call = self.calls[-1]
                 call.found = int(found)
                 call.ended_ms = int(ms)
+            case ["memory-entry", fact, entry_id]:
+                self.entry_ids[fact] = entry_id
             case ["memory-final", entries, began, ms]:
                 self.memories.append(FinalMemory(json.loads(entries), int(began), int(ms)))

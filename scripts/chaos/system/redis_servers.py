@@ -1,4 +1,4 @@
-"""The Redis of a run: one persistent server; a master, a replica and a Sentinel; or a Cluster."""
+"""The Redis servers of a run. `replicated_redis` joins them with a Sentinel or in a Cluster."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ import signal
 import socket
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import cycle
 from pathlib import Path
 from typing import Any, Final, Protocol
-
-from redis.crc import key_slot
 
 from chaos.system import process_tree
 from chaos.system.password import USER, PasswordFile
@@ -21,9 +19,9 @@ from coordq.engine.embedded.redis_binary import find_binary
 from coordq.errors import CoordqError
 
 HOST: Final = "127.0.0.1"
-PORTS: Final = range(11_000, 30_000)
+PORTS: Final = range(11_000, 21_000)
 """Five digits each, so that the proxy can replace one by another; below the ports that the kernel
-assigns."""
+assigns, even with the 10,000 that a Cluster adds for its own traffic."""
 START_S: Final = 20.0
 MASTER: Final = "chaos"
 DOWN_AFTER_MS: Final = 1000
@@ -37,8 +35,6 @@ PERSISTENCE: Final = {
 ADMIN_PASSWORD: Final = "chaos-admin"  # noqa: S105 - of a server on loopback that lives for one run
 """Of the default user in runs with passwords. The fleet does not know it."""
 _RIGHTS: Final = ("on", "~*", "&*", "+@all")
-SLOTS: Final = 16_384
-CLUSTER_NODES: Final = 3
 
 
 class Server:
@@ -74,14 +70,26 @@ class Server:
             return False
         return is_in_cluster and "loading:0" in info and "master_link_status:down" not in info
 
+    @property
+    def is_primary(self) -> bool:
+        """Whether it answers, and takes itself for a primary."""
+        try:
+            return "role:master" in execute(self.port, "INFO", "replication")
+        except (OSError, CoordqError):
+            return False
+
+    @property
+    def log(self) -> str:
+        """What all its processes have logged."""
+        return (self.folder / "log").read_text(errors="replace")
+
     def start(self) -> None:
         """Starts it and waits until it answers, even if it is still loading. Raises CoordqError."""
         for port in [self.port] if self.port else random.sample(PORTS, 20):
             if self._started(port):
                 self.port = port
                 return
-        log = (self.folder / "log").read_text(errors="replace")[-2000:]
-        raise CoordqError(f"redis-server did not start. It said:\n{log}")
+        raise CoordqError(f"redis-server did not start. It said:\n{self.log[-2000:]}")
 
     def _started(self, port: int) -> bool:
         words = [str(self._binary), str(self._write_conf(port)), *self.arguments]
@@ -118,7 +126,7 @@ class Server:
         return self._process.pid
 
 
-class _Sentinel(Server):
+class Sentinel(Server):
     """Watches a master, alone. It writes what it learns to its configuration file."""
 
     def __init__(self, folder: Path, master: Server) -> None:
@@ -153,6 +161,15 @@ class RedisSetup(Protocol):
     def url_at(self, ports: list[int]) -> str:
         """The URL for a process whose proxies listen on `ports`."""
 
+    def is_settled(self) -> bool:
+        """Whether all servers have recovered from the last fault."""
+
+    def count_failovers(self) -> int:
+        """How often a replica was promoted."""
+
+    def archive_writes(self) -> None:
+        """Keeps the files that show what failovers lose. Call it several times a second."""
+
     def close(self) -> None:
         """Ends all servers."""
 
@@ -175,90 +192,26 @@ class SingleServer:
         """A plain URL."""
         return f"redis://{HOST}:{ports[0]}/0"
 
+    def is_settled(self) -> bool:
+        """Whether it answers, and has loaded its data."""
+        return self._server.is_ready
+
+    def count_failovers(self) -> int:
+        """There are none."""
+        return 0
+
+    def archive_writes(self) -> None:
+        """Does nothing, since no write may be lost."""
+
     def close(self) -> None:
         """Ends the server."""
         self._server.kill()
 
 
-class SentinelSetup:
-    """A master, a replica, and a Sentinel that promotes it."""
-
-    def __init__(self, folder: Path) -> None:
-        quick = PERSISTENCE | {"repl-diskless-sync-delay": "0"}
-        self._servers = [Server(folder / name, **quick) for name in ("redis-a", "redis-b")]
-        first, second = self._servers
-        first.start()
-        second.settings = second.settings | {"replicaof": f"{HOST} {first.port}"}
-        second.start()
-        _wait_until(lambda: "master_link_status:up" in execute(second.port, "INFO", "replication"))
-        self._sentinel = _Sentinel(folder / "sentinel", first)
-        self._sentinel.start()
-        _wait_until(
-            lambda: "slave" in str(execute(self._sentinel.port, "SENTINEL", "REPLICAS", MASTER))
-        )
-        self.servers = [self._sentinel, first, second]
-        self.ports = [server.port for server in self.servers]
-        self.url = self.url_at(self.ports)
-
-    def master(self) -> Server:
-        """The server that the Sentinel names."""
-        _, port = execute(self._sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
-        return next(server for server in self._servers if server.port == int(port))
-
-    def start_as_replica(self, server: Server) -> None:
-        """Starts a former master again, as a replica of the current one."""
-        server.settings = server.settings | {"replicaof": f"{HOST} {self.master().port}"}
-        server.start()
-
-    def url_at(self, ports: list[int]) -> str:
-        """The URL of the Sentinel, or of the proxy to it."""
-        return f"redis+sentinel://{HOST}:{ports[0]}/{MASTER}"
-
-    def close(self) -> None:
-        """Ends all three."""
-        for server in self.servers:
-            server.kill()
-
-
-class ClusterSetup:
-    """Three primaries without replicas. roots: the key prefixes of the shards, which they share."""
-
-    def __init__(self, folder: Path, roots: list[str]) -> None:
-        node = PERSISTENCE | {"cluster-enabled": "yes", "cluster-announce-ip": HOST}
-        self.servers = [Server(folder / f"redis-{index}", **node) for index in range(CLUSTER_NODES)]
-        owners = [slot * CLUSTER_NODES // SLOTS for slot in range(SLOTS)]
-        for shard, root in enumerate(roots):
-            owners[key_slot(root.encode())] = shard % CLUSTER_NODES
-        for index, server in enumerate(self.servers):
-            server.start()
-            slots = [str(slot) for slot, owner in enumerate(owners) if owner == index]
-            execute(server.port, "CLUSTER", "SET-CONFIG-EPOCH", str(index + 1))
-            execute(server.port, "CLUSTER", "ADDSLOTS", *slots)
-        self.ports = [server.port for server in self.servers]
-        for port in self.ports[1:]:
-            execute(self.ports[0], "CLUSTER", "MEET", HOST, str(port))
-        _wait_until(lambda: all(server.is_ready for server in self.servers))
-        self.url = self.url_at(self.ports)
-        self._with_data = cycle(self.servers[: len(roots)])
-
-    def master(self) -> Server:
-        """Each time another of the nodes that have a shard."""
-        return next(self._with_data)
-
-    def url_at(self, ports: list[int]) -> str:
-        """The URL of all nodes, or of the proxies to them."""
-        return "redis+cluster://" + ",".join(f"{HOST}:{port}" for port in ports)
-
-    def close(self) -> None:
-        """Ends all nodes."""
-        for server in self.servers:
-            server.kill()
-
-
 def require_password(servers: list[Server], file: PasswordFile) -> None:
     """From now on the servers accept only the fleet's user with its password, and the admin."""
     for server in servers:
-        if isinstance(server, _Sentinel):
+        if isinstance(server, Sentinel):
             execute(server.port, "SENTINEL", "SET", MASTER, "auth-pass", ADMIN_PASSWORD)
         else:
             server.settings["masterauth"] = ADMIN_PASSWORD
@@ -319,7 +272,8 @@ def _read(answer: Any) -> Any:
     return value
 
 
-def _wait_until(condition: Any) -> None:
+def wait_until(condition: Callable[[], bool]) -> None:
+    """Waits for servers that are starting. Raises CoordqError."""
     deadline = clock.monotonic() + START_S
     while clock.monotonic() < deadline:
         with suppress(OSError, CoordqError):

@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
+from urllib.parse import urlencode
 
 import coordq
 from benchmarks.coordination.etcd_cluster import EtcdCluster
@@ -23,13 +24,8 @@ from chaos.system import process_tree
 from chaos.system.clock_skew import ClockSkew
 from chaos.system.password import PROVIDER, PasswordFile
 from chaos.system.proxy_client import ProxyClient
-from chaos.system.redis_servers import (
-    ClusterSetup,
-    RedisSetup,
-    SentinelSetup,
-    SingleServer,
-    require_password,
-)
+from chaos.system.redis_servers import RedisSetup, SingleServer, require_password
+from chaos.system.replicated_redis import ClusterSetup, SentinelSetup
 from chaos.workload.containers import kill_note
 from chaos.workload.listeners import (
     ABSENT,
@@ -154,7 +150,7 @@ class SystemUnderTest:
         self._stack.callback(self.proxy.close)
         self.client = self._stack.enter_context(
             coordq.connect(
-                f"{self.redis.url}?shards={settings.shards}",
+                self._with_options(self.redis.url, shards=str(settings.shards)),
                 namespace=NAMESPACE,
                 redis_timeout=REDIS_TIMEOUT_S,
                 credential_provider=self.password,
@@ -212,11 +208,6 @@ class SystemUnderTest:
             arguments = [self._with_login(self.redis.url), NAMESPACE, str(shard), journal]
             command = self._module("chaos.history.event_tailer", *arguments)
             self._add(f"tailer-{shard}", "tailer", command, env)
-        if self.settings.engine == "sentinel":
-            journal = str(self.folder / "state-replication.journal")
-            ports = self.redis.ports[1:]
-            command = self._module("chaos.history.replication_monitor", journal, *map(str, ports))
-            self._add("replication-monitor", "tailer", command, env)
         for name in targets.names("worker"):
             skew = self.clocks[name] = ClockSkew(self.folder, name)
             self.deploy(name)
@@ -251,7 +242,13 @@ class SystemUnderTest:
         return self._with_login(self.redis.url_at(ports))
 
     def _with_login(self, url: str) -> str:
-        return f"{url}?credential_provider={PROVIDER}" if self.password else url
+        login = {"credential_provider": PROVIDER} if self.password else {}
+        return self._with_options(url, **login)
+
+    def _with_options(self, url: str, **options: str) -> str:
+        if self.settings.is_durable:
+            options["durability"] = self.settings.durability
+        return f"{url}?{urlencode(options)}" if options else url
 
     def _module(self, name: str, *arguments: str) -> Callable[[], list[str]]:
         return lambda: [sys.executable, "-P", "-m", name, *arguments]
@@ -290,7 +287,7 @@ class SystemUnderTest:
             tasks=tasks,
             rate=tasks / settings.load_s,
             lease_s=settings.lease_s,
-            durability=settings.durability,
+            outlasts_faults=settings.has_replicas,
             flows=settings.flows,
             messages=settings.messages,
             state_round_s=settings.state_round_s,

@@ -63,20 +63,20 @@ class FlowProducer:
             self._pending = None
         self._flows = len(known)
 
-    def keep_up(self, client: Client, done: int, *, share: float, durability: str) -> None:
+    def keep_up(self, client: Client, done: int, *, share: float) -> None:
         """Starts flows until they have their share; `done` tasks came without a flow."""
         while self._pending or self._flows * TASKS_PER_FLOW < share / (1 - share) * done:
             make_flow = flow_with_callbacks if self._flows % 3 == 1 else sample_flow
             plan = self._pending or make_flow().compile(self._flows % client.engine.shards)
-            self._start(client, plan, durability)
+            self._start(client, plan)
             self._pending = None
 
-    def _start(self, client: Client, plan: CompiledFlow, durability: str) -> None:
+    def _start(self, client: Client, plan: CompiledFlow) -> None:
         _write(self._plan_file, plan)
         ids = json.dumps({node.key: node.id for node in plan.nodes})
         requested_ms = monotonic_ms()
         self._journal.write("flow-submitting", plan.id, ids, requested_ms)
-        retry_until_accepted(partial(client.flows.run, plan, durability=durability))
+        retry_until_accepted(partial(client.flows.run, plan))
         self._journal.write("flow-submitted", plan.id, requested_ms, monotonic_ms())
         self._flows += 1
 

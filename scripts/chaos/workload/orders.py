@@ -13,7 +13,6 @@ A `review` is a node of a flow with callbacks. It spawns a task that often fails
 
 from __future__ import annotations
 
-import asyncio
 import json
 from contextlib import suppress
 from typing import Any, Final
@@ -74,17 +73,13 @@ def add_orders(agent: Agent, recorder: Recorder, version: int) -> None:
 async def _answer(ctx: Context, order_id: str) -> None:
     """Sends all answers and raises Snooze, unless the order has ended."""
     tasks = ctx.client.tasks
-    try:
+    with suppress(TaskNotFound):
         if (await tasks.get(order_id)).state not in _ENDED:
             with suppress(Conflict):
                 await tasks.approve(order_id, value=[order_id, "approval", ctx.fence])
             for name in ("checked", "paid"):
                 await tasks.signal(f"{name}.{order_id}", [order_id, name, ctx.fence])
             raise Snooze(POLL_S)
-    except TaskNotFound:
-        # A new master may lack the order. Clients use the old one for another second, and this run
-        # must not end there, or the order has no approver if that one is promoted again.
-        await asyncio.sleep(2)
 
 
 def add_cancelled_orders(agent: Agent, recorder: Recorder) -> None:

@@ -23,7 +23,7 @@ from chaos.workload.flows import FlowProducer
 from chaos.workload.messages import MessageProducer
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
-from chaos.workload.shared_state import SharedStateThread
+from chaos.workload.shared_state import FAULTS_ENDED, SharedStateThread
 from chaos.workload.tasks import PlannedTask, planned_tasks
 from coordq import Client
 from coordq.base import clock
@@ -73,10 +73,10 @@ class Producer:
         if options.state_round_s:
             shared_state.start()
         with self._connect() as client:
-            while self.done < options.tasks:
+            while (left := self._count_left()) > 0:
                 self._keep_up(client)
                 expected = before + int((clock.monotonic() - began) * options.rate) + 1
-                amount = min(BATCH_MAX, expected - self.done, options.tasks - self.done)
+                amount = min(BATCH_MAX, expected - self.done, left)
                 if amount > 0:
                     self._enqueue(client, list(islice(self._tasks, amount)))
                 time.sleep(TICK_S)
@@ -85,9 +85,16 @@ class Producer:
         if options.state_round_s:
             shared_state.join()
 
+    def _count_left(self) -> int:
+        """Nobody knows beforehand how long failovers take, and the last one needs load too."""
+        options = self._options
+        if options.outlasts_faults and not Path(options.folder, FAULTS_ENDED).exists():
+            return BATCH_MAX
+        return options.tasks - self.done
+
     def _keep_up(self, client: Client) -> None:
         options = self._options
-        self._flows.keep_up(client, self.done, share=options.flows, durability=options.durability)
+        self._flows.keep_up(client, self.done, share=options.flows)
         self._messages.keep_up(client, self.done, share=options.messages)
 
     def _connect(self) -> Client:
@@ -104,8 +111,7 @@ class Producer:
         items: list[Item] = []
         for index, task in enumerate(batch):
             task_id = coordq.new_id(_shard(task, self._drawn + index, shards))
-            extra = {"id": task_id, "durability": self._options.durability}
-            items.append((task.name, task.args, task.options | extra))
+            items.append((task.name, task.args, task.options | {"id": task_id}))
         keys = [str(options.get("unique", "-")) for _, _, options in items]
         self._journal.write_all(
             [

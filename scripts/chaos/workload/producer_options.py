@@ -21,7 +21,8 @@ class ProducerOptions:
     rate: float
     """Tasks a second; after an outage it catches up."""
     lease_s: float
-    durability: str = "primary"
+    outlasts_faults: bool = False
+    """Whether it goes on beyond `tasks` until the last fault has ended."""
     flows: float = 0.1
     """The share of the tasks that come in flows."""
     messages: float = 0.2

@@ -189,6 +189,7 @@ class _MemoryUser:
         if kind == "add":
             added = self._memory.add(f"fact {fact}", importance=0.01 if fact % 4 else 0.9)
             self._ids[fact] = added.id
+            self._journal.write("memory-entry", f"fact {fact}", added.id)
             return int(not added.created)
         if kind == "forget":
             return int(self._memory.forget(self._ids[fact]))

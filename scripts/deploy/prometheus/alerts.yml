@@ -172,6 +172,40 @@ groups:
           summary: "No supervisor leads the fleet."
           runbook: docs/production/troubleshooting.md#there-is-no-leader
 
+      - alert: CoordqNoReplica
+        expr: |-
+          min by (namespace) (coordq_redis_replicas and coordq_durability == 1) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No replica of Redis confirms calls, so they fail and no task starts."
+          runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
+
+      - alert: CoordqOneReplica
+        expr: |-
+          min by (namespace) (coordq_redis_replicas and coordq_durability == 1) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A primary has only one replica. If either fails, all work stops."
+          runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
+
+      - alert: CoordqDataLoss
+        expr: |-
+          time() - max by (namespace) (coordq_last_data_loss_timestamp_seconds{kind="certain"} > 0) < 3600
+        labels: { severity: critical }
+        annotations:
+          summary: "Redis has lost writes. `coordq doctor` names the period."
+          runbook: docs/production/troubleshooting.md#redis-has-lost-data
+
+      - alert: CoordqPossibleDataLoss
+        expr: |-
+          time() - max by (namespace) (coordq_last_data_loss_timestamp_seconds{kind="possible"} > 0) < 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "Redis was restarted or replaced, and may have lost its last writes."
+          runbook: docs/production/troubleshooting.md#redis-has-lost-data
+
       - alert: CoordqReadOnly
         expr: |-
           max by (namespace) (coordq_read_only) == 1

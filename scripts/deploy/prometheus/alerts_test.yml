@@ -355,6 +355,76 @@ tests:
               summary: 1 processes cannot reach Redis.
               runbook: docs/production/troubleshooting.md#redis-is-unreachable
 
+  - name: CoordqNoReplica
+    interval: 1m
+    input_series:
+      - { series: 'coordq_durability{namespace="bad"}', values: 1x15 }
+      - { series: 'coordq_redis_replicas{namespace="bad"}', values: 0x15 }
+      - { series: 'coordq_durability{namespace="good"}', values: 1x15 }
+      - { series: 'coordq_redis_replicas{namespace="good"}', values: 1x15 }
+      - { series: 'coordq_durability{namespace="off"}', values: 0x15 }
+      - { series: 'coordq_redis_replicas{namespace="off"}', values: 0x15 }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: CoordqNoReplica
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: No replica of Redis confirms calls, so they fail and no task starts.
+              runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
+
+  - name: CoordqOneReplica
+    interval: 1m
+    input_series:
+      - { series: 'coordq_durability{namespace="bad"}', values: 1x15 }
+      - { series: 'coordq_redis_replicas{namespace="bad"}', values: 1x15 }
+      - { series: 'coordq_durability{namespace="good"}', values: 1x15 }
+      - { series: 'coordq_redis_replicas{namespace="good"}', values: 2x15 }
+      - { series: 'coordq_durability{namespace="off"}', values: 0x15 }
+      - { series: 'coordq_redis_replicas{namespace="off"}', values: 1x15 }
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: CoordqOneReplica
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: A primary has only one replica. If either fails, all work stops.
+              runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
+
+  - name: CoordqDataLoss
+    interval: 1m
+    input_series:
+      - { series: 'coordq_last_data_loss_timestamp_seconds{namespace="bad",kind="certain"}', values: 0 60x70 }
+      - { series: 'coordq_last_data_loss_timestamp_seconds{namespace="good",kind="certain"}', values: 0x71 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqDataLoss
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: Redis has lost writes. `coordq doctor` names the period.
+              runbook: docs/production/troubleshooting.md#redis-has-lost-data
+      - eval_time: 65m
+        alertname: CoordqDataLoss
+        exp_alerts: []
+
+  - name: CoordqPossibleDataLoss
+    interval: 1m
+    input_series:
+      - { series: 'coordq_last_data_loss_timestamp_seconds{namespace="bad",kind="possible"}', values: 0 60x70 }
+      - { series: 'coordq_last_data_loss_timestamp_seconds{namespace="good",kind="possible"}', values: 0x71 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqPossibleDataLoss
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: Redis was restarted or replaced, and may have lost its last writes.
+              runbook: docs/production/troubleshooting.md#redis-has-lost-data
+      - eval_time: 65m
+        alertname: CoordqPossibleDataLoss
+        exp_alerts: []
+
   - name: CoordqReadOnly
     interval: 1m
     input_series:

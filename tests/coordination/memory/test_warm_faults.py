@@ -18,14 +18,13 @@ from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import new_entry
 from coordq.engine import keys, scripts
-from coordq.errors import Conflict, NotReplicated, RedisFull
+from coordq.errors import Conflict, RedisFull
 from tests.forms import FULL
 from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
-from tests.replicas import SentinelGroup, cut
+from tests.replicas import SentinelGroup, cut, wait_for_replication
 from tests.servers import Server
-from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -207,7 +206,8 @@ def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
         memory = client.memory
         for fact in facts:
             memory.add(fact)
-        assert memory.forget(memory.add("fact to forget").id)  # waits for the replica
+        assert memory.forget(memory.add("fact to forget").id)
+        wait_for_replication(group.master)
         cut(group.master)
         memory.add("fact too late")
         assert len(memory.search("fact", limit=100)) == len(facts) + 1
@@ -219,34 +219,6 @@ def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
         assert {(one.created, one.entry.count) for one in again} == {(False, 2)}
         assert memory.add("fact too late").created
         assert len(memory.search("fact", limit=100)) == memory.stats().warm == len(facts) + 1
-
-
-@pytest.mark.integration
-def test_forget_behind_sentinel_says_when_there_is_no_replica() -> None:
-    """A master that was replaced and does not know it yet loses all that it accepts."""
-    with SentinelGroup(down_after_ms=600_000) as group, coordq.connect(group.url) as client:
-        added = client.memory.add("fact")
-        group.replica.kill9()
-        wait_until(lambda: not group.master.ask("ROLE")[2], what="the loss of the replica")
-
-        with pytest.raises(NotReplicated, match="forget it again"):
-            client.memory.forget(added.id)
-        assert client.memory.search() == []
-
-
-def test_forget_says_when_the_replica_has_not_confirmed(new_server: Callable[..., Server]) -> None:
-    """Else a failover would bring the entry back unnoticed."""
-    primary, replica = new_server(), new_server()
-    primary.ask("CONFIG", "SET", "repl-diskless-sync-delay", 0)
-    replica.ask("REPLICAOF", *primary.address.split(":"))
-    wait_until(lambda: primary.ask("ROLE")[2], what="the replica")
-    with coordq.connect(primary.url) as client:
-        added = client.memory.add("fact")
-        replica.pause()
-
-        with pytest.raises(NotReplicated, match="forget it again"):
-            client.memory.forget(added.id)
-        assert client.memory.search() == []
 
 
 @pytest.mark.parametrize("ttl", [None, 600])

@@ -274,3 +274,28 @@ def test_an_open_replica_replaces_a_damaged_snapshot(fleet: PlanFleet, *, keeps_
 
     ada.trim()
     assert "docs" in fleet.open("bob")
+
+
+def test_a_conflict_is_stored_once_though_a_failover_lost_its_id(fleet: PlanFleet) -> None:
+    """The replica that trims believes that it has renewed the id, which the trim would forget."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    ada.add("docs")
+    settle(ada, bob)
+    bob.go_offline()
+    bob["docs"].update(progress=40)
+    ada["docs"].update(progress=70)
+    bob.go_online()
+    settle(ada, bob)
+    ada.trim()
+    ada.close()
+    bob.close()
+    trimmer = manual_replica(fleet, "trimmer")
+    finish(fleet, trimmer.report_all())
+    fleet.execute("DEL", f"{fleet.root}plan-conflict-ids:p")
+
+    finish(fleet, trimmer.trim())
+    fleet.execute("HDEL", f"{fleet.root}plan:p", "trim_until")
+    finish(fleet, trimmer.trim())
+
+    assert len(fleet.open("new").conflicts()) == 1
+    assert fleet.info().generation == 2

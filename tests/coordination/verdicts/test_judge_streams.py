@@ -101,6 +101,7 @@ def test_a_judge_finds_its_streams_in_a_cluster(cluster: Cluster, namespace: str
     async def talk() -> list[str]:
         address = parse(cluster.url.replace("://", f"://{acl[2]}:x@"), namespace=namespace)
         async with AsyncEngine(address, redis_timeout_s=30, name="test") as engine:
+            engine.durability.ignore()  # as in a judge
             streams = JudgeStreams(engine, "default")
             streams.follow(["ann", "bob"])
             return await read_until_bob_is_heard(streams)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from coordq.fleet.bus import keys
-from coordq.fleet.bus.calls.consumer_group import RemovedGroup, unsubscribe
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, RemovedGroup, unsubscribe
+from coordq.fleet.bus.calls.listener_registry import register_subscription
 from coordq.work.tasks.events.model import read_entry
 from tests.fleet.bus.bus_shard import BusShard
 
@@ -85,6 +86,21 @@ def test_an_ephemeral_group_is_removed_a_minute_after_its_consumer(bus: BusShard
     bus.pass_time(2 * MINUTE_MS)
 
     assert bus.removed_groups() == [RemovedGroup("g", "ephemeral", 1)]
+
+
+def test_a_group_stays_while_its_member_renews_though_its_first_call_was_lost(
+    bus: BusShard,
+) -> None:
+    """Only that call names the consumer. Without the name, broadcasts were dropped each minute."""
+    group = ConsumerGroup("g", ("t.*",), ephemeral=True)
+    bus.run(register_subscription(0, "ada", group, "join"))
+    bus.pass_time(2 * MINUTE_MS)
+    bus.run(register_subscription(0, "ada", group, "renew"))
+    assert bus.removed_groups() == []
+
+    bus.pass_time(2 * MINUTE_MS)
+
+    assert bus.removed_groups() == [RemovedGroup("g", "ephemeral", 0)]
 
 
 def test_an_abandoned_group_is_removed(bus: BusShard) -> None:

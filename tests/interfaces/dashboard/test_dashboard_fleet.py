@@ -144,6 +144,7 @@ def test_looking_at_plans_and_memory_writes_nothing(
 
     def stored() -> dict[bytes, bytes]:
         names = client.engine.execute(0, "KEYS", keys.root(client.namespace, 0) + "*")
+        names = [name for name in names if b"}:marks" not in name]  # connecting writes them
         return {name: client.engine.execute(0, "DUMP", name) for name in names}
 
     cookie, before = dashboard.cookie(), stored()

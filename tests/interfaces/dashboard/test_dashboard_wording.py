@@ -8,6 +8,7 @@ import re
 import pytest
 
 from coordq import Agent, Client, Flow
+from coordq.engine import keys
 from coordq.testing import InProcessWorker
 from tests.fixtures.commands import end, failure
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
@@ -36,6 +37,15 @@ def test_a_backlog_does_not_hide_the_oldest_task(
     assert oldest.id in dashboard.content(link, dashboard.cookie())
     assert client.tasks.why(oldest.id).replace("`", "") in read(dashboard, link)
     assert "No matching task" in read(dashboard, "/tasks?state=ready&queue=unknown")
+
+
+def test_the_overview_names_a_data_loss(client: Client, dashboard: DashboardProcess) -> None:
+    """Another process has noticed it."""
+    client.tasks.enqueue("job")
+    client.engine.execute(0, "DEL", f"{keys.root(client.namespace, 0)}marks")
+    (loss,) = client.fleet.data_losses()
+
+    assert f"Data loss{loss}." in read(dashboard, "/")
 
 
 def test_the_overview_names_a_limit_that_holds_tasks_back(

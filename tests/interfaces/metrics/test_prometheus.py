@@ -30,6 +30,7 @@ from tests.coordination.consensus.stores import fill_etcd, start_cluster
 from tests.coordination.verdicts.running_judges import begin_waiting, new_group, requested
 from tests.fleet.supervisor.supervisor_process import SupervisorProcess
 from tests.interfaces.metrics.prometheus_server import DEPLOY, RULES, Prometheus, program
+from tests.replicas import Trio
 from tests.scraping import address_of, scrape
 from tests.servers import Server, free_port
 from tests.waiting import wait_until
@@ -65,12 +66,12 @@ class MetricsProcess(ProcessTree):
 
     ready_text = "metrics at"
 
-    def __init__(self, folder: Path, url: str) -> None:
+    def __init__(self, folder: Path, url: str, port: int = 0) -> None:
         super().__init__(folder)
-        self.url = url
+        self._options = ["--url", url, "--port", str(port)]
 
     def command(self) -> list[str]:
-        return [sys.executable, "-m", "coordq", "metrics", "--port", "0", "--url", self.url]
+        return [sys.executable, "-m", "coordq", "metrics", *self._options]
 
 
 @dataclass
@@ -315,6 +316,30 @@ def test_the_fleet_becomes_read_only(fleet: WatchedFleet) -> None:
     fleet.client.fleet.set_read_only(on=False)
 
 
+def test_the_replicas_fail(fleet: WatchedFleet, server_binary: Path, tmp_path: Path) -> None:
+    """The metrics are served without them."""
+    with Trio(server_binary) as trio, MetricsProcess(tmp_path, trio.master.url, fleet.spare_port):
+        coordq.connect(f"{trio.master.url}?durability=replicas").close()
+        with fleet.raises_alert("CoordqOneReplica", namespace="other"):
+            trio.second_replica.kill9()
+        with fleet.raises_alert("CoordqNoReplica", namespace="other"):
+            trio.replica.kill9()
+
+
+def test_redis_loses_writes(fleet: WatchedFleet, server_binary: Path, tmp_path: Path) -> None:
+    """A restart may have lost something, and FLUSHALL has."""
+    with (
+        Server(server_binary, appendonly="yes", appendfsync="always") as server,
+        MetricsProcess(tmp_path, server.url, fleet.spare_port),
+        SupervisorProcess(tmp_path, server.url, "main"),
+    ):
+        with fleet.raises_alert("CoordqPossibleDataLoss", namespace="other"):
+            server.kill9()
+            server.start()
+        with fleet.raises_alert("CoordqDataLoss", namespace="other"):
+            server.ask("FLUSHALL")
+
+
 def test_all_workers_end(fleet: WatchedFleet) -> None:
     """A task is ready since an earlier test."""
     with fleet.raises_alert("CoordqNoWorkers"):
@@ -334,7 +359,7 @@ def test_redis_fills_up_and_dies(fleet: WatchedFleet) -> None:
     """A full Redis still answers scrapes."""
     with fleet.raises_alert("CoordqRedisNearlyFull"):
         fleet.server.config(maxmemory="1mb")
-    assert scrape(fleet.exporter)("coordq_collector_success") == 10
+    assert scrape(fleet.exporter)("coordq_collector_success") == 12
     with fleet.raises_alert("CoordqRedisUnreachable"):
         fleet.server.kill9()
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordq.engine.call import Call
+from coordq.engine.data_loss import LossDetector
 from coordq.work.claims import calls as claim_calls
 from coordq.work.handlers.spawn import keep_tasks
 from coordq.work.tasks.calls import cancel, claim, code_versions, finish, queries, task_data
@@ -367,6 +368,19 @@ def append_output(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert b"hello" in shard.execute("LRANGE", shard.key(f"log:{task_id}"), 0, -1)
 
     return task_data.append_output(held.key, progress={"at": 1}, lines=["hello"]), check
+
+
+@case
+def check_data_loss(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A loss has one report and one event."""
+    detector = LossDetector("plain")
+    shard.run(detector.check(0, durable=False, marking=True))
+    shard.execute("DEL", f"{shard.root}marks")
+
+    def check(_: Any) -> None:
+        assert len(detector.losses(0)) == shard.execute("XLEN", f"{shard.root}events") == 1
+
+    return detector.check(0, durable=False), check
 
 
 @case

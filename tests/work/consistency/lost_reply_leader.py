@@ -7,6 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.calls import heartbeat, maintenance
+from coordq.work.tasks.tenants import calls as tenant_calls
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.shard_client import ShardClient
 
@@ -67,6 +68,19 @@ def remove_unused_queues(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.execute("EXISTS", shard.key("queue:old"), shard.key("queues")) == 0
 
     return maintenance.remove_unused_queues(0, "remove", ["old"], epoch=1), check
+
+
+@case
+def remove_unused_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeated call leaves no note about the tenant that is gone."""
+    shard.execute("HSET", shard.key("tenants"), "old", "1")
+    shard.run(tenant_calls.remove_unused_tenants(0, "find", ["old"], epoch=1))
+
+    def check(reply: Any) -> None:
+        assert reply == {"old"}
+        assert shard.execute("EXISTS", shard.key("tenants"), shard.key("tenants-unused")) == 0
+
+    return tenant_calls.remove_unused_tenants(0, "remove", ["old"], epoch=1), check
 
 
 def drifted(shard: ShardClient) -> None:

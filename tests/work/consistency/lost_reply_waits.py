@@ -66,7 +66,7 @@ def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(stored: Any) -> None:
         reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
         assert stored
-        assert shard.run(reading) == [("r", -1, [b'["s#1",0,7]'])]
+        assert shard.run(reading) == [("r", -1, [f'["s#1",0,7,"{held.key[-6:]}"]'.encode()])]
 
     return output.emit(held.key, WriteLabel(1), "s#1", 0, b"7"), check
 

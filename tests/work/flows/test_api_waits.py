@@ -133,7 +133,7 @@ def test_why_names_the_dependencies_or_the_approval(client: Client) -> None:
 
 
 def test_invalid_flow_arguments_are_refused(client: Client) -> None:
-    """A wrong id, state, format, durability or flow raises a specific error."""
+    """A wrong id, state, format or flow raises a specific error."""
     for wrong in ("x", coordq.new_id()):
         with pytest.raises(FlowNotFound):
             client.flows.get(wrong)
@@ -145,8 +145,6 @@ def test_invalid_flow_arguments_are_refused(client: Client) -> None:
         client.flows.list(state="odd")
     with pytest.raises(InvalidOption, match="format='png'"):
         client.flows.graph(chain("a"), format="png")
-    with pytest.raises(InvalidOption, match="durability='both'"):
-        client.flows.run(chain("a"), durability="both")
     with pytest.raises(InvalidFlow, match="is not a flow"):
         client.flows.run("chain")  # type: ignore[arg-type]
 

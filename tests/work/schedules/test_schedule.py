@@ -60,7 +60,6 @@ BAD = [
     ({"every": 60, "unique": "k"}, "invalid-schedule", 'overlap="skip"'),
     ({"every": 60, "id": "x"}, "invalid-schedule", "every run has its own"),
     ({"every": 60, "force": True}, "invalid-schedule", "occurrences stay due"),
-    ({"every": 60, "durability": "replica"}, "invalid-schedule", "the occurrence is due again"),
     ({"every": 60, "on_full": "shed"}, "invalid-schedule", "wait, reject or force"),
     ({"every": 60, "queu": "slow"}, "invalid-option", "did you mean 'queue'?"),
     ({"every": 60, "priority": "urgent"}, "invalid-option", "critical, high, normal, low"),

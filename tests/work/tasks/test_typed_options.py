@@ -33,7 +33,6 @@ def test_the_typed_choices_are_the_valid_ones() -> None:
     assert set(get_args(typed_options.Priority)) == set(PRIORITIES)
     assert set(get_args(typed_options.OnDuplicate)) == set(options.ON_DUPLICATE)
     assert set(get_args(typed_options.OnFull)) == set(options.ON_FULL)
-    assert set(get_args(typed_options.Durability)) == set(options.DURABILITY)
 
 
 @pytest.mark.parametrize(

@@ -237,10 +237,6 @@ class MemoryAPI(APIBase):
         The task's own record stays.
 
         Where Redis has a replica, it waits for that.
-
-        Raises:
-            NotReplicated: No replica has confirmed it, or none is connected behind Sentinel. The
-                entry is gone, but a failover may undo that.
         """
         if is_id(validation.check_forgettable_id(entry_id)):
             return self._eraser.forget_task(entry_id)
@@ -255,7 +251,6 @@ class MemoryAPI(APIBase):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
                 but the cold store still has their rows. Call it again.
-            NotReplicated: As for `forget`.
         """
         scope = self._scope(scope)
         if scope.startswith("tenant:"):

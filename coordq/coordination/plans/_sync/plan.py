@@ -67,7 +67,7 @@ from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
-from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
+from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.options import DEFAULTS, to_unix_ms
 from coordq.work.tasks.spec import PRIORITIES
 
@@ -228,7 +228,6 @@ class Plan(PlanView, APIBase):
         self._check_ready(start.item, None, again=again)
         result = self._start_item(fields, flow, options, start)
         run = self._started_run(start.item, result)
-        check_replicated([result])
         return self._handle(run, result)
 
     def claim(

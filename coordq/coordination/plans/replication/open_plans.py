@@ -30,6 +30,7 @@ class OpenPlans:
         self.thread = LoopThread()
         self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-plans")
         self._engine.shards = shards
+        self._engine.loss_detector.start_watching(shards)
         self._open: set[Replicator] = set()
 
     async def open(

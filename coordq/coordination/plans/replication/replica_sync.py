@@ -90,9 +90,11 @@ class ReplicaSync:
         await self.receive()
         if self.cursor.snapshot_id == base:
             await self.report_all()
-            await storage.store_snapshot(
-                self._engine, self.cursor, snapshot_id, self.replica.snapshot()
-            )
+            snapshot = self.replica.snapshot()
+            if not await storage.store_snapshot(
+                self._engine, self.cursor, snapshot_id, snapshot, len(self._reported)
+            ):
+                self._reported = set()  # Redis may have lost them
             await self.receive()
 
     async def report(self, *, of_others: bool = False) -> None:

@@ -56,16 +56,21 @@ async def _read_snapshot(engine: AsyncEngine, cursor: PlanCursor) -> bytes | Non
 
 
 async def store_snapshot(
-    engine: AsyncEngine, cursor: PlanCursor, snapshot_id: str, snapshot: bytes
+    engine: AsyncEngine, cursor: PlanCursor, snapshot_id: str, snapshot: bytes, conflicts: int = 0
 ) -> bool:
-    """Uploads a snapshot in chunks. Returns whether it has started the next generation."""
+    """Uploads a snapshot in chunks. Returns whether it has started the next generation.
+
+    It has not if Redis knows fewer than the `conflicts` that the caller has reported.
+    """
     starts = range(0, len(snapshot), CHUNK_BYTES)
     for number, start in enumerate(starts):
         chunk = snapshot[start : start + CHUNK_BYTES]
         if not await engine.run(calls.stage_chunk(cursor, snapshot_id, number, chunk)):
             break
     return bool(
-        await engine.run(calls.finish_trim(cursor, snapshot_id, len(starts), len(snapshot)))
+        await engine.run(
+            calls.finish_trim(cursor, snapshot_id, len(starts), len(snapshot), conflicts)
+        )
     )
 
 

@@ -19,7 +19,6 @@ from coordq.coordination.plans.shared_values import item_not_found
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, Call, chunks
-from coordq.engine.replication import replicated
 from coordq.errors import (
     Conflict,
     CoordqError,
@@ -102,10 +101,9 @@ class ItemRuns:
     ) -> Call[EnqueueResult]:
         """The call of `start_task`, which a full queue makes it repeat."""
         template = request.template
-        plain = request._replace(template=replace(template, durable=False))
         entry = f"{request.id} task {template.spec.name} {template.spec.estimate_ms}"
-        inner = enqueue.enqueue(plain, on_full=on_full)
-        return self._once("plan_runs/start_task", inner, start, entry, durable=template.durable)
+        inner = enqueue.enqueue(request, on_full=on_full)
+        return self._once("plan_runs/start_task", inner, start, entry)
 
     async def start_flow(
         self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
@@ -129,11 +127,10 @@ class ItemRuns:
             calls.start(flow, force=options.force),
             start,
             f"{flow.id} flow {flow.name} 0",
-            durable=options.durability == "replica",
         )
 
     def _once(
-        self, script: str, inner: Call[Any], start: ItemStart, entry: str, *, durable: bool
+        self, script: str, inner: Call[Any], start: ItemStart, entry: str
     ) -> Call[EnqueueResult]:
         """Makes `inner` depend on the item having no run."""
         own_id = entry.partition(" ")[0]
@@ -153,10 +150,7 @@ class ItemRuns:
                 return EnqueueResult(run_id, created=run_id == own_id)
             return inner.read(reply) or EnqueueResult(own_id)
 
-        call = Call(script, self.shard, (self.plan, *head, *inner.args), read)
-        if not durable:
-            return call
-        return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
+        return Call(script, self.shard, (self.plan, *head, *inner.args), read)
 
     async def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""

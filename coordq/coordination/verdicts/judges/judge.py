@@ -323,6 +323,7 @@ async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[A
         # without engine/hello: a judge may run no scripts
         engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
         engine.limit_only_retries(REDIS_TIMEOUT_S)
+        engine.durability.ignore()  # its journal has its votes, and whoever reads them waits
         streams = JudgeStreams(await stack.enter_async_context(engine), settings.group)
         handlers = JudgeHandlers(agents, settings.concurrency)
         stack.push_async_callback(handlers.close)

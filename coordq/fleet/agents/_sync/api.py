@@ -37,7 +37,6 @@ from coordq.fleet.agents.model import (
 )
 from coordq.fleet.agents.recommend import Recommendation, recommend
 from coordq.fleet.supervisor import cache_invalidation
-from coordq.fleet.supervisor._sync.fleet_settings import write_in_lease_mode
 from coordq.fleet.supervisor.calls import get_leader_reports
 from coordq.fleet.supervisor.stored_settings import NO_OVERRIDES, StoredSettings
 from coordq.work.claims._sync.claim_next import external_holders
@@ -182,7 +181,7 @@ class AgentsAPI(APIBase):
             expected = record.version if expected_version is None else expected_version
             with cache_invalidation.AGENTS.changing():
                 call = calls.override_agent(name, text, version=expected, by=by)
-                result = write_in_lease_mode(self._engine, call, lambda reply: reply.status == "ok")
+                result = self._engine.run(call)
             if result.status == "ok":
                 return self.get(name)
             if result.status == "unknown" or expected_version is not None:
@@ -198,7 +197,6 @@ class AgentsAPI(APIBase):
         Raises:
             AgentNotFound: There is no such agent.
             Refused: Workers host this agent.
-            NotReplicated: With `forget`, no replica of Redis has confirmed the change.
         """
         check_agent_name(name)
 
@@ -209,9 +207,7 @@ class AgentsAPI(APIBase):
         with cache_invalidation.AGENTS.changing():
             try:
                 if forget:
-                    result = write_in_lease_mode(
-                        self._engine, call, lambda reply: reply.status == "gone"
-                    )
+                    result = self._engine.run(call)
                 else:
                     result = self._engine.run(call)
             except WrongConsensusStore:

@@ -21,7 +21,7 @@ from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
 from coordq.fleet.bus.calls.queries import GroupView
-from coordq.fleet.bus.channel import check_group
+from coordq.fleet.bus.channel import check_group, mailbox
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult, batches, results
 from coordq.work.handlers.hop_limit import channels_passed
@@ -36,6 +36,13 @@ def add_group(engine: Engine, group: ConsumerGroup, *, only_new: bool = False) -
     """Creates or changes a consumer group on all shards."""
     for shard in range(engine.shards):
         engine.run(consumer_group.subscribe(shard, group, only_new=only_new))
+
+
+def add_session_mailbox(engine: Engine, name: str) -> None:
+    """Makes sure that a participant has a mailbox. A new one lasts only while sessions need it."""
+    group = ConsumerGroup(mailbox(name))
+    for shard in range(engine.shards):
+        engine.run(consumer_group.subscribe(shard, group, only_new=True, for_session=True))
 
 
 def delete_group(engine: Engine, name: str) -> None:

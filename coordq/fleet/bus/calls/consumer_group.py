@@ -151,13 +151,16 @@ def read_group(name: str, text: bytes) -> ConsumerGroup | None:
     return group
 
 
-def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Call[bool]:
+def subscribe(
+    shard: int, group: ConsumerGroup, *, only_new: bool = False, for_session: bool = False
+) -> Call[bool]:
     """Creates or changes a group on one shard. Every shard needs all groups.
 
     True if the group is now as requested.
 
     Args:
         only_new: Do not change a group that exists.
+        for_session: It is a mailbox that may be removed when no session needs it any more.
     """
     defaults = ConsumerGroup(group.name)
     changed = {
@@ -171,6 +174,7 @@ def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Ca
         "settings": group.text(),
         "events": int(group.wants_events),
         "only_new": int(only_new),
+        "for_session": int(for_session),
         "named": named,
     }
     return named_call("bus/subscribe", shard, args, lambda reply: reply == 1)
@@ -222,7 +226,7 @@ class RemovedGroup:
 
     group: str
     reason: str
-    """unsubscribed, ephemeral (no consumer for a minute) or abandoned (as `abandon_s` says)."""
+    """unsubscribed, ephemeral, abandoned or unused; see lua/bus/cleanup.lua."""
     messages: int
     """Messages that it had not acknowledged, on this shard."""
 

@@ -20,6 +20,8 @@ from coordq.fleet.bus.model import Message, read_message
 
 BATCH_MAX: Final = 500
 _COMPACT_WIDTH: Final = 2
+_ID_IN_HEADER: Final = slice(6, 28)
+"""A header begins with `{"i":"<id>"`."""
 EVENTS: Final = LANE.EVENTS
 """The place of events of coordq, which are in the event stream of the shard."""
 SUSPECT: Final = SUSPICION.SUSPECT
@@ -90,7 +92,11 @@ class Settlement:
     group: str
     place: str
     entries: tuple[tuple[str, int], ...]
-    """Up to 500 entry ids, with the size if acknowledged, else with the attempt."""
+    """Up to 500 entry ids, with the size if acknowledged, else with the attempt.
+
+    For a turn, a space and the message's id follow the entry id: after Redis has lost a turn,
+    another one gets its number.
+    """
     delay_ms: int = 0
     """For NACK: time until the redelivery."""
     reason: str = ""
@@ -174,7 +180,10 @@ def settle_all(action: str, received: Sequence[ReceivedEntry], **more: Any) -> l
     places: dict[tuple[str, str], list[tuple[str, int]]] = {}
     for entry in received:
         number = entry.size if action == SETTLEMENT.ACK else entry.attempt
-        places.setdefault((entry.group, entry.place), []).append((entry.entry_id, number))
+        name = entry.entry_id
+        if entry.place[1:2] == CHANNEL.SESSION:
+            name += " " + entry.header[_ID_IN_HEADER].decode(errors="replace")
+        places.setdefault((entry.group, entry.place), []).append((name, number))
     return [
         Settlement(action, group, place, tuple(entries[start : start + BATCH_MAX]), **more)
         for (group, place), entries in places.items()
@@ -256,7 +265,7 @@ def extend_visibility(
     """Extends the visibility time of messages. Returns how many this consumer still holds."""
     args: list[Argument] = [consumer, hold_ms]
     for batch in settle_all(SETTLEMENT.ACK, held):  # only to group them; nothing is acknowledged
-        entry_ids = [entry_id for entry_id, _ in batch.entries]
+        entry_ids = [name.partition(" ")[0] for name, _ in batch.entries]
         args += (batch.group, batch.place, len(entry_ids), *entry_ids)
     return Call("bus/extend_visibility", shard, tuple(args), int)
 

@@ -11,6 +11,7 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import is_id
 from coordq.base.names import check_name
 from coordq.engine.call import Call
+from coordq.engine.durability import UnconfirmedCalls
 from coordq.errors import InvalidOption, NotFound, invalid_message
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.sessions import calls
@@ -36,6 +37,7 @@ class SessionSpeaker:
     """The stand-in that speaks for this agent, if one does."""
     handles: Message | None = None
     """The turn for which a listener runs."""
+    unconfirmed: UnconfirmedCalls = field(default_factory=UnconfirmedCalls, compare=False)
     _sent: dict[str, tuple[int, str]] = field(default_factory=dict)
     """By recipients: how many turns this run has sent, and the hash of them all."""
 

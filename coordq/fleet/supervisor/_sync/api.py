@@ -12,6 +12,7 @@ from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import join_names, pluralize
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.data_loss import DataLoss
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, NotFound, Refused
 from coordq.fleet.supervisor._sync import fleet_settings
@@ -58,6 +59,17 @@ class FleetAPI(APIBase):
             view, leadership, groups=tuple(groups), rates=reports.get("rates")
         )
         return replace(fleet_status, consensus=binding.url or None)
+
+    def data_losses(self) -> list[DataLoss]:
+        """Returns the periods of which Redis has lost writes, or may have, newest first.
+
+        A report is kept for seven days, and each shard keeps at most 50.
+        """
+        losses: list[DataLoss] = []
+        for shard in range(self._engine.shards):
+            self._engine.check_data_loss(shard)
+            losses += self._engine.loss_detector.losses(shard)
+        return sorted(losses, key=lambda loss: loss.until_ms, reverse=True)
 
     def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.
@@ -122,7 +134,6 @@ class FleetAPI(APIBase):
             InvalidOption: An argument is not valid.
             NoMajority: The consensus store has no majority.
             WrongConsensusStore: The consensus store is not the fleet's own.
-            NotReplicated: No replica of Redis has confirmed the change.
         """
         if size is not None and not is_whole(size, 1, EXPECTED_MAX):
             raise InvalidOption(
@@ -139,7 +150,6 @@ class FleetAPI(APIBase):
 
         Raises:
             Refused: A supervisor still leads through the store.
-            NotReplicated: No replica of Redis has confirmed the change. It is safe to repeat.
         """
         leadership = self._engine.run(get_leader())
         if leadership.leader and (self._engine.run(get_binding())).store_id:
@@ -147,7 +157,7 @@ class FleetAPI(APIBase):
         changed = False
         # Shard 0 comes last: it would elect leaders that a shard which is still bound deposes.
         for shard in reversed(range(self._shards)):
-            changed |= fleet_settings.write_in_lease_mode(self._engine, unbind(shard))
+            changed |= self._engine.run(unbind(shard))
         return changed
 
     def set_read_only(self, on: bool, reason: str = "", *, by: str = "operator") -> bool:  # noqa: FBT001 - there is nothing else to say

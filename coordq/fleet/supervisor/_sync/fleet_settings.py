@@ -2,51 +2,20 @@
 """Changes the settings of a fleet, such as its topology and its expected size.
 
 A fleet with a consensus store changes them there. In *lease mode*, where Redis alone elects the
-leader, they are written to Redis, and a replica must confirm them if there is one.
+leader, they are written to Redis.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from coordq.engine.call import Call
-from coordq.engine.replication import replicated
 from coordq.engine.sync_engine import Engine
-from coordq.errors import NotReplicated
-from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.membership.member_list import set_fleet_policy
 from coordq.fleet.supervisor.stored_settings import StoredSettings
 
 if TYPE_CHECKING:
     from coordq.coordination.consensus._sync.fleet_store import FleetStore
-
-T = TypeVar("T")
-
-
-def write_in_lease_mode(
-    engine: Engine, call: Call[T], is_done: Callable[[T], bool] = lambda _: True
-) -> T:
-    """Runs a call; where Redis has a replica, with durability="replica".
-
-    Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
-
-    Args:
-        is_done: False for a result that is a refusal.
-    """
-
-    def check(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
-        if is_done(result) and not is_confirmed:
-            raise NotReplicated(
-                "The change is on the primary, but no replica has confirmed it, so a failover may "
-                "lose it. Check the replicas, and repeat it.",
-                ids=[],
-            )
-        return result
-
-    binding = engine.run(get_binding(call.shard))
-    return engine.run(replicated(call, check) if binding.has_replicas else call)
 
 
 def set_expected_size(engine: Engine, store: FleetStore | None, size: int) -> None:
@@ -57,4 +26,4 @@ def set_expected_size(engine: Engine, store: FleetStore | None, size: int) -> No
 
     is_in_store = store is not None and store.change(edit)
     if not is_in_store:
-        write_in_lease_mode(engine, set_fleet_policy("expect", size))
+        engine.run(set_fleet_policy("expect", size))

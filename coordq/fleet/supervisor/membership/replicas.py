@@ -11,7 +11,7 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from coordq.engine import keys, replication, schema
+from coordq.engine import keys, schema
 from coordq.engine.redis_errors import ignore_refused_command
 from coordq.errors import ReadOnly, RedisFull, RedisUnreachable
 
@@ -25,6 +25,7 @@ WAIT_MS: Final = 250
 """How long replicas may take to acknowledge a write, on a server that denies INFO."""
 ALL_REPLICAS: Final = 1000
 """More than any server has, since WAIT stops counting at the number that it is given."""
+WRITE_TTL_MS: Final = 1000
 NODE_TIMEOUT_S: Final = 1.0
 
 _ONLINE_REPLICA: Final = re.compile(r"state=online,.*\blag=(\d+)")
@@ -67,6 +68,6 @@ async def _count_by_writing(engine: AsyncEngine, shard: int) -> int:
     # WAIT refers to the last write of its own connection.
     async with await engine.dedicated(shard) as connection:
         with ignore_refused_command(), suppress(ReadOnly, RedisFull):
-            await connection.execute("SET", key, "1", "PX", replication.WRITE_TTL_MS)
+            await connection.execute("SET", key, "1", "PX", WRITE_TTL_MS)
             return int(await connection.execute("WAIT", ALL_REPLICAS, WAIT_MS))
     return 0

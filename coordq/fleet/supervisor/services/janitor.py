@@ -1,22 +1,26 @@
-"""Deletes tasks, events and flows whose retention is over, and unused queues, a page at a time."""
+"""Deletes tasks, events and flows whose retention is over, and unused queues and tenants."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import ClassVar, Final
 
-from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
 from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup, remove_unused_queues
 from coordq.work.tasks.queues.stats import queue_names, read_workers
+from coordq.work.tasks.tenants.calls import list_tenants, remove_unused_tenants
 
 PAGE_PAUSE_S: Final = 0.02
 """Pause between two pages, so that Redis can serve others."""
 WALK_EVERY_S: Final = 60.0
 QUEUES_EVERY_S: Final = 600.0
 UNUSED_QUEUE_MS: Final = 86_400_000
+TENANTS_EVERY_S: Final = 3600.0
+UNUSED_TENANT_MS: Final = 30 * 86_400_000
 
 
 class Janitor(ShardService):
@@ -36,29 +40,34 @@ class Janitor(ShardService):
         self._cursors.clear()
 
     def loops(self, term: LeadershipTerm) -> list[Work]:
-        """Returns two loops for each shard, for tasks and for flows, and one for queues."""
+        """Returns two loops for each shard, for tasks and flows, and those for unused names."""
         flows = [partial(self._delete_flows, term, shard) for shard in range(term.shards)]
-        return [*super().loops(term), *flows, partial(self.remove_queues, term)]
+        unused = [partial(self.remove_queues, term), partial(self.remove_tenants, term)]
+        return [*super().loops(term), *flows, *unused]
 
     async def remove_queues(self, term: LeadershipTerm) -> float:
         """Removes the queues that no worker serves, and that are unused on all shards."""
         call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
         workers = await read_workers(term.engine)
-        shards = range(term.shards)
-        removed = 0
         served = {name for worker in workers for name in worker.info.get("queues", ())}
-        for names in chunks(sorted(set(await queue_names(term.engine)) - served), 100):
-            unused_by_shard = [await term.run(call(shard, "find", names)) for shard in shards]
-            unused = set.intersection(*unused_by_shard)
-            if unused:
-                for shard in shards:
-                    await term.run(call(shard, "remove", unused))
-                removed += len(unused)
-        if removed:
-            for shard in shards:
+        candidates = set(await queue_names(term.engine)) - served
+        if removed := await _remove_unused(term, call, candidates):
+            for shard in range(term.shards):
                 await term.run(call(shard, "markers"))
             self.counts["queues"] += removed
         return QUEUES_EVERY_S
+
+    async def remove_tenants(self, term: LeadershipTerm) -> float:
+        """Removes the tenants that have no weights or backlog, and are unused on all shards."""
+        call = partial(remove_unused_tenants, unused_ms=UNUSED_TENANT_MS, epoch=term.epoch)
+        tenants = []
+        for shard in range(term.shards):
+            tenants += await term.run(list_tenants(shard))
+        in_use = {tenant.name for tenant in tenants if tenant.backlog or tenant.queues}
+        candidates = {tenant.name for tenant in tenants} - in_use
+        if removed := await _remove_unused(term, call, candidates):
+            self.counts["tenants"] += removed
+        return TENANTS_EVERY_S
 
     async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
         """Deletes a page of an expired flow."""
@@ -85,3 +94,21 @@ class Janitor(ShardService):
                 self.counts[counter] += amount
         ended = page.place.at_start and page.dead_letters < SMALL_PAGE
         return WALK_EVERY_S if ended else PAGE_PAUSE_S
+
+
+async def _remove_unused(
+    term: LeadershipTerm,
+    call: Callable[[int, str, Iterable[str]], Call[set[str]]],
+    candidates: set[str],
+) -> int:
+    """Removes the names that all shards find unused. Returns how many those were."""
+    shards = range(term.shards)
+    removed = 0
+    for names in chunks(sorted(candidates), 100):
+        unused_by_shard = [await term.run(call(shard, "find", names)) for shard in shards]
+        unused = set.intersection(*unused_by_shard)
+        if unused:
+            for shard in shards:
+                await term.run(call(shard, "remove", unused))
+            removed += len(unused)
+    return removed

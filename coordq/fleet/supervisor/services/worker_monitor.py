@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final
 from coordq.base import clock, metrics
 from coordq.engine import keys, schema
 from coordq.engine.call import chunks
+from coordq.engine.durability import not_waiting
 from coordq.engine.scan import scan_as_list
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events
@@ -110,6 +111,10 @@ class WorkerMonitor(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Reads the heartbeats once, and records what follows."""
+        with not_waiting():  # missing replicas are a sign of the partitions that it must detect
+            return await self._check_workers(term)
+
+    async def _check_workers(self, term: LeadershipTerm) -> float:
         began = clock.thread_time()  # not wall time: one slow reply would cause a long pause
         detector = self._detector or await self._restore_detector(term)
         wanted = sorted(self._wanted)[:AT_ONCE]

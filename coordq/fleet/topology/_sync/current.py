@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.supervisor import cache_invalidation
-from coordq.fleet.supervisor._sync.fleet_settings import write_in_lease_mode
 from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.stored_settings import StoredSettings, StoredTopology
 from coordq.fleet.topology import calls
@@ -30,32 +29,33 @@ class TopologyCache:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._known = AccessView(), float("-inf")
-        """The view, and when it was compared. One tuple, so that threads replace both at once."""
+        self._known = AccessView(), 0, float("-inf")
+        """The view, when it was set, and when it was compared. Threads replace all at once."""
 
     @property
     def view(self) -> AccessView:
         """The topology of the last comparison."""
-        view, _ = self._known
+        view, _, _ = self._known
         return view
 
     def fresh(self, now_s: float, max_age_s: float) -> bool:
         """Returns whether it need not be compared."""
-        _, compared_s = self._known
+        _, _, compared_s = self._known
         return now_s - compared_s < max_age_s and not cache_invalidation.TOPOLOGY.changed_since(
             compared_s
         )
 
     def compare(self, now_s: float) -> AccessView:
         """Reads the version, and the topology only if there is a newer one."""
-        view, compared_s = self._known
+        view, set_ms, compared_s = self._known
         known_version = view.version if compared_s >= 0 else None  # None: never compared
-        newer = self._engine.run(calls.get_topology(known_version))
+        newer = self._engine.run(calls.get_topology(known_version, set_ms))
         if newer is not None:
             view = AccessView(newer.version, newer.topology)
-        _, compared_s = self._known
+            set_ms = newer.set_ms
+        _, _, compared_s = self._known
         if now_s >= compared_s:  # else a later comparison was faster
-            self._known = view, now_s
+            self._known = view, set_ms, now_s
         return view
 
 
@@ -89,4 +89,4 @@ def set_topology(
         call = calls.set_topology(
             topology, expected_version=expected_version, by=by, reason=reason, epoch=epoch
         )
-        write_in_lease_mode(engine, call)
+        engine.run(call)

@@ -22,9 +22,11 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
 
     It also checks the consensus store, if one is set. The exit code is 1 if there are problems.
     """
+    from coordq.engine.durability import not_waiting
     from coordq.interfaces.cli.doctor.server_checks import run_checks
 
-    findings = list(run_checks(cli.connect, consensus_url(cli)))
+    with not_waiting():
+        findings = list(run_checks(cli.connect, consensus_url(cli)))
     grades = {finding.grade for finding in findings}
     problem = "bad" in grades or (strict and "warn" in grades)
     if cli.json:

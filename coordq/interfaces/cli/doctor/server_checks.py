@@ -13,6 +13,8 @@ from coordq.base.wording import pluralize
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.doctor import (
     coordination_checks,
+    data_loss_checks,
+    durability_checks,
     fleet_checks,
     task_checks,
 )
@@ -195,11 +197,14 @@ def _replicas(info: dict[str, str]) -> DoctorFinding:
     replicas = int(info.get("connected_slaves", 0))
     if not replicas:
         return finding("replicas", "info", "none: this is the only server", replicas=0)
-    message = (
-        f"{replicas} connected. Replication is asynchronous: a failover can lose the last writes. "
-        "Enqueue important tasks with durability='replica'"
-    )
-    return finding("replicas", "ok", message, replicas=replicas)
+    if info.get("aof_enabled") == "0":
+        message = (
+            f"{replicas} connected, but the primary has no append-only file. If it restarts empty "
+            "or from an old snapshot before a failover, its replicas discard their data too. "
+            "Run: redis-cli config set appendonly yes"
+        )
+        return finding("replicas", "warn", message, replicas=replicas)
+    return finding("replicas", "ok", f"{replicas} connected", replicas=replicas)
 
 
 def _check_clock(client: Client) -> Iterator[DoctorFinding]:
@@ -294,9 +299,11 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
 CHECKS: Final = {
     "latency": _check_latency,
     "servers": _check_servers,
+    "durability": durability_checks.check_durability,
     "clock": _check_clock,
     "schema": _check_schema,
     "scripts": _check_scripts,
+    "data-loss": data_loss_checks.check_data_losses,
     "claims": _check_claims,
     "workers": fleet_checks.check_workers,
     "supervisors": fleet_checks.check_supervisors,

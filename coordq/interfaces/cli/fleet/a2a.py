@@ -36,10 +36,9 @@ def a2a_command(
     from coordq.work.process.main_process import run_main
 
     async def main() -> int:
-        connecting = connect_async(
-            cli.url, namespace=cli.namespace, redis_timeout=cli.redis_timeout
-        )
+        connecting = connect_async(cli.url, namespace=cli.namespace, redis_timeout=cli.timeout_s)
         async with connecting as client:
+            cli.extend_timeout(client.engine)
             app = create_app(client, access=None, agents=agent or None, queue=queue)
             ready = f"A2A agents at {url}/agents/NAME"
             await serve(app, listener, rules, lambda: cli.print({"url": url}, ready))

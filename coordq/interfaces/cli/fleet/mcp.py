@@ -21,6 +21,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.http_options import access_rules, http_options
 
 if TYPE_CHECKING:
+    from coordq.client import AsyncClient
     from coordq.interfaces.mcp.server import ToolServer
 
 _EXAMPLES: Final = """\b
@@ -58,10 +59,12 @@ def mcp_command(
     from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
+    async def connect() -> AsyncClient:
+        client = await connect_async(cli.url, namespace=cli.namespace, redis_timeout=cli.timeout_s)
+        cli.extend_timeout(client.engine)
+        return client
+
     logs.set_last_resort()
-    connect = partial(
-        connect_async, cli.url, namespace=cli.namespace, redis_timeout=cli.redis_timeout
-    )
     server = ToolServer(connect, read_only=read_only)
     if not http:
         agent = check_name("agent", me) if me else ""

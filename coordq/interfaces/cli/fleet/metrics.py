@@ -50,9 +50,7 @@ async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
     if port is not None:
         port = await server.open(host, port)
     opening = server.connect(
-        lambda: open_async_engine(
-            cli.url, namespace=cli.namespace, redis_timeout_s=cli.redis_timeout
-        )
+        lambda: open_async_engine(cli.url, namespace=cli.namespace, redis_timeout_s=cli.timeout_s)
     )
     async with await opening as engine:
         if port is None:

@@ -64,6 +64,7 @@ def status_command(cli: GlobalOptions) -> None:
 
     The mode is writable or read-only.
     """
+    cli.stop_waiting_for_replicas()
     status = cli.client.fleet.status()
     if cli.json:
         print_json(status)

@@ -37,6 +37,8 @@ STYLES: Final = {
     "worker-rejoined": "green",
     "partition-detected": "bold red",
     "redis-outage": "bold red",
+    "data-loss": "bold red",
+    "possible-data-loss": "yellow",
     "leader-isolated": "bold red",
     "partition-healed": "bold green",
     "read-only": "bold yellow",

@@ -19,7 +19,7 @@ from rich.text import Text
 
 from coordq.base.clock import monotonic
 from coordq.interfaces.cli.views.console import EscapingConsole, styled
-from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
+from coordq.interfaces.cli.views.rates import fleet_lines, replica_warnings, worker_notes
 from coordq.interfaces.cli.views.table import table
 from coordq.interfaces.cli.views.tasks import (
     QUEUE_COLUMNS,
@@ -59,9 +59,10 @@ class TerminalDashboard:
         )
         dead = name_jobs(self._client, dead)
         self._measure(stats)
+        headlines = replica_warnings(self._client) + fleet_lines(fleet)
         parts: list[RenderableType] = [
             styled(f"coordq {self._client.namespace}", style="bold"),
-            *(styled(line.text, style=line.style) for line in fleet_lines(fleet)),
+            *(styled(line.text, style=line.style) for line in headlines),
             styled(summary_line(stats)),
             self._throughput(),
         ]

@@ -11,6 +11,7 @@ from coordq.interfaces.cli.views.table import Cell
 from coordq.interfaces.text_format import format_age, format_number, one_line
 
 if TYPE_CHECKING:
+    from coordq._sync.client import Client
     from coordq.fleet.supervisor.membership.status import FleetStatus
 
 NO_SUPERVISOR: Final = (
@@ -29,6 +30,15 @@ def fleet_lines(status: FleetStatus) -> list[Cell]:
     if status.workers:
         lines.append(_health_line(status))
     return lines + [Cell(line) for line in rate_lines(status.rates)]
+
+
+def replica_warnings(client: Client) -> list[Cell]:
+    """Returns a line if the fleet stands still because no replica confirms its calls."""
+    from coordq.engine._sync.durability_setting import read_status
+    from coordq.interfaces.cli.doctor.durability_checks import describe_durability
+
+    grade, text = describe_durability(read_status(client.engine))
+    return [Cell(f"durability is {text}", "bold red")] if grade == "bad" else []
 
 
 def _leader_line(status: FleetStatus) -> Cell:

@@ -22,6 +22,8 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
     """
     from coordq.work.tasks.audit._sync.api import Audit
 
+    if not repair:
+        cli.stop_waiting_for_replicas()
     engine = cli.client.engine
     reports = [Audit(engine, shard, dry_run=not repair).run() for shard in range(engine.shards)]
     findings = [finding for report in reports for finding in report.findings]

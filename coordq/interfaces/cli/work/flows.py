@@ -65,12 +65,6 @@ def _read(file: Path, variables: tuple[tuple[str, str], ...]) -> Flow:
 @_set_option
 @_wait_options
 @option("--force", "Start it even if the fleet is read-only.", is_flag=True)
-@option(
-    "--durability",
-    "replica: fail if no replica of Redis confirms the flow.",
-    choices=("primary", "replica"),
-    default="primary",
-)
 def flow_run(
     cli: GlobalOptions,
     *,

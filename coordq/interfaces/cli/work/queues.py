@@ -6,10 +6,11 @@ from typing import Any, Final
 
 import click
 
+from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import SIZE
+from coordq.interfaces.cli.param_types import DURATION, SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields
 from coordq.interfaces.cli.work.audit import audit_command
@@ -97,3 +98,18 @@ def queue_purge(cli: GlobalOptions, *, name: str, yes: bool) -> None:
     cancelled = cli.client.queues.purge(name)
     text = f"cancelled {pluralize(cancelled, 'task')} of queue {name}"
     cli.print({"queue": name, "cancelled": cancelled}, text)
+
+
+@queue_command.command("blob-retention")
+@click.argument("duration", type=DURATION, required=False)
+def queue_blob_retention(cli: GlobalOptions, *, duration: float | None) -> None:
+    """Show or set how long large values are kept for backups.
+
+    Choose a DURATION, such as 8d, that is longer than the age of your oldest backup of Redis. It
+    applies to all queues of the namespace, and 0 turns it off.
+    """
+    if duration is not None:
+        cli.client.queues.set_blob_retention(duration)
+    retention_s = cli.client.queues.blob_retention()
+    when = format_duration(retention_s * 1000) if retention_s else "soon"
+    cli.print({"retention_s": retention_s}, f"large values are deleted {when} after their tasks")

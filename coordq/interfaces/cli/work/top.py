@@ -27,6 +27,7 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
 
     The queue rq:NAME also counts the jobs that wait in RQ's queue NAME. Press q to end.
     """
+    cli.stop_waiting_for_replicas()
     if on_terminal() and not once and not cli.json:
         from coordq.interfaces.cli.views.live import TerminalDashboard, watch
 

@@ -96,6 +96,7 @@ def _print_workers(cli: GlobalOptions) -> None:
 @click.command("stats", cls=CLICommand)
 def stats_command(cli: GlobalOptions) -> None:
     """Show totals of tasks and workers, and rates."""
+    cli.stop_waiting_for_replicas()
     stats = cli.client.stats()
     fleet = cli.client.fleet.status()
     namespace = cli.client.namespace

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from coordq.engine._sync.durability_setting import read_status
 from coordq.engine.call import chunks
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 from coordq.interfaces.rq_jobs import stats_with_jobs
@@ -37,7 +38,9 @@ def _overview(visit: Visit) -> Context:
             if not queue.paused and (queue.oldest_ready_ms or 0) > slow_ms
         ],
         "limits": [limit for limit in visit.shared(client.limits.list) if limit.waiting],
+        "durability": visit.shared(read_status, client.engine),
         "fleet": visit.shared(client.fleet.status),
+        "losses": [loss for loss in visit.shared(client.fleet.data_losses) if loss.is_recent],
         "approvals": visit.shared(client.tasks.approvals),
         "breakers": [
             breaker for breaker in visit.shared(client.breakers.list) if breaker.state == "open"

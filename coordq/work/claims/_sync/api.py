@@ -17,7 +17,7 @@ from coordq.base.json_fields import parse_object, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
-from coordq.work.claims._sync.claim_next import claim_next, from_token
+from coordq.work.claims._sync.claim_next import claim_next, from_token, run_renewal
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.model import (
     PLAN_ITEMS_QUEUE,
@@ -237,7 +237,7 @@ class ClaimedTask(APIBase):
             StaleClaim: If the claim was lost, has timed out or has ended.
         """
         task_id = self.id
-        status = self._engine.run(renew_claim(self.claim.key, lease_ms))
+        status = run_renewal(self._engine, renew_claim(self.claim.key, lease_ms))
         if status is None:
             raise claim_lost(task_id)
         if status.standing == "held" or status.state in accepted_states:

@@ -27,7 +27,8 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
-from coordq.engine.call import blocking
+from coordq.engine.call import Call, blocking
+from coordq.engine.durability import not_waiting
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     BlobStoreUnavailable,
@@ -248,6 +249,19 @@ def _run_flow_node(engine: Engine, node: Claim) -> Any:
     return expansion.result
 
 
+def run_renewal(engine: Engine, call: Call[ClaimStatus | None]) -> ClaimStatus | None:
+    """Runs `renew_claim`, which waits for the replicas only if the claim has an outcome.
+
+    Until then it is a heartbeat. Afterwards it tells a repeated `finish` that its result is stored.
+    """
+    with not_waiting():
+        status = engine.run(call)
+    has_ended = status is not None and status.standing == "ended"
+    if has_ended and engine.durability.applies_to(call.script):
+        return engine.run(call)
+    return status
+
+
 def from_token(engine: Engine, token: object, me: str) -> HeldClaim:
     """Reads and renews the claim of a token. Raises InvalidOption, Refused, StaleClaim."""
     match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
@@ -261,7 +275,7 @@ def from_token(engine: Engine, token: object, me: str) -> HeldClaim:
     status: ClaimStatus | None = None
     if shard_of(task_id) < engine.shards:
         key = f"{task_id}|{fence}"
-        status = engine.run(renew_claim(key, lease_ms, with_args=True, me=me))
+        status = run_renewal(engine, renew_claim(key, lease_ms, with_args=True, me=me))
     if status is None:
         raise claim_lost(task_id)
     claim = with_inputs(engine, status.claim)

@@ -14,7 +14,7 @@ from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine.replication import replicated
+from coordq.engine.durability import with_ids
 from coordq.engine.sync_concurrency import per_loop
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
@@ -112,45 +112,32 @@ class FlowsAPI(APIBase):
         self._completions = per_loop(lambda: CompletionWaiter(engine, FLOWS))
         self._poller = FlowPoller(engine, FLOWS)
 
-    def run(
-        self, flow: Flow | CompiledFlow, *, force: bool = False, durability: str = "primary"
-    ) -> FlowHandle:
+    def run(self, flow: Flow | CompiledFlow, *, force: bool = False) -> FlowHandle:
         """Submits a flow, completely or not at all, and starts it.
 
         Args:
             flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
             force: Also while the fleet is read-only.
-            durability: As in coordq.TaskOptions. Defaults to "primary".
 
         Raises:
             InvalidInput: The flow (`InvalidFlow`) or an option is not valid.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
-            NotReplicated: Too few replicas confirmed the write that `durability` asks for.
+            NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
+                may have started. To be able to repeat the call, pass a compiled flow.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         compiled = to_compiled(flow, self._shards)
-        check_choice("durability", durability, ("primary", "replica"))
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=blobs.store_flow_args(self._engine, compiled.nodes))
             for call in calls.stage_pages(compiled, force=force):
                 self._engine.run(call)
             note([compiled])
-            return self._start(compiled, force=force, durability=durability)
-
-    def _start(self, compiled: CompiledFlow, *, force: bool, durability: str) -> FlowHandle:
-        launch = calls.start(compiled, force=force)
-        if durability == "primary":
-            self._engine.run(launch)
-            return FlowHandle(self, compiled.id)
-        if not self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
-            raise NotReplicated(
-                f"No replica confirmed flow {compiled.name!r} ({compiled.id}) in time. "
-                f"It is on the "
-                "primary and runs, unless that is lost before a replica has caught up.",
-                ids=[compiled.id],
-            )
+            try:
+                self._engine.run(calls.start(compiled, force=force))
+            except NotReplicated as error:
+                raise with_ids(error, [compiled.id]) from None
         return FlowHandle(self, compiled.id)
 
     def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
@@ -368,9 +355,11 @@ class FlowPoller(ProgressPoller[FlowProgress]):
         snapshots: dict[str, FlowProgress | CoordqError] = {}
         for flow_id in ids:
             try:
-                snapshots[flow_id] = read_flow_progress(
-                    self._engine, get_flow_view(self._engine, flow_id, nodes=True)
-                )
+                view = get_flow_view(self._engine, flow_id, nodes=True)
+                if status_calls.is_abandoned(view):
+                    snapshots[flow_id] = status_calls.not_started(flow_id)
+                else:
+                    snapshots[flow_id] = read_flow_progress(self._engine, view)
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise
             except CoordqError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from coordq.base.ids import new_id
 from coordq.base.wording import did_you_mean
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound
@@ -12,7 +13,7 @@ from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.tasks.calls import approvals_and_signals
-from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.calls.queries import check_task_id, get_task
 from coordq.work.tasks.model import TaskState
 
 NAMED_MAX: Final = 5
@@ -41,8 +42,12 @@ def answer(
             _refuse_task_id(engine, task_id, node)
             raise
     try:
-        call = approvals_and_signals.resolve_approval(task_id, approved=approved, **answer)
-        engine.run(call)
+        check_task_id(task_id)
+        with engine.durability.unconfirmed.nonce(task_id, (approved, answer), new_id) as nonce:
+            call = approvals_and_signals.resolve_approval(
+                task_id, approved=approved, nonce=nonce, **answer
+            )
+            engine.run(call)
     except TaskNotFound:
         _refuse_flow_id(engine, task_id)
         raise

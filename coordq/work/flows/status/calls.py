@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from coordq.base.clock import redis_now_ms
 from coordq.base.ids import is_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
@@ -15,6 +16,8 @@ from coordq.work.flows.status.view import EdgeView, FlowView, NodeView, read_flo
 
 PAGE_MAX: Final = 100
 """Flows on a page of a list."""
+BUILDING_MAX_MS: Final = 10_000
+"""For how long a flow is awaited that has not started."""
 
 
 def get_flow(flow_id: str, *, mailbox: str = "") -> Call[FlowView]:
@@ -42,6 +45,8 @@ def notify_on_completion(ids: Sequence[str], mailbox: str) -> Call[list[str | No
 
     def read(reply: Any) -> list[str | None]:
         view = call.read(reply)
+        if is_abandoned(view):
+            raise not_started(flow_id)
         return [view.state if view.ended else None]
 
     return Call(call.script, call.shard, call.args, read)
@@ -110,6 +115,21 @@ def not_found(flow_id: str) -> FlowNotFound:
     """Returns the error for a flow that does not exist."""
     return FlowNotFound(
         f"There is no flow {flow_id}: it never existed, or has expired.", id=flow_id
+    )
+
+
+def is_abandoned(view: FlowView) -> bool:
+    """Returns whether a flow should have started long ago, so that waiting for it is in vain."""
+    return view.state == "building" and redis_now_ms() - view.created_ms > BUILDING_MAX_MS
+
+
+def not_started(flow_id: str) -> FlowNotFound:
+    """Returns the error for those who wait for an abandoned flow."""
+    return FlowNotFound(
+        f"Flow {flow_id} is stored only in part, and has not started: Redis has lost writes, or "
+        "the call that submits it has not finished. Unless that call still runs, run the flow "
+        "again. The stored part is deleted after an hour.",
+        id=flow_id,
     )
 
 

@@ -19,12 +19,14 @@ from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.durability import with_ids
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import (
     Conflict,
     FlowNotFound,
     InvalidOption,
+    NotReplicated,
     RedisUnreachable,
     TaskNotFound,
     UnrecognizedData,
@@ -159,7 +161,8 @@ class TasksAPI(APIBase):
             TaskNotFound: A task in `depends_on` does not exist.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
-            NotReplicated: Too few replicas confirmed the write that `durability` asks for.
+            NotReplicated: With `durability=replicas`, too few replicas confirmed in time. Repeat
+                the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         with tracing.sending("enqueue", options.get("queue", "default")) as note:
@@ -178,17 +181,18 @@ class TasksAPI(APIBase):
         results: builtins.list[EnqueueResult] = enqueue_after(
             self._engine, self._builder, items, options
         )
-        enqueue.check_replicated(results)
         return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
-        if len(request.args) > PAYLOAD_MAX:
-            request = blobs.store_args(self._engine, request)
-        result = self._batcher.get().add(request)
-        if result.no_room:
-            result = self._enqueue_when_room(request)
+        try:
+            if len(request.args) > PAYLOAD_MAX:
+                request = blobs.store_args(self._engine, request)
+            result = self._batcher.get().add(request)
+            if result.no_room:
+                result = self._enqueue_when_room(request)
+        except NotReplicated as error:
+            raise with_ids(error, [request.id]) from None
         enqueue.check_duplicate(request, result)
-        enqueue.check_replicated([result])
         return result
 
     def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
@@ -207,7 +211,7 @@ class TasksAPI(APIBase):
 
         Returns the handles in order. With on_full="reject", each batch (500 items or 256 KiB) is
         all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
-        NotReplicated, after all were enqueued, names the ids that no replica confirmed.
+        NotReplicated has the ids of all items in order, to repeat the call with.
         `depends_on` holds for all items.
         """
         with tracing.sending("enqueue", options.get("queue")) as note:
@@ -215,20 +219,27 @@ class TasksAPI(APIBase):
                 results = self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
-                for index, request in enumerate(requests):
-                    if len(request.args) > PAYLOAD_MAX:
-                        requests[index] = blobs.store_args(self._engine, request)
-                batches = split_into_batches(requests, self._shards)
-                calls = batch_calls(requests, batches)
-                shards = {shard_of(requests[places[0]].id) for _, places in batches}
-                if len(requests) <= enqueue.BULK_MAX and len(shards) < len(batches):
-                    replies = [self._engine.run(call) for call in calls]  # keeps the order
-                else:
-                    replies = self._engine.run_many(calls)
-                results = operations.collect_results(self._engine, requests, batches, replies)
-                enqueue.check_replicated(results)
+                try:
+                    results = self._enqueue_in_batches(requests)
+                except NotReplicated as error:
+                    raise with_ids(error, [request.id for request in requests]) from None
             note(results)
         return [TaskHandle(self, result) for result in results]
+
+    def _enqueue_in_batches(
+        self, requests: builtins.list[TaskRequest]
+    ) -> builtins.list[EnqueueResult]:
+        for index, request in enumerate(requests):
+            if len(request.args) > PAYLOAD_MAX:
+                requests[index] = blobs.store_args(self._engine, request)
+        batches = split_into_batches(requests, self._shards)
+        calls = batch_calls(requests, batches)
+        shards = {shard_of(requests[places[0]].id) for _, places in batches}
+        if len(requests) <= enqueue.BULK_MAX and len(shards) < len(batches):
+            replies = [self._engine.run(call) for call in calls]  # keeps the order
+        else:
+            replies = self._engine.run_many(calls)
+        return operations.collect_results(self._engine, requests, batches, replies)
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -585,7 +596,8 @@ class TasksAPI(APIBase):
                     id=task_id,
                     flow=flow.name,
                 )
-            raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+            error = TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+            raise self._engine.loss_detector.explain(error)
         if answer != "ok" and budget is None:
             raise Conflict(
                 f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "

@@ -8,8 +8,7 @@ from typing import Any, Final, NamedTuple
 from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call
 from coordq.engine.codes import ENQUEUED
-from coordq.engine.replication import WAIT_S, replicated
-from coordq.errors import CoordqError, DuplicateTask, InvalidInput, NotReplicated, QueueFull
+from coordq.errors import CoordqError, DuplicateTask, InvalidInput, QueueFull
 from coordq.work.tasks.options import TaskTemplate
 
 BULK_MAX: Final = 500
@@ -38,8 +37,6 @@ class EnqueueResult(NamedTuple):
     """The queue is full and the request may wait: nothing has happened yet."""
     shed: bool = False
     """The queue was full of more urgent tasks: this one is a dead letter."""
-    unconfirmed: bool = False
-    """A replica was asked for, and none confirmed the task in time."""
     id_conflict: bool = False
     """Its id was enqueued before with another name or other arguments: nothing has happened."""
 
@@ -62,12 +59,7 @@ def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[Enqueue
             return EnqueueResult(request.id)
         return _read_all(reply, [request])[0]
 
-    call = Call(_script(mode), shard_of(request.id), args, read)
-    return replicated(call, _confirm) if template.durable else call
-
-
-def _confirm(result: EnqueueResult, replica: bool) -> EnqueueResult:  # noqa: FBT001 - as replicated wants it
-    return result if replica else result._replace(unconfirmed=True)
+    return Call(_script(mode), shard_of(request.id), args, read)
 
 
 def _mode(on_full: str, template: TaskTemplate) -> str:
@@ -83,7 +75,7 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
     """Enqueues several tasks in one call.
 
     Args:
-        requests: Up to 500 tasks of one shard, with equal `TaskTemplate.batch_key`.
+        requests: Up to 500 tasks of one shard, with equal `TaskTemplate.force`.
         on_full: With "reject", all are enqueued or the reply raises QueueFull. With "wait", as many
             as fit are enqueued, and the others are marked `no_room`.
     """
@@ -104,16 +96,11 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
         count += 1
         args[count_index] = count
         args += (request.id, request.args)
-    call = Call(
+    return Call(
         _script(on_full),
         shard_of(requests[0].id),
         tuple(args),
         lambda reply: _read_all(reply, requests),
-    )
-    if not requests[0].template.durable:
-        return call
-    return replicated(
-        call, lambda results, replica: [_confirm(result, replica) for result in results]
     )
 
 
@@ -161,20 +148,6 @@ def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
             code="script-error",
         )
     return EnqueueResult(reply[1:].decode(), created=False)
-
-
-def check_replicated(results: Sequence[EnqueueResult]) -> None:
-    """Raises NotReplicated for tasks that no replica has confirmed."""
-    ids = [result.id for result in results if result.unconfirmed and not result.no_room]
-    if not ids:
-        return
-    tasks = f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks"
-    raise NotReplicated(
-        f"No replica confirmed {tasks} within {WAIT_S:g} s. The primary has it, and "
-        "it will run unless the primary is lost before a replica has caught up. Go on, or enqueue "
-        "it again with the same id or unique key, which has no second effect.",
-        ids=ids,
-    )
 
 
 def id_conflict_error(task_id: str) -> InvalidInput:

@@ -163,9 +163,16 @@ def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[
     return Call("tasks/notify_on_completion", shard_of(ids[0]), (mailbox, *ids), read)
 
 
-def _read_if_ended(task_id: str, record: bytes | None) -> Task | None:
+def _read_if_ended(task_id: str, record: bytes | int | None) -> Task | None:
     if record is None:
         raise task_not_found(task_id)
+    if isinstance(record, int):
+        raise TaskNotFound(
+            f"Task {task_id} belongs to a flow that has not started: Redis has lost writes, or the "
+            "call that submits it has not finished. Unless that call still runs, run the flow "
+            "again.",
+            id=task_id,
+        )
     return read_task(task_id, record) if record else None
 
 

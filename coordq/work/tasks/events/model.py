@@ -57,6 +57,8 @@ EVENTS = {
     "worker-rejoined": "A worker came back after it had been declared dead or cut off.",
     "partition-detected": "So many workers fell silent together that a partition is likely.",
     "redis-outage": "Redis was unreachable, or another server took over.",
+    "data-loss": "Redis has lost writes. The detail is JSON, with `since_ms` and `until_ms`.",
+    "possible-data-loss": "Redis was restarted or replaced. The detail is as for `data-loss`.",
     "leader-isolated": "The leader was paused or cut off while workers sent heartbeats.",
     "partition-healed": "The workers behind a partition are back.",
     "read-only": "The fleet stopped accepting and starting tasks.",

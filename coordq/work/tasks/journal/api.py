@@ -46,7 +46,7 @@ async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
     root = keys.root(engine.namespace, shard)
     fields = await scan_pairs(engine, shard, "HSCAN", keys.spawned(root, task_id))
     if not await engine.execute(shard, "EXISTS", keys.task(root, task_id)):
-        raise task_not_found(task_id)
+        raise await engine.explain_missing(shard_of(task_id), task_not_found(task_id))
     children = {  # the fields of children are `k:<key>`, with `<digest> <id>`
         field.removeprefix("k:"): value.decode(errors="replace").rpartition(" ")[2]
         for field, value in fields.items()

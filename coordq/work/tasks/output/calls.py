@@ -21,6 +21,7 @@ class OutputPosition(NamedTuple):
     read: int
     state: str
     spawned: int
+    run: str = ""
 
 
 OutputPage = tuple[str, int, list[bytes]]

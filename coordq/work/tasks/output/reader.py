@@ -1,14 +1,16 @@
 """Reads the output of a task and its descendants from a cursor on.
 
 Each task has an output of its own, on its own shard. A cursor has a part for each task that has
-been read: the end of its id, and the number of items.
+been read: the end of its id, the number of items, and the run that wrote the last one.
+
+If Redis loses items that were read, the reader drops that task's chunks and reads them again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from coordq.base.ids import shard_of
@@ -25,7 +27,10 @@ from coordq.work.tasks.output.watcher import NextPage, OutputWatcher
 Watchers = list[LoopLocal[OutputWatcher]]
 """One watcher for each shard."""
 _TAIL: Final = 8
-_CURSOR: Final = re.compile(r"\w{8}\d{1,12}(\.\w{8}\d{1,12})*", re.ASCII)
+_PART: Final = r"\w{8}\d{1,12}(r\d{1,12})?"
+_CURSOR: Final = re.compile(rf"{_PART}(\.{_PART})*", re.ASCII)
+_STEPS_MAX: Final = 100_000
+"""A task with more steps has deleted its first items, so they could not be read again."""
 
 
 class OutputReader:
@@ -41,7 +46,9 @@ class OutputReader:
             )
         self._watchers = watchers
         self._root = task_id
-        self._cursor = {task_id[-_TAIL:]: 0} | {part[:_TAIL]: int(part[_TAIL:]) for part in parts}
+        self._cursor = {task_id[-_TAIL:]: "0"} | {part[:_TAIL]: part[_TAIL:] for part in parts}
+        self._steps: dict[str, set[str]] = {}
+        """The steps that have emitted, for each task that this reader has read from its start."""
         self._spawned = 0 if children else -1
         self._tasks: dict[str, OutputPosition] = {}
         self._parents: dict[str, str] = {}
@@ -70,9 +77,13 @@ class OutputReader:
         return () if done is None else await self._take_page(done)
 
     def _add(self, task_id: str, parent: str) -> None:
-        read = self._cursor.get(task_id[-_TAIL:], 0)
-        self._tasks.setdefault(task_id, OutputPosition(task_id, read, "", self._spawned))
-        self._parents.setdefault(task_id, parent)
+        if task_id in self._tasks:
+            return
+        read, _, run = self._cursor.get(task_id[-_TAIL:], "0").partition("r")
+        self._tasks[task_id] = OutputPosition(task_id, int(read), "", self._spawned, run)
+        self._parents[task_id] = parent
+        if read == "0":
+            self._steps[task_id] = set()
 
     async def _take_page(self, task_id: str) -> Iterable[OutputItem]:
         before = self._tasks[task_id]
@@ -81,7 +92,10 @@ class OutputReader:
             raise page.with_traceback(None)
         state, spawned, texts = page
         if state == "missing" and task_id == self._root:
-            raise task_not_found(task_id)
+            watcher = self._watchers[shard_of(task_id)].get()
+            raise await watcher.explain_missing(task_not_found(task_id))
+        if state == "undone":
+            return self._start_again(task_id)
         if state == "gap":
             raise _lost(task_id)
         if spawned != before.spawned:
@@ -89,20 +103,44 @@ class OutputReader:
                 self._add(child, task_id)
         if texts or state == STATE.RUNNING:
             self._is_last_round = False
-        self._tasks[task_id] = OutputPosition(task_id, before.read + len(texts), state, spawned)
+        self._tasks[task_id] = before._replace(state=state, spawned=spawned)
         return (
             self._item(task_id, number, text) for number, text in enumerate(texts, before.read + 1)
         )
 
+    def _start_again(self, task_id: str) -> Iterator[OutputItem]:
+        """Withdraws all chunks of a task, since it is unknown which of them Redis has lost."""
+        if task_id not in self._steps:
+            raise NotFound(
+                f"Output of task {task_id} that was read before is no longer stored, as after a "
+                "failover in which Redis has lost writes. Discard it, and read without a cursor.",
+                code="output-lost",
+                id=task_id,
+            )
+        self._tasks[task_id] = OutputPosition(task_id, 0, "", self._spawned)
+        steps = self._steps[task_id]
+        while steps:
+            step = steps.pop()
+            if not steps:  # whoever continued from an earlier drop would miss the others
+                self._cursor[task_id[-_TAIL:]] = "0"
+            yield OutputItem("drop", self._cursor_text(), task_id, step)
+
     def _item(self, task_id: str, number: int, text: bytes) -> OutputItem:
         try:
-            step, index, *chunk = read_json(text)
+            step, index, *rest = read_json(text)
         except READ_ERRORS as error:
             message = f"The output of task {task_id} was not written by coordq."
             raise UnrecognizedData(message, id=task_id) from error
-        self._cursor[task_id[-_TAIL:]] = number
+        chunk = rest[:1]
+        run = str(rest[1]) if len(rest) > 1 else ""
+        self._tasks[task_id] = self._tasks[task_id]._replace(read=number, run=run)
+        self._cursor[task_id[-_TAIL:]] = f"{number}r{run}" if run else str(number)
+        if (steps := self._steps.get(task_id)) is not None:
+            steps.add(str(step))
+            if len(steps) > _STEPS_MAX:
+                del self._steps[task_id]
         kind: Final = "chunk" if chunk else "drop"
-        return OutputItem(kind, self._cursor_text(), task_id, step, index, *chunk[:1])
+        return OutputItem(kind, self._cursor_text(), task_id, step, index, *chunk)
 
     def _end(self) -> OutputItem:
         for position in self._tasks.values():

@@ -25,7 +25,7 @@ class AsyncOutputStreams:
     def __init__(self, engine: AsyncEngine) -> None:
         self._namespace = engine.namespace
         self._runner = AsyncLoopRunner()
-        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s)
+        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s, engine.loss_detector)
         self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
 
     def read(

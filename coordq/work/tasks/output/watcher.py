@@ -18,8 +18,9 @@ from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE, Call
+from coordq.engine.data_loss import LossDetector
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import ClientClosed
+from coordq.errors import ClientClosed, NotFound
 from coordq.work.tasks.journal.api import get_children
 from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_output
 
@@ -30,8 +31,11 @@ NextPage = asyncio.Future[OutputPage | Exception]
 class OutputWatcher:
     """Serves the readers on one event loop. It has its own engine, since a sync one would block."""
 
-    def __init__(self, address: RedisURL, timeout_s: float | None, shard: int) -> None:
+    def __init__(
+        self, address: RedisURL, timeout_s: float | None, loss_detector: LossDetector, shard: int
+    ) -> None:
         self._engine = AsyncEngine(address, redis_timeout_s=timeout_s, name="coordq-output")
+        self._engine.loss_detector = loss_detector
         self._shard = shard
         self._mailbox = uuid4().hex[:12]
         self._wanted = WeakValueDictionary[OutputPosition, NextPage]()
@@ -53,6 +57,11 @@ class OutputWatcher:
         """Returns the ids of a task's children, without opening another connection."""
         async with self._reading:
             return (await get_children(self._engine, task_id)).values()
+
+    async def explain_missing(self, error: NotFound) -> NotFound:
+        """Names the loss of a missing task, without opening another connection."""
+        async with self._reading:
+            return await self._engine.explain_missing(self._shard, error)
 
     def _read_soon(self, positions: Iterable[OutputPosition]) -> None:
         self._due.update(dict.fromkeys(positions))

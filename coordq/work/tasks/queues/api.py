@@ -5,14 +5,17 @@
 from __future__ import annotations
 
 import builtins
+from datetime import timedelta
 from typing import Final
 
 from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
+from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.queues.history import MINUTES_MAX, MinuteCounts, read_minute
@@ -119,3 +122,32 @@ class AsyncQueuesAPI(AsyncAPIBase):
         for shard in range(self._shards):
             total += await self._engine.run(calls.purge_queue(shard, name))
         return total
+
+    async def blob_retention(self) -> float:
+        """Returns for how many seconds large values outlive their tasks, for backups."""
+        retentions_ms = []
+        for shard in range(self._shards):
+            key = keys.blob_retention(keys.root(self._namespace, shard))
+            retentions_ms.append(count_or_zero(await self._engine.execute(shard, "GET", key)))
+        return min(retentions_ms) / 1000  # they differ only after an interrupted change
+
+    async def set_blob_retention(self, retention: float | timedelta) -> None:
+        """Keeps large values in the blob store after their tasks, so that backups stay usable.
+
+        The setting is stored in Redis, and applies to all queues and processes of the namespace.
+        The values of a dead letter that you purge, or of a flow that you delete, are not kept.
+
+        Args:
+            retention: Seconds or a timedelta, longer than the age of your oldest backup. 0 turns
+                it off. A shorter time reaches values that are already kept within ten minutes.
+
+        Raises:
+            InvalidOption: The time is not valid (`invalid-time`).
+        """
+        retention_ms = round(to_seconds("retention", retention) * 1000)
+        for shard in range(self._shards):
+            key = keys.blob_retention(keys.root(self._namespace, shard))
+            if retention_ms:
+                await self._engine.execute(shard, "SET", key, retention_ms)
+            else:
+                await self._engine.execute(shard, "DEL", key)

@@ -22,7 +22,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import Lock, lock_scope, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, NotFound
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
@@ -104,6 +104,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
                 if poll.snapshots is None:  # also when the follower that ran it was cancelled
                     poll.snapshots = await self._poll(polls, poll)
                 snapshot = poll.snapshots.get(subject)
+        if isinstance(snapshot, NotFound):
+            snapshot = await self._engine.explain_missing(shard_of(subject), snapshot)
         if isinstance(snapshot, CoordqError):
             raise snapshot.with_traceback(None)
         return snapshot

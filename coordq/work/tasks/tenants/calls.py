@@ -80,6 +80,15 @@ def set_tenant_weight(
     return paged("tasks/set_tenant_weight", shard, args, lambda reply: reply[1] == 1)
 
 
+def remove_unused_tenants(
+    shard: int, action: str, names: Iterable[str], *, unused_ms: int = 0, epoch: int
+) -> Call[set[str]]:
+    """Finds or removes the unused ones of up to 100 tenants; see the script for the actions."""
+    script = "tasks/remove_unused_tenants"
+    args: tuple[int | str, ...] = (epoch, action, unused_ms, *names)
+    return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply)))
+
+
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:
     """Combines what the shards and their pages know of each tenant, sorted by name."""
     merged: dict[str, TenantView] = {}

@@ -13,6 +13,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
@@ -31,6 +32,7 @@ from coordq.errors import (
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
+    TaskNotFound,
 )
 from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.context_protocols import SpawnRequest
@@ -289,9 +291,19 @@ class ContextBackend:
                 wanted = resolver.send(records)
         except StopIteration as end:
             outcomes: dict[str, ParentOutcome] = end.value
+        except TaskNotFound as error:
+            raise await self._explain_missing(error) from None
         return {
             task_id: (fallbacks.get(task_id, task_id), outcomes[task_id]) for task_id in outcomes
         }
+
+    async def _explain_missing(self, error: TaskNotFound) -> CoordqError:
+        """Names the loss of a task, if any. Only the parent's engine reads the reports unasked."""
+        shard = shard_of(error.facts["id"])
+        if shard < self._engine.shards:
+            with suppress(CoordqError):
+                await self._engine.check_data_loss(shard)
+        return self._engine.loss_detector.explain(error)
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Run a coroutine on the event loop, and wait for it in the calling thread."""

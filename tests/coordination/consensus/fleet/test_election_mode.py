@@ -15,8 +15,6 @@ from coordq.base import clock
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import (
-    Conflict,
-    NotReplicated,
     ReadOnly,
     Refused,
     StaleEpoch,
@@ -194,39 +192,6 @@ def test_an_operator_returns_to_lease_mode(client: Client) -> None:
     client.engine.run(publish_epoch(1, client.engine.run(BY_LEASE).leader.epoch))
     status = client.fleet.status()
     assert (status.consensus, status.read_only) == (None, None)
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize("change", ["topology", "size", "override"])
-def test_in_lease_mode_a_change_waits_for_a_replica(server_binary: Path, change: str) -> None:
-    """The operator learns that a failover may lose it; repeating it is enough."""
-
-    def is_confirmed(client: Client) -> bool:
-        with suppress(NotReplicated):
-            CHANGES[change](client)
-            return True
-        return False
-
-    with replicas.Pair(server_binary) as pair, connect(pair.master.url) as client:
-        client.agents.register("ann")
-        pair.replica.pause()
-        assert not is_confirmed(client)
-        pair.replica.resume()
-
-        wait_until(lambda: is_confirmed(client))
-
-
-def test_only_a_change_that_was_made_is_reported_as_not_replicated(server_binary: Path) -> None:
-    """Forgetting an agent deletes its overrides. A refused change is not "on the primary"."""
-    with replicas.Pair(server_binary) as pair, connect(pair.master.url) as client:
-        client.agents.register("ann")
-        pair.replica.pause()
-
-        with pytest.raises(Conflict):
-            client.agents.update("ann", weight=3, expected_version=99)
-        with pytest.raises(NotReplicated):
-            client.agents.unregister("ann", forget=True)
-        pair.replica.resume()
 
 
 def test_an_interrupted_return_to_lease_mode_elects_nobody(client: Client) -> None:

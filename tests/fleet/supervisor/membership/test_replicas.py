@@ -11,7 +11,7 @@ from coordq.errors import ReadOnly
 from coordq.fleet.supervisor.membership.replicas import count_replicas
 from tests.clusters import Cluster
 from tests.fixtures.processes import NewSupervisor, NewWorker
-from tests.replicas import Pair, SentinelGroup, cut, resume_replication
+from tests.replicas import Pair, SentinelGroup, cut, resume_replication, wait_for_replication
 from tests.waiting import wait_until, wait_until_async
 
 pytestmark = pytest.mark.integration
@@ -82,7 +82,8 @@ def test_a_minority_is_read_only_just_while_a_replica_is_missing(
 
         resume_replication(group.master)
         wait_until(lambda: client.fleet.status().read_only is None, what="the end of the mode")
-        client.tasks.enqueue("echo", {"text": "accepted"}, durability="replica")
+        client.tasks.enqueue("echo", {"text": "accepted"})
+        wait_for_replication(group.master)
 
         group.fail_over()
         wait_until(lambda: client.fleet.status().read_only, what="the mode on the new primary")

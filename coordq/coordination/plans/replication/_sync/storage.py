@@ -54,14 +54,21 @@ def _read_snapshot(engine: Engine, cursor: PlanCursor) -> bytes | None:
     return b"".join(chunks)
 
 
-def store_snapshot(engine: Engine, cursor: PlanCursor, snapshot_id: str, snapshot: bytes) -> bool:
-    """Uploads a snapshot in chunks. Returns whether it has started the next generation."""
+def store_snapshot(
+    engine: Engine, cursor: PlanCursor, snapshot_id: str, snapshot: bytes, conflicts: int = 0
+) -> bool:
+    """Uploads a snapshot in chunks. Returns whether it has started the next generation.
+
+    It has not if Redis knows fewer than the `conflicts` that the caller has reported.
+    """
     starts = range(0, len(snapshot), CHUNK_BYTES)
     for number, start in enumerate(starts):
         chunk = snapshot[start : start + CHUNK_BYTES]
         if not engine.run(calls.stage_chunk(cursor, snapshot_id, number, chunk)):
             break
-    return bool(engine.run(calls.finish_trim(cursor, snapshot_id, len(starts), len(snapshot))))
+    return bool(
+        engine.run(calls.finish_trim(cursor, snapshot_id, len(starts), len(snapshot), conflicts))
+    )
 
 
 def list_plans(engine: Engine) -> list[PlanInfo]:

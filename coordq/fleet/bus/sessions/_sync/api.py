@@ -32,8 +32,7 @@ from coordq.errors import (
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync.cycle_detector import CycleDetector
-from coordq.fleet.bus._sync.operations import add_group, publish_messages
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus._sync.operations import add_session_mailbox, publish_messages
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.calls.question_cycle import turn_resource
 from coordq.fleet.bus.channel import mailbox
@@ -138,12 +137,14 @@ class Session(APIBase):
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
         with tracing.sending("say", f"~{self.id}") as add_to_span:
             message = encode_message(f"~{self.id}", body, id=message_id, **header)
-            nonce = nonce or self._speaker.nonce(kind, to, body)
-            sent = self._engine.run(
-                calls.append_turn(
-                    self.id, self.agent, message, nonce=nonce, to=to, expected_turn=expected
+            content = (kind, to, message.body)
+            with self._speaker.unconfirmed.nonce(
+                self.id, content, lambda: nonce or self._speaker.nonce(kind, to, body)
+            ) as turn_nonce:
+                call = calls.append_turn(
+                    self.id, self.agent, message, nonce=turn_nonce, to=to, expected_turn=expected
                 )
-            )
+                sent = self._engine.run(call)
             add_to_span([sent])
         return sent
 
@@ -298,7 +299,7 @@ class Session(APIBase):
         if role:
             check_name("role", role)
         self.get()  # raises session-not-found before a mailbox is created
-        add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
+        add_session_mailbox(self._engine, self.agent)
         call = calls.update_participants(
             self.id, PARTICIPANT.JOINED, self.agent, role=role, history=history
         )
@@ -382,31 +383,38 @@ class Session(APIBase):
         return self._follow(after)
 
     def _follow(self, after: int) -> Iterator[Turn]:
-        more = True
-        while more:
-            turns, more = self._next_turns(after)
+        # A failover can lose turns, and their numbers are then used again.
+        yielded: list[tuple[int, str]] = []  # the number and the message id of each turn
+        while True:
+            position = yielded[-1][0] if yielded else after
+            view, turns = self._engine.run(
+                calls.get_session(self.id, after=position, limit=calls.PAGE)
+            )
+            if yielded and not self._has_turn(*yielded[-1]):
+                yielded.pop()
+                continue
             for turn in turns:
-                after = turn.number
+                yielded.append((turn.number, turn.message.id))
                 yield turn
+            if turns and turns[-1].number < view.last_turn:
+                continue
+            if view.state != "open":
+                return
+            self._wait_for_turn(view.last_turn)
 
-    def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
-        """Waits for the turns after a number. Returns them, and whether more may come."""
+    def _has_turn(self, number: int, message_id: str) -> bool:
+        _, turns = self._engine.run(calls.get_session(self.id, after=number - 1, limit=1))
+        return any(turn.message.id == message_id for turn in turns)
+
+    def _wait_for_turn(self, after: int) -> None:
+        """Blocks for a short time, or until there is a turn after this number."""
         shard = shard_of(self.id)
         key = bus_keys.stream(
             keys.root(self._namespace, shard), LANE.NORMAL + CHANNEL.SESSION + self.id
         )
-        while True:
-            view, turns = self._engine.run(
-                calls.get_session(self.id, after=after, limit=calls.PAGE)
-            )
-            ended = view.state != "open"
-            if turns:
-                return turns, not ended or turns[-1].number < view.last_turn
-            if ended:
-                return [], False
-            words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{view.last_turn}-0")
-            with waiting():
-                self._engine.execute(shard, *words, timeout_s=BLOCK_S)
+        words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{after}-0")
+        with waiting():
+            self._engine.execute(shard, *words, timeout_s=BLOCK_S)
 
     def __repr__(self) -> str:
         return f"Session({self.id!r}, agent={self.agent!r})"
@@ -471,7 +479,7 @@ class SessionsAPI(APIBase):
             listed.insert(0, (speaker.name, ""))
         text = dump(about)
         if speaker.name:
-            add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
+            add_session_mailbox(self._engine, speaker.name)
         _open_or_join(
             self._engine,
             calls.open_session(speaker.session_id, speaker.name, text, rules, listed),

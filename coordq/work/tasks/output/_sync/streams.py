@@ -24,7 +24,7 @@ class OutputStreams:
     def __init__(self, engine: Engine) -> None:
         self._namespace = engine.namespace
         self._runner = LoopRunner()
-        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s)
+        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s, engine.loss_detector)
         self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
 
     def read(

@@ -4,14 +4,17 @@
 from __future__ import annotations
 
 import builtins
+from datetime import timedelta
 from typing import Final
 
 from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
+from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
 from coordq.work.tasks.queues.calls import Queue
@@ -118,3 +121,32 @@ class QueuesAPI(APIBase):
         for shard in range(self._shards):
             total += self._engine.run(calls.purge_queue(shard, name))
         return total
+
+    def blob_retention(self) -> float:
+        """Returns for how many seconds large values outlive their tasks, for backups."""
+        retentions_ms = []
+        for shard in range(self._shards):
+            key = keys.blob_retention(keys.root(self._namespace, shard))
+            retentions_ms.append(count_or_zero(self._engine.execute(shard, "GET", key)))
+        return min(retentions_ms) / 1000  # they differ only after an interrupted change
+
+    def set_blob_retention(self, retention: float | timedelta) -> None:
+        """Keeps large values in the blob store after their tasks, so that backups stay usable.
+
+        The setting is stored in Redis, and applies to all queues and processes of the namespace.
+        The values of a dead letter that you purge, or of a flow that you delete, are not kept.
+
+        Args:
+            retention: Seconds or a timedelta, longer than the age of your oldest backup. 0 turns
+                it off. A shorter time reaches values that are already kept within ten minutes.
+
+        Raises:
+            InvalidOption: The time is not valid (`invalid-time`).
+        """
+        retention_ms = round(to_seconds("retention", retention) * 1000)
+        for shard in range(self._shards):
+            key = keys.blob_retention(keys.root(self._namespace, shard))
+            if retention_ms:
+                self._engine.execute(shard, "SET", key, retention_ms)
+            else:
+                self._engine.execute(shard, "DEL", key)

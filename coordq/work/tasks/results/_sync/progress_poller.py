@@ -21,7 +21,7 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import chunks
 from coordq.engine.sync_concurrency import Lock, lock_scope, sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, NotFound
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
@@ -103,6 +103,8 @@ class ProgressPoller(APIBase, Generic[T]):
                 if poll.snapshots is None:  # also when the follower that ran it was cancelled
                     poll.snapshots = self._poll(polls, poll)
                 snapshot = poll.snapshots.get(subject)
+        if isinstance(snapshot, NotFound):
+            snapshot = self._engine.explain_missing(shard_of(subject), snapshot)
         if isinstance(snapshot, CoordqError):
             raise snapshot.with_traceback(None)
         return snapshot

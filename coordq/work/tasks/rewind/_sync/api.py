@@ -113,7 +113,7 @@ def rewind(
     )
     status, flow_id = engine.run(call)
     if status == "missing":
-        raise task_not_found(task_id)
+        raise engine.explain_missing(shard_of(task_id), task_not_found(task_id))
     if status != "ok":
         raise _has_changed(plan.task)
     if flow_id:

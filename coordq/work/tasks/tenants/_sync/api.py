@@ -13,10 +13,13 @@ from coordq.work.tasks.tenants.calls import TenantView
 
 
 class TenantsAPI(APIBase):
-    """The tenants of a namespace. A task names its tenant with `tenant=`."""
+    """The tenants of a namespace. A task names its tenant with `tenant=`.
+
+    The supervisor removes one that has no weight or backlog, and has started no task for 30 days.
+    """
 
     def list(self) -> builtins.list[TenantView]:
-        """Returns all tenants that ever had a task or a weight, by name."""
+        """Returns the tenants that have a weight or recent tasks, by name."""
         return self._read_tenants()
 
     def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
@@ -71,7 +74,7 @@ class TenantsAPI(APIBase):
 
 def _unknown(name: str) -> NotFound:
     return NotFound(
-        f"There is no tenant {name!r}: it never had a task or a weight. "
+        f"There is no tenant {name!r}: it has neither recent tasks nor a weight. "
         "`coordq queue tenant list` lists them.",
         code="tenant-not-found",
         tenant=name,

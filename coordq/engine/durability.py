@@ -1,0 +1,335 @@
+"""Holds back the reply to a call until the replicas have everything that the reply shows.
+
+With `durability=replicas`, two commands follow each request in the same packet: the script
+`durability/prepare_wait`, which says how many replicas are required, and Redis's WAIT. They are
+repeated until enough replicas have confirmed. Reads wait too, since they show what others wrote.
+
+The setting is stored in Redis. While it is off, a process reads it behind one request every
+`SETTING_VALID_S`, so it learns of a change without a round trip of its own.
+
+This module decides, and the engines send and receive. `durability_setting.py` changes the setting.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.clock import monotonic
+from coordq.base.wording import pluralize
+from coordq.engine import keys
+from coordq.engine.call import Call
+from coordq.engine.deadline import Deadline
+from coordq.engine.redis_errors import (
+    NoScriptError,
+    ignore_refused_command,
+    translate,
+)
+from coordq.engine.redis_url import RedisURL
+from coordq.engine.wire import CommandEncoder, pack
+from coordq.errors import NotReplicated, RedisUnreachable, UnsafeServer
+
+SETTING_VALID_S: Final = 2.0
+"""For how long a process relies on having read that the setting is off."""
+HEALTH_VALID_S: Final = 2.0
+"""For how long after a confirmation requests are sent without checking the replicas first."""
+WAIT_MS: Final = 200
+"""The timeout of one WAIT. After it, the number of required replicas is read again."""
+ROUND_S: Final = 0.35
+"""How long one WAIT can really take, since Redis checks timeouts only ten times a second."""
+LOG_AFTER_S: Final = 10.0
+READER_PAUSE_S: Final = 0.02
+READER_GRACE_S: Final = 7.0
+"""A user who may not write cannot record that a replica is gone, so it counts that time itself."""
+
+_PREPARE_WAIT: Final = "durability/prepare_wait"
+NEVER_WAIT: Final = frozenset(
+    {
+        # Heartbeats and leases: a stalled replica must not make a healthy process look dead.
+        "tasks/heartbeat",
+        "tasks/reclaim_expired",
+        "tasks/unregister_worker",
+        "rq/renew_started",
+        "agents/heartbeat",
+        "bus/extend_consumer",
+        "bus/extend_visibility",
+        "bus/renew_listeners",
+        # Elections: a new primary refuses all earlier leaders anyway, see lua/lib/epoch.lua.
+        "supervisor/acquire_leadership",
+        "supervisor/release_leadership",
+        "supervisor/register_candidate",
+        "supervisor/confirm_leader",
+        "supervisor/get_election_mode",
+        "supervisor/publish_epoch",
+        "supervisor/report_majority",
+        # Progress and log lines are acknowledged to nobody. Whoever reads them waits.
+        "tasks/append_output",
+        # Connecting, and changing the setting, must work without replicas.
+        "engine/check_rights",
+        "engine/hello",
+        "engine/copy_layout",
+        "durability/get",
+        "durability/set",
+        # These show no data. BZPOPMIN only wakes a process.
+        *("ACL", "BZPOPMIN", "INFO", "PING", "PUBSUB", "SCRIPT", "TIME", "WAIT"),
+    }
+)
+_log = logging.getLogger("coordq")
+_may_wait: ContextVar[bool] = ContextVar("coordq_may_wait_for_replicas", default=True)
+
+
+@contextmanager
+def not_waiting() -> Iterator[None]:
+    """Lets calls return without the replicas, also those of asyncio tasks that are started here.
+
+    This is for monitoring, which is needed most when the replicas are gone.
+    """
+    token = _may_wait.set(False)
+    try:
+        yield
+    finally:
+        _may_wait.reset(token)
+
+
+def may_wait(operation: str = "") -> bool:
+    """Returns whether the setting applies to a script or command that is sent from here."""
+    return operation not in NEVER_WAIT and _may_wait.get()
+
+
+def unsupported(address: RedisURL, needed: str) -> UnsafeServer:
+    """Returns the error for a server or user that lacks something that the setting needs."""
+    return UnsafeServer(
+        f"durability=replicas needs {needed}, which the Redis at {address.shown} does not give "
+        "this user. Allow it, or leave durability out of the URL and run `coordq durability off`.",
+        code="durability-unsupported",
+    )
+
+
+def with_ids(error: NotReplicated, ids: Sequence[str]) -> NotReplicated:
+    """Returns the error with the ids that the call has given to its tasks or its flow."""
+    others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+    return NotReplicated(f"{error.message} The call's id is {ids[0]}{others}.", ids=list(ids))
+
+
+class UnconfirmedCalls:
+    """Gives a call that is repeated after NotReplicated its first nonce, so it has one effect."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, tuple[object, str]] = {}
+        """By subject: the content and the nonce of its last call, if that was not confirmed."""
+
+    @contextmanager
+    def nonce(self, subject: str, content: object, new_nonce: Callable[[], str]) -> Iterator[str]:
+        """Yields the nonce for the call in the block.
+
+        Args:
+            subject: The id of what the call changes. Only the next call for it can be a repeat.
+            content: Equal for a call and its repeat.
+            new_nonce: Makes the nonce of any other call.
+        """
+        last_content, last_nonce = self._last.pop(subject, (None, ""))
+        is_repeat = last_content == content
+        nonce = last_nonce if is_repeat else new_nonce()
+        try:
+            yield nonce
+        except RedisUnreachable as error:
+            if is_repeat or isinstance(error, NotReplicated):  # a failover may follow the stall
+                self._last[subject] = (content, nonce)
+            raise
+
+
+@dataclass(frozen=True, slots=True)
+class DurabilityStatus:
+    """The setting of a namespace, and whether its servers can keep it."""
+
+    is_on: bool
+    replicas: int | None
+    """How many keep up with the primary that has the fewest; None if Redis does not tell."""
+
+
+@dataclass(slots=True)
+class _ShardReplicas:
+    """What the last calls have shown of a shard's replicas."""
+
+    required: int = 1
+    may_write: bool = True
+    is_stall_logged: bool = False
+    healthy_until: float = -math.inf
+
+
+class Durability:
+    """What one engine knows of the setting and of the replicas. Threads may share it."""
+
+    def __init__(self, address: RedisURL, encoder: CommandEncoder) -> None:
+        self.address = address
+        self.encoder = encoder
+        self.is_on = address.wants_durability
+        self.stored: bytes | None = None
+        """The setting as it was last read; None if Redis had none."""
+        self.shards: defaultdict[int, _ShardReplicas] = defaultdict(_ShardReplicas)
+        self.unconfirmed = UnconfirmedCalls()
+        self._read_at = -math.inf
+        self._applies = address.can_have_replicas
+
+    def ignore(self) -> None:
+        """Makes this engine neither read the setting nor wait for replicas."""
+        self._applies = False
+        self.is_on = False
+
+    def note_setting(self, stored: bytes | None, *, asked_at: float) -> None:
+        """Takes over the setting from Redis. An emptied Redis does not turn it off."""
+        self.stored = stored
+        self._read_at = asked_at
+        if stored is not None:
+            self.is_on = stored == b"replicas" and self._applies
+
+    def applies_to(self, operation: str) -> bool:
+        """Returns whether a request that is sent now needs a `Confirmation`."""
+        if not self._applies:
+            return False
+        is_surely_off = not self.is_on and monotonic() < self._read_at + SETTING_VALID_S
+        return not is_surely_off and may_wait(operation)
+
+    def is_in_doubt(self, shard: int) -> bool:
+        """Returns whether the replicas have to confirm something before a request is sent.
+
+        A request cannot be taken back. So none is sent while the replicas may be gone, and a caller
+        that tries again and again does not store a task each time.
+        """
+        if not self.is_on:
+            return False
+        replicas = self.shards[shard]
+        return replicas.may_write and monotonic() >= replicas.healthy_until
+
+    def doubt(self, shard: int) -> None:
+        """Notes a refused request, whose reason may be that the replicas are gone."""
+        self.shards[shard].healthy_until = -math.inf
+
+    def may_overtake(self, operation: str) -> bool:
+        """Returns whether a call may pass the queue for connections, which a stall can fill."""
+        return self.is_on and not may_wait(operation)
+
+
+class Confirmation:
+    """The wait of one request. It takes rounds, which must all use the request's connection."""
+
+    def __init__(self, durability: Durability, shard: int, deadline: Deadline) -> None:
+        self._durability = durability
+        self._shard = shard
+        self._replicas = durability.shards[shard]
+        self._deadline = deadline
+        self._asked_at = monotonic()
+        self._answered_at = math.inf
+        """When the wait really began. A blocking request may have taken long until then."""
+        self._reads_setting = not durability.is_on
+        self._is_script_missing = False
+        self._offset = b""
+        self._replication_id = b""
+        self._confirmed = 0
+        self._has_waited = False
+        self.pause_s = 0.0
+        """How long to sleep before the next round."""
+
+    def next_round(self) -> list[bytes]:
+        """Returns the commands of the next round. Raises NotReplicated if the time is up."""
+        encoder = self._durability.encoder
+        if self._reads_setting:
+            meta = keys.meta(keys.root(encoder.namespace, self._shard))
+            return [pack(("HGET", meta, "durability"))]
+        if self._has_waited:
+            self._check_time()
+        call = Call(_PREPARE_WAIT, self._shard, (self._offset,), list)
+        script = encoder.pack_eval(call) if self._is_script_missing else encoder.pack(call)
+        if not self._replicas.may_write:
+            return [script]
+        return [script, pack(("WAIT", self._replicas.required, WAIT_MS))]
+
+    def is_complete(self, replies: list[Any]) -> bool:
+        """Judges the replies of a round, among which errors are values.
+
+        Raises:
+            ConnectionError: If the server was replaced, so that the request must be repeated.
+            UnsafeServer: If the server cannot confirm anything (`durability-unsupported`).
+        """
+        durability = self._durability
+        self._answered_at = min(self._answered_at, monotonic())
+        reply, *wait_replies = replies
+        if isinstance(reply, Exception):
+            error = translate(reply, _PREPARE_WAIT, durability.address)
+            if not isinstance(error, NoScriptError):
+                raise reply
+            self._is_script_missing = True
+            return False
+        self._is_script_missing = False
+        if self._reads_setting or reply == b"off":
+            durability.note_setting(reply, asked_at=self._asked_at)
+            self._reads_setting = False
+            if not durability.is_on:
+                self._end_stall("durability was turned off")
+            return not durability.is_on
+        if reply == b"unsupported":
+            raise unsupported(durability.address, "the list of replicas in INFO")
+        return self._have_enough_confirmed(reply, wait_replies)
+
+    def _have_enough_confirmed(self, reply: list[Any], wait_replies: list[Any]) -> bool:
+        required, confirmed, self._offset, replication_id, has_written = reply
+        if self._replication_id not in {b"", replication_id}:
+            raise ConnectionError("the server's data was replaced while the call waited")
+        self._replication_id = replication_id
+        if has_written and wait_replies:
+            confirmed = max(confirmed, self._read_wait(wait_replies[0]))
+        if not has_written and monotonic() - self._answered_at > READER_GRACE_S:
+            required = 1
+        replicas = self._replicas
+        # A WAIT that asked for too few has returned early, which is not the fault of the replicas.
+        self._has_waited = replicas.required >= required
+        self._confirmed = confirmed
+        self.pause_s = 0.0 if has_written else READER_PAUSE_S
+        replicas.required = required
+        replicas.may_write = bool(has_written)
+        is_enough: bool = confirmed >= required
+        replicas.healthy_until = monotonic() + HEALTH_VALID_S if is_enough else -math.inf
+        if is_enough:
+            self._end_stall("the replicas confirm them again")
+        return is_enough
+
+    def _end_stall(self, reason: str) -> None:
+        """Takes back the warning of `_check_time`, which would stay the last line of the log."""
+        if self._replicas.is_stall_logged:
+            self._replicas.is_stall_logged = False
+            _log.info("Calls go on: %s", reason)
+
+    def _read_wait(self, reply: int | Exception) -> int:
+        if isinstance(reply, int):
+            return reply
+        if "replica instances" in str(reply):
+            raise ConnectionError("the server is a replica now")
+        with ignore_refused_command():
+            raise reply
+        raise unsupported(self._durability.address, "the command WAIT")
+
+    def _problem(self) -> str:
+        required = pluralize(self._replicas.required, "required replica")
+        return (
+            f"{self._confirmed} of {required} of the Redis at {self._durability.address.shown} "
+            "confirmed in time. Bring the replicas back, or go on without them: "
+            "`coordq durability off`."
+        )
+
+    def _check_time(self) -> None:
+        """Gives up at the deadline. A call without one logs why it takes so long."""
+        if self._deadline.left_s < ROUND_S:
+            raise NotReplicated(
+                f"{self._problem()} The call may have taken effect, so repeat it with the same id "
+                "or unique key if it takes one. A message also needs once=True.",
+                ids=[],
+            )
+        if monotonic() - self._answered_at > LOG_AFTER_S and not self._replicas.is_stall_logged:
+            self._replicas.is_stall_logged = True
+            _log.warning("Calls are waiting for replicas: %s", self._problem())

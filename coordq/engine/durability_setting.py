@@ -1,0 +1,106 @@
+"""Reads the setting `durability` of a namespace, and turns it on and off."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.clock import monotonic
+from coordq.engine import keys
+from coordq.engine.async_concurrency import sleep
+from coordq.engine.call import Call
+from coordq.engine.durability import SETTING_VALID_S, DurabilityStatus, may_wait, unsupported
+from coordq.errors import NotReplicated, RedisAccessDenied
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+
+POLL_S: Final = 0.2
+
+_log = logging.getLogger("coordq")
+
+
+async def read_status(engine: AsyncEngine) -> DurabilityStatus:
+    """Returns the setting and the number of replicas. It does not wait for them."""
+    if not engine.address.can_have_replicas:
+        return DurabilityStatus(is_on=False, replicas=0)
+    shards: list[list[Any]] = await engine.run_many(
+        Call("durability/get", shard, (), list) for shard in range(engine.shards)
+    )
+    counts = [count for _, count in shards]
+    settings = {setting for setting, _ in shards}
+    return DurabilityStatus(
+        # After an interrupted change, one shard that says "off" makes processes stop waiting.
+        is_on=b"replicas" in settings and b"off" not in settings,
+        replicas=None if None in counts else min(counts),
+    )
+
+
+async def turn_on(engine: AsyncEngine) -> None:
+    """Turns the setting on. It applies to each call that any process begins after this returns.
+
+    Raises:
+        UnsafeServer: If it cannot work on this server (`durability-unsupported`).
+        NotReplicated: If a primary has no replica.
+    """
+    await _check_servers(engine)
+    await _store(engine, b"replicas")
+    await sleep(SETTING_VALID_S)
+    for shard in range(engine.shards):
+        # Any read now waits until the replicas have the setting, and all that was written before.
+        await engine.execute(shard, "EXISTS", keys.meta(keys.root(engine.namespace, shard)))
+
+
+async def turn_off(engine: AsyncEngine) -> None:
+    """Turns the setting off, also for processes whose URL has it. Waiting calls return."""
+    await _store(engine, b"off")
+
+
+async def apply_url(engine: AsyncEngine) -> None:
+    """Turns the setting on for a URL that asks for it, unless an operator has turned it off."""
+    if not may_wait():
+        return  # whoever only watches the fleet changes nothing
+    if engine.durability.stored == b"off":
+        _log.warning(
+            "The URL asks for durability=replicas, but it was turned off in namespace %r, so a "
+            "failover can lose writes. Turn it on again with `coordq durability on`.",
+            engine.namespace,
+        )
+    elif engine.durability.stored is None:
+        with suppress(RedisAccessDenied):  # a reader cannot store it, but its own calls wait
+            await turn_on(engine)
+
+
+async def _check_servers(engine: AsyncEngine) -> None:
+    """Refuses servers on which every call would fail. Replicas that are starting get some time."""
+    address = engine.address
+    if not address.can_have_replicas:
+        raise unsupported(address, "replicas")
+    for shard in range(engine.shards):
+        if await engine.execute_if_allowed(shard, "WAIT", 0, 1) is None:
+            raise unsupported(address, "the command WAIT")
+    deadline = engine.new_deadline()
+    while True:
+        status = await read_status(engine)
+        if status.replicas is None:
+            raise unsupported(address, "the list of replicas in INFO")
+        if status.replicas > 0:
+            return
+        if deadline.left_s < 2 * POLL_S:
+            raise NotReplicated(
+                f"durability=replicas was not turned on, because a primary at {address.shown} has "
+                "no replica. Give each primary two replicas.",
+                ids=[],
+            )
+        await sleep(POLL_S)
+
+
+async def _store(engine: AsyncEngine, setting: bytes) -> None:
+    asked_at = monotonic()
+    # New processes read shard 0. It comes last, so that they finish an interrupted `apply_url`.
+    for shard in reversed(range(engine.shards)):
+        await engine.run(Call("durability/set", shard, (setting,), int))
+    engine.durability.note_setting(setting, asked_at=asked_at)

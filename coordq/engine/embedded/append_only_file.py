@@ -1,0 +1,153 @@
+"""Checks and repairs the file to which the embedded server appends its writes.
+
+Redis itself drops a command that is cut off by the end of the file. But after a power loss, a file
+can have its new length without its new content, which then reads as zeros. Redis refuses such a
+file, and its repair tool does not come with the server that pip installs.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from coordq.engine.embedded import data_dir, watchdog
+
+_BLOCK_BYTES: Final = 65_536
+_LINE_BYTES_MAX: Final = 32
+_INCREMENTAL_FILE: Final = re.compile(r"^file ([\w.]+) seq \d+ type i\b", re.MULTILINE)
+_log = logging.getLogger("coordq")
+
+
+def cut_trailing_zeros(directory: Path) -> None:
+    """Cuts zeros off the end of the file, after copying it. The server must not be running.
+
+    This cannot wait until Redis complains, because it may take zeros for the rest of a value.
+    """
+    path = _current_file(directory)
+    if path is None:
+        return
+    with path.open("r+b") as file:
+        size = file.seek(0, os.SEEK_END)
+        content_size = _size_without_zeros(file, size)
+        if content_size == size:
+            return
+        copy = _keep_copy(file, directory)
+        (directory / data_dir.LAST_LOSS).touch()
+        file.truncate(content_size)
+        os.fsync(file.fileno())
+    _log.warning(
+        "the embedded server's file %s ended in %d zero bytes, as after a power loss. They were "
+        "cut off, and the last writes before the failure may be lost. A copy of the damaged file "
+        "is kept until you delete it: %s",
+        path,
+        size - content_size,
+        copy,
+    )
+
+
+def report_unwritten_data(directory: Path) -> None:
+    """Warns once if the previous server ended while it was waiting for room on the disk."""
+    marker = directory / watchdog.UNWRITTEN
+    if marker.exists():
+        _log.warning(
+            "the embedded server in %s was ended while it could not write to its disk, which was "
+            "probably full. The last writes that it accepted may be lost",
+            directory,
+        )
+        marker.touch()
+        marker.replace(directory / data_dir.LAST_LOSS)
+
+
+def describe_damage(directory: Path, python: str) -> str | None:
+    """Returns where the file is damaged and how to recover, or None if no damage is found.
+
+    Cutting the file in the middle can discard any amount of work, so that is left to the user.
+
+    Args:
+        python: The interpreter to name in the command that cuts the file.
+    """
+    path = _current_file(directory)
+    offset = None if path is None else _first_damaged_command(path)
+    if path is None or offset is None:
+        return None
+    program = f"import os, sys; os.truncate(sys.argv[1], {offset})"
+    copy = shlex.join(["cp", str(path), str(directory / f"damaged-at-{offset}")])
+    cut = shlex.join([python, "-c", program, str(path)])
+    return (
+        f"{path} is damaged after {offset:,} of its {path.stat().st_size:,} bytes, and was not "
+        "repaired. Restore a backup of the directory. Or keep the writes before the damage, and "
+        f"give up all later ones, with `{copy} && {cut}`."
+    )
+
+
+def _current_file(directory: Path) -> Path | None:
+    """Returns the file that was appended to last, according to Redis's manifest."""
+    folder = directory / data_dir.MULTI_PART
+    try:
+        manifest = (folder / "appendonly.aof.manifest").read_text(errors="replace")
+    except FileNotFoundError:
+        return None
+    paths = [folder / name for name in _INCREMENTAL_FILE.findall(manifest)]
+    return paths[-1] if paths and paths[-1].is_file() else None
+
+
+def _size_without_zeros(file: BinaryIO, size: int) -> int:
+    """Returns the position after the last byte that is not zero. A whole command ends in CRLF."""
+    end = size
+    while end > 0:
+        start = file.seek(max(0, end - _BLOCK_BYTES))
+        content = file.read(end - start).rstrip(b"\0")
+        if content:
+            return start + len(content)
+        end = start
+    return 0
+
+
+def _keep_copy(file: BinaryIO, directory: Path) -> Path:
+    descriptor, name = tempfile.mkstemp(prefix="damaged-", dir=directory)
+    try:
+        with os.fdopen(descriptor, "wb") as copy:
+            file.seek(0)
+            shutil.copyfileobj(file, copy)
+            copy.flush()
+            os.fsync(descriptor)
+    except OSError:
+        Path(name).unlink()  # half a copy would only keep the disk full
+        raise
+    return Path(name)
+
+
+def _first_damaged_command(path: Path) -> int | None:
+    """Returns the offset of the first command that is malformed, and not merely cut off."""
+    with path.open("rb") as file:
+        while True:
+            offset = file.tell()
+            try:
+                _skip_command(file)
+            except EOFError:
+                return None
+            except ValueError:
+                return offset
+
+
+def _skip_command(file: BinaryIO) -> None:
+    """Reads past `*<count>` and that many `$<length>` with their values, each on a line."""
+    count = int(_read_line(file, rb"\*[1-9]\d*")[1:])
+    for _ in range(count):
+        length = int(_read_line(file, rb"\$\d{1,10}")[1:])
+        file.seek(length, os.SEEK_CUR)
+        _read_line(file, b"")
+
+
+def _read_line(file: BinaryIO, pattern: bytes) -> bytes:
+    line = file.readline(_LINE_BYTES_MAX)
+    if re.fullmatch(pattern + b"\r\n", line):
+        return line
+    is_cut_off = re.fullmatch(rb"[*$]?\d*\r?", line) and not file.read(1)
+    raise EOFError if is_cut_off else ValueError

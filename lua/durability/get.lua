@@ -1,0 +1,19 @@
+--[[
+durability/get: returns the setting of a shard, and how many replicas of its server keep up.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  {setting, replicas}
+         setting   replicas | off | "" if it was never set
+         replicas  false if the server does not tell
+]]
+--- @include durability/lib/replicas
+local setting, replication_id, expected_offset =
+  unpack(redis.call('HMGET', KEYS[1] .. 'meta', 'durability', 'replication_id', 'expected_offset'))
+local info = replication_info()
+-- Some services count their replicas, but do not list them.
+local is_hidden = not info
+  or (info_value(info, 'connected_slaves:') ~= '0' and not info_value(info, 'slave0:'))
+if is_hidden then return { setting or '', false } end
+local is_same_server = replication_id == info_value(info, 'master_replid:')
+return { setting or '', count_replicas(info, is_same_server and tonumber(expected_offset) or 0) }

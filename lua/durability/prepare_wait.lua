@@ -1,0 +1,117 @@
+--[[
+durability/prepare_wait: says how many replicas must confirm a call, and makes a write for WAIT.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  offset    as the first run for this call has returned it; "" in the first run
+
+Returns  {required, confirmed, offset, replication_id, has_written} | "off" | "unsupported"
+         required     how many replicas must confirm, at least 1
+         confirmed    how many are already known to have reached the offset
+         has_written  0 if the caller may not write; WAIT would then prove nothing
+
+WAIT refers to the last write of its own connection. Because this script writes, the WAIT behind it
+also covers a call that only read, or that was repeated and found its work done.
+
+All replicas that keep up must confirm. A majority would not do: in a planned failover, the replicas
+that are not promoted go on confirming what the old primary writes. A replica that drops out may have
+just been promoted, so it is required for another GRACE_MS. By then the others follow the new primary.
+
+Fields of HASH meta:
+  durability       replicas | off. If Redis has lost it, this script stores it again
+  required         as returned
+  replication_id   of the server to which the fields below refer
+  missing_since    since when fewer replicas keep up than are required, in ms; 0 if none is missing
+  stalled_at       when one was last missing; see tasks/reclaim_expired
+  sampled_at       when the fields below were stored, which happens once a second
+  sampled_offset   the primary's offset then
+  expected_offset  the sampled_offset before that one: a replica that has reached it keeps up
+  departures       how often a replica had disconnected until then
+]]
+--- @include lib/clock
+--- @include durability/lib/replicas
+local GRACE_MS = 5000
+local SAMPLE_MS = 1000
+local UNWATCHED_MS = 3000
+local META_KEY = KEYS[1] .. 'meta'
+
+local stored = redis.call(
+  'HMGET',
+  META_KEY,
+  'durability',
+  'replication_id',
+  'required',
+  'missing_since',
+  'sampled_at',
+  'expected_offset'
+)
+local setting = stored[1]
+if setting == 'off' then return 'off' end
+local info = replication_info()
+if not info then return 'unsupported' end
+if info_value(info, 'role:') ~= 'master' then
+  return redis.error_reply('READONLY this server is a replica now.')
+end
+local replication_id = info_value(info, 'master_replid:')
+local current_offset = info_value(info, 'master_repl_offset:')
+local is_same_server = stored[2] == replication_id
+
+-- What an earlier primary has stored says nothing about the replicas of this one.
+local function own_number(text)
+  return is_same_server and tonumber(text) or 0
+end
+
+local required = math.max(own_number(stored[3]), 1)
+local missing_since = own_number(stored[4])
+local since_sample_ms = math.abs(now - own_number(stored[5])) -- the clock may have been set back
+local keeping_up = count_replicas(info, own_number(stored[6]))
+local changes = {}
+
+local function change(field, value)
+  changes[#changes + 1] = field
+  changes[#changes + 1] = value
+end
+
+-- Each replica that connects is synchronised once, so those that are not connected now have left.
+local function count_departures()
+  local stats = redis.call('INFO', 'stats')
+  local full = tonumber(info_value(stats, 'sync_full:')) or 0
+  local partial = tonumber(info_value(stats, 'sync_partial_ok:')) or 0
+  return full + partial - tonumber(info_value(info, 'connected_slaves:'))
+end
+
+local function take_sample()
+  local last = redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
+  local departures = count_departures()
+  if since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2]) then
+    -- While nobody made a call, a replica that was never counted may have joined and been promoted.
+    required = math.max(required, keeping_up + 1)
+    missing_since = now
+  end
+  change('durability', 'replicas')
+  change('replication_id', replication_id)
+  change('sampled_at', now)
+  change('sampled_offset', current_offset)
+  change('expected_offset', own_number(last[1]))
+  change('departures', departures)
+end
+
+if since_sample_ms >= SAMPLE_MS then take_sample() end
+local is_grace_over = missing_since > 0 and math.abs(now - missing_since) >= GRACE_MS
+if keeping_up >= required or is_grace_over then
+  required = math.max(keeping_up, 1)
+  missing_since = 0
+elseif missing_since == 0 then
+  missing_since = now
+end
+if keeping_up < required then change('stalled_at', now) end
+change('required', tostring(required))
+change('missing_since', missing_since)
+
+-- A full Redis allows PERSIST as a first write, and then all others.
+local has_written = pcall(redis.call, 'PERSIST', META_KEY)
+if has_written then redis.call('HSET', META_KEY, unpack(changes)) end
+
+local offset = ARG.offset ~= '' and ARG.offset or current_offset
+local confirmed = count_replicas(info, tonumber(offset))
+return { required, confirmed, offset, replication_id, has_written and 1 or 0 }

@@ -1,0 +1,49 @@
+--[[
+tasks/remove_unused_tenants: finds or removes tenants that have started no task for some time.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  action    find | remove
+ARGV[3]  unused_ms for how long none of a tenant's tasks must have started
+ARGV[4...] tenants at most 100, which have neither ready tasks nor a weight at a queue
+
+Returns  {tenant, ...}: those that are unused on this shard, or unknown to it
+
+HASH tenants-unused holds "<since_ms> <started tasks>", which is written anew when that number has
+changed. So a claim does not have to store a time. The caller removes a tenant only if all shards
+have found it. The next start of one of its tasks registers it again.
+]]
+--- @include lib/epoch
+local refused = stale_epoch_error(ARG.epoch)
+if refused then return refused end
+redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
+local DEFAULT_WEIGHT = '1' -- one that a user has set is written as 1.0
+local weights_key = KEYS[1] .. 'tenants'
+local starts_key = KEYS[1] .. 'tenant-starts'
+local unused_key = KEYS[1] .. 'tenants-unused'
+
+local function is_unused(tenant)
+  local weight = redis.call('HGET', weights_key, tenant)
+  if not weight then return true end
+  if weight ~= DEFAULT_WEIGHT then return false end
+  local starts = redis.call('HGET', starts_key, tenant) or '0'
+  local last_look = redis.call('HGET', unused_key, tenant) or ''
+  local since, starts_then = string.match(last_look, '^(%d+) (.*)$')
+  if starts_then ~= starts then
+    redis.call('HSET', unused_key, tenant, now_text .. ' ' .. starts)
+    return false
+  end
+  return now - since >= tonumber(ARG.unused_ms)
+end
+
+local unused = {}
+for at = ARG_INDEX.tenants, #ARGV do
+  if is_unused(ARGV[at]) then unused[#unused + 1] = ARGV[at] end
+end
+if ARG.action == 'remove' and #unused > 0 then
+  for _, key in ipairs({ weights_key, starts_key, unused_key }) do
+    redis.call('HDEL', key, unpack(unused))
+  end
+end
+return unused
