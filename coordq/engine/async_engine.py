@@ -20,7 +20,7 @@ from coordq.engine.async_socket import AsyncSocketConnection, is_plain
 from coordq.engine.async_timeout import AnswerTimeout
 from coordq.engine.call import Argument, Call, blocking, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.durability import ROUND_S, Confirmation, not_waiting
+from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import raise_unreachable, retry_until_connected_async
@@ -199,7 +199,7 @@ class AsyncEngine(EngineBase):
         async with free_calls:
             if must_wait:
                 outage = self.outages.get(call.shard)
-                if outage is None and not self.durability.is_in_doubt(call.shard):
+                if outage is None and not self.durability.needs_replica_check(call.shard):
                     deadline = self.new_deadline()  # a burst must not fail while Redis answers
                 elif outage is not None and deadline.left_s <= 0:
                     raise_unreachable(outage, self.address.shown, self.redis_timeout_s)
@@ -371,7 +371,7 @@ class AsyncEngine(EngineBase):
     async def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
         """Runs `LossDetector.check`, without waiting for replicas."""
         call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
-        with not_waiting():
+        with skip_replica_wait():
             return await self.run(call)
 
     async def explain_missing(self, shard: int, error: NotFound) -> NotFound:
@@ -520,7 +520,7 @@ class DedicatedConnection:
         detector = engine.loss_detector
         if detector.watches(self.shard):
             call = detector.check(self.shard, durable=engine.durability.is_on, marking=True)
-            with not_waiting(), suppress(CoordqError):
+            with skip_replica_wait(), suppress(CoordqError):
                 read_reply(call, await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
         detector.checked.add(self.shard)
 
@@ -587,22 +587,22 @@ class DedicatedConnection:
     ) -> Any:
         """Sends a request, and returns its reply when the replicas have all that it shows."""
         engine = self._engine
-        if not block_s and engine.durability.is_in_doubt(self.shard):
+        if not block_s and engine.durability.needs_replica_check(self.shard):
             check = engine.new_confirmation(self.shard, self._deadline)
-            await self._complete(check, connection)
+            await self._wait_for_replicas(check, connection)
             wait_s = self._deadline.limit(wait_s)
         confirmation = engine.new_confirmation(self.shard, self._deadline)
         requests = [packed, *confirmation.next_round()]
         reply, *replies = await self._exchange(connection, requests, wait_s, block_s)
         if isinstance(reply, Exception):
-            engine.durability.doubt(self.shard)
+            engine.durability.require_replica_check(self.shard)
             raise reply
         shows_nothing = block_s > 0 and reply is None
         if not confirmation.is_complete(replies) and not shows_nothing:
-            await self._complete(confirmation, connection)
+            await self._wait_for_replicas(confirmation, connection)
         return reply
 
-    async def _complete(
+    async def _wait_for_replicas(
         self, confirmation: Confirmation, connection: AsyncServerConnection
     ) -> None:
         while True:

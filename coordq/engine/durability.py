@@ -85,7 +85,7 @@ _may_wait: ContextVar[bool] = ContextVar("coordq_may_wait_for_replicas", default
 
 
 @contextmanager
-def not_waiting() -> Iterator[None]:
+def skip_replica_wait() -> Iterator[None]:
     """Lets calls return without the replicas, also those of asyncio tasks that are started here.
 
     This is for monitoring, which is needed most when the replicas are gone.
@@ -196,7 +196,7 @@ class Durability:
         is_surely_off = not self.is_on and monotonic() < self._read_at + SETTING_VALID_S
         return not is_surely_off and may_wait(operation)
 
-    def is_in_doubt(self, shard: int) -> bool:
+    def needs_replica_check(self, shard: int) -> bool:
         """Returns whether the replicas have to confirm something before a request is sent.
 
         A request cannot be taken back. So none is sent while the replicas may be gone, and a caller
@@ -207,7 +207,7 @@ class Durability:
         replicas = self.shards[shard]
         return replicas.may_write and monotonic() >= replicas.healthy_until
 
-    def doubt(self, shard: int) -> None:
+    def require_replica_check(self, shard: int) -> None:
         """Notes a refused request, whose reason may be that the replicas are gone."""
         self.shards[shard].healthy_until = -math.inf
 

@@ -25,7 +25,7 @@ from coordq.base.blocking_waits import blocking_call_hook
 from coordq.engine import acl, connect_errors, fake, schema
 from coordq.engine.call import Argument, Call, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.durability import ROUND_S, Confirmation, not_waiting
+from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.reconnect import raise_unreachable, retry_until_connected
 from coordq.engine.redis_errors import (
@@ -223,7 +223,7 @@ class Engine(EngineBase):
     def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
         """Runs `LossDetector.check`, without waiting for replicas."""
         call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
-        with not_waiting():
+        with skip_replica_wait():
             return self.run(call)
 
     def explain_missing(self, shard: int, error: NotFound) -> NotFound:
@@ -249,7 +249,7 @@ class Engine(EngineBase):
         detector = self.loss_detector
         if detector.watches(shard):
             call = detector.check(shard, durable=self.durability.is_on, marking=True)
-            with not_waiting(), suppress(CoordqError):
+            with skip_replica_wait(), suppress(CoordqError):
                 reply = self._run_by_sha_or_source(call, self.encoder.pack(call), deadline)
                 read_reply(call, reply)
         detector.checked.add(shard)
@@ -360,21 +360,21 @@ class Engine(EngineBase):
         blocks: bool,
     ) -> Any:
         """Sends a request, and returns its reply when the replicas have all that it shows."""
-        if not blocks and self.durability.is_in_doubt(shard):
+        if not blocks and self.durability.needs_replica_check(shard):
             check = self.new_confirmation(shard, deadline)
-            self._complete(check, connection, deadline)
+            self._wait_for_replicas(check, connection, deadline)
             wait_s = deadline.limit(wait_s)
         confirmation = self.new_confirmation(shard, deadline)
         reply, *replies = _exchange(connection, [packed, *confirmation.next_round()], wait_s)
         if isinstance(reply, Exception):
-            self.durability.doubt(shard)
+            self.durability.require_replica_check(shard)
             raise reply
         shows_nothing = blocks and reply is None
         if not confirmation.is_complete(replies) and not shows_nothing:
-            self._complete(confirmation, connection, deadline)
+            self._wait_for_replicas(confirmation, connection, deadline)
         return reply
 
-    def _complete(
+    def _wait_for_replicas(
         self, confirmation: Confirmation, connection: ServerConnection, deadline: Deadline
     ) -> None:
         while True:

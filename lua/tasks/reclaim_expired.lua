@@ -32,15 +32,13 @@ local function was_alive(worker, ended)
   return info_ms > 0 and ended - last_heartbeat < lease_ms / 2
 end
 
+--- @include durability/lib/last_stall
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local grace_ms = redis.call('PTTL', KEYS[1] .. 'reclaim-grace')
 -- A worker learns of a claim only when the replicas have confirmed it, and cannot renew it before.
 local AFTER_STALL_MS = 5000
-local stalled_at = tonumber(redis.call('HGET', KEYS[1] .. 'meta', 'stalled_at'))
-if stalled_at and stalled_at <= now then
-  grace_ms = math.max(grace_ms, stalled_at + AFTER_STALL_MS - now)
-end
+grace_ms = math.max(grace_ms, last_stall_ms() + AFTER_STALL_MS - now)
 if grace_ms > 0 then return { 0, grace_ms, grace_ms } end
 local expired = redis.call(
   'ZRANGEBYSCORE',

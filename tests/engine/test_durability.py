@@ -84,7 +84,7 @@ def unconfirmed(client: Client, call: Callable[[], object]) -> NotReplicated:
 
 
 def ready_on_primary(client: Client) -> int:
-    with durability.not_waiting():
+    with durability.skip_replica_wait():
         return sum(queue.ready for queue in client.stats().queues)
 
 
@@ -108,7 +108,7 @@ def test_an_unconfirmed_enqueue_can_be_repeated(trio: Trio, client: Client) -> N
 def test_a_read_does_not_show_what_the_replicas_lack(trio: Trio, client: Client) -> None:
     """The reader could act on a write that a failover then loses."""
     with frozen(trio.replica):
-        with durability.not_waiting():
+        with durability.skip_replica_wait():
             task = client.tasks.enqueue("job")
         unconfirmed(client, task.get)
 
@@ -210,7 +210,7 @@ async def test_a_heartbeat_overtakes_calls_that_use_all_connections(
         task = await other.tasks.enqueue("job")
         with frozen(trio.replica, trio.second_replica):
             reads = asyncio.gather(*(task.get() for _ in range(async_engine.CALLS_MAX)))
-            await wait_until_async(lambda: other.engine.durability.is_in_doubt(0))
+            await wait_until_async(lambda: other.engine.durability.needs_replica_check(0))
             heartbeat = Call("tasks/heartbeat", 0, ("worker", 1000, "{}", "1"), list)
             await asyncio.wait_for(other.engine.run(heartbeat), PATIENT_S)
         await reads
@@ -377,7 +377,7 @@ def test_restricted_users(trio: Trio, client: Client, namespace: str) -> None:
     with connect(add_user(trio.master, "reader", namespace), namespace=namespace) as reader:
         assert reader.tasks.get(task_id).name == "job"
         with frozen(trio.replica):
-            with durability.not_waiting():
+            with durability.skip_replica_wait():
                 client.tasks.cancel(task_id)
             unconfirmed(reader, lambda: reader.tasks.get(task_id))
 

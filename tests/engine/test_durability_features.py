@@ -99,7 +99,7 @@ def test_a_stall_costs_a_message_no_delivery(trio: Trio, client: Client) -> None
     with frozen(trio.replica, trio.second_replica):
         while not trio.master.ask("HEXISTS", meta_key(client.namespace), "stalled_at"):
             unconfirmed(client, client.stats)
-        with durability.not_waiting():
+        with durability.skip_replica_wait():
             bus.receive("g", consumer="r2")
     assert not bus.dead_letters()
 

@@ -206,10 +206,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         call = calls.unregister_agent(name, delete=forget)
         with cache_invalidation.AGENTS.changing():
             try:
-                if forget:
-                    result = await self._engine.run(call)
-                else:
-                    result = await self._engine.run(call)
+                result = await self._engine.run(call)
             except WrongConsensusStore:
                 if self._store is None:
                     raise

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordq.base.background_tasks import wait_for_event
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.agents.calls import clear_hosted_agents, set_hosted_agents
 from coordq.fleet.agents.model import AgentProfile, make_profile
@@ -70,7 +70,7 @@ class AgentRegistrar:
         _, registered_agents = self._registered
         if registered_agents:
             call = self._engine.run(clear_hosted_agents(self._worker))
-            with not_waiting():  # if a failover loses this, it is as if the worker had died
+            with skip_replica_wait():  # if a failover loses this, it is as if the worker had died
                 await last_call(call, "the worker's agents could not be unregistered", log=_log)
 
 

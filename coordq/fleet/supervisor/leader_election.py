@@ -24,7 +24,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, SchemaMismatch, StaleEpoch, WrongConsensusStore
 from coordq.fleet.supervisor.calls import (
     ElectionReply,
@@ -162,7 +162,7 @@ class LeaderElection:
         key = keys.handover(keys.root(self._engine.namespace, 0))
         try:
             async with asyncio.timeout(wait_s + 1):
-                with not_waiting():
+                with skip_replica_wait():
                     await connection.block("BLPOP", key, timeout_s=wait_s)
         except (CoordqError, TimeoutError) as error:
             self._outage.failed(error)

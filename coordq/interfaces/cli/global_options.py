@@ -71,10 +71,10 @@ class GlobalOptions:
 
     def stop_waiting_for_replicas(self) -> None:
         """Lets a command that only monitors work without replicas, and says if they are missing."""
-        from coordq.engine.durability import not_waiting
+        from coordq.engine.durability import skip_replica_wait
         from coordq.interfaces.cli.views.rates import replica_warnings
 
-        click.get_current_context().with_resource(not_waiting())
+        click.get_current_context().with_resource(skip_replica_wait())
         if self.client.engine.durability.is_on:
             for warning in replica_warnings(self.client):
                 self.print_note(warning.text)

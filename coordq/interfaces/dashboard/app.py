@@ -22,7 +22,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from coordq._sync.client import Client
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, InvalidInput, InvalidOption, NotFound, RedisUnreachable
 from coordq.interfaces.dashboard.access import SECURITY_HEADERS, is_from_own_page
 from coordq.interfaces.dashboard.cache import ReadCache
@@ -161,7 +161,7 @@ class _Dashboard:
         return _html(await run_in_threadpool(_act, replace(visit, params=form)))
 
 
-@not_waiting()
+@skip_replica_wait()
 def _load(page: Page, visit: Visit) -> _Content:
     """Reads and renders the content of a page. An error becomes its content."""
     try:

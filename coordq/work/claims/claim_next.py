@@ -30,7 +30,7 @@ from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, blocking
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import (
     BlobStoreUnavailable,
     Conflict,
@@ -261,7 +261,7 @@ async def run_renewal(engine: AsyncEngine, call: Call[ClaimStatus | None]) -> Cl
 
     Until then it is a heartbeat. Afterwards it tells a repeated `finish` that its result is stored.
     """
-    with not_waiting():
+    with skip_replica_wait():
         status = await engine.run(call)
     has_ended = status is not None and status.standing == "ended"
     if has_ended and engine.durability.applies_to(call.script):

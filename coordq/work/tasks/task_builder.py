@@ -24,7 +24,7 @@ Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
 Lane = tuple[int, str, bool]
-"""The shard, the `on_full` and the batch key, which all tasks of one call have in common."""
+"""The shard, `on_full` and `force`, which all tasks of one call have in common."""
 
 
 class TaskBuilder:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.engine import keys
 from coordq.engine.call import Call
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.work.worker.ipc import Message, parse
 
@@ -37,7 +37,9 @@ async def listen(
     async with await engine.dedicated(shard) as connection:
         while True:
             try:
-                with not_waiting():  # a command that was taken from the list must not be dropped
+                with (
+                    skip_replica_wait()
+                ):  # a command that was taken from the list must not be dropped
                     reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
             except CoordqError:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))

@@ -23,7 +23,7 @@ from coordq.base.settings import get as get_setting
 from coordq.base.wording import closest, pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import Call
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
 from coordq.work.process import data_loss_monitor, logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
@@ -230,7 +230,7 @@ class Worker:
         await self._loops.close()
         await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
         if not is_cut_off:
-            with not_waiting():  # statistics are acknowledged to nobody
+            with skip_replica_wait():  # statistics are acknowledged to nobody
                 await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
         if self._health is not None:
             await self._health.close()

@@ -1,8 +1,8 @@
 --[[
 durability/lib/last_stall: tells when calls last had to wait for a missing replica.
 
-A consumer can neither receive nor acknowledge during such a stall, so that time is not held against
-it. durability/prepare_wait stores the moment.
+Workers and consumers can neither receive nor finish work during such a stall, so that time is not
+held against them. durability/prepare_wait stores the moment.
 ]]
 --- @include lib/clock
 local known_stall_ms

@@ -14,7 +14,7 @@ from coordq.coordination.memory.tiers import calls as tiers
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
@@ -313,7 +313,7 @@ async def integrations(run: ScenarioRun) -> None:
 async def durability(run: ScenarioRun) -> None:
     """The scripts of the wait for replicas, on a shard that no client uses."""
     shard = run.client.engine.shards
-    with not_waiting():
+    with skip_replica_wait():
         await run.call(Call("durability/set", shard, ("replicas",), id))
         await run.call(Call("durability/prepare_wait", shard, ("",), id))
         await run.call(Call("durability/get", shard, (), id))

@@ -235,8 +235,6 @@ class MemoryAPI(APIBase):
 
         It also takes the id of a task from `past_work`, which then no longer shows that outcome.
         The task's own record stays.
-
-        Where Redis has a replica, it waits for that.
         """
         if is_id(validation.check_forgettable_id(entry_id)):
             return self._eraser.forget_task(entry_id)

@@ -206,10 +206,7 @@ class AgentsAPI(APIBase):
         call = calls.unregister_agent(name, delete=forget)
         with cache_invalidation.AGENTS.changing():
             try:
-                if forget:
-                    result = self._engine.run(call)
-                else:
-                    result = self._engine.run(call)
+                result = self._engine.run(call)
             except WrongConsensusStore:
                 if self._store is None:
                     raise

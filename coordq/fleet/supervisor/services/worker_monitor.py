@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 from coordq.base import clock, metrics
 from coordq.engine import keys, schema
 from coordq.engine.call import chunks
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.scan import scan_as_list
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events
@@ -111,7 +111,9 @@ class WorkerMonitor(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Reads the heartbeats once, and records what follows."""
-        with not_waiting():  # missing replicas are a sign of the partitions that it must detect
+        with (
+            skip_replica_wait()
+        ):  # missing replicas are a sign of the partitions that it must detect
             return await self._check_workers(term)
 
     async def _check_workers(self, term: LeadershipTerm) -> float:

@@ -22,10 +22,10 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
 
     It also checks the consensus store, if one is set. The exit code is 1 if there are problems.
     """
-    from coordq.engine.durability import not_waiting
+    from coordq.engine.durability import skip_replica_wait
     from coordq.interfaces.cli.doctor.server_checks import run_checks
 
-    with not_waiting():
+    with skip_replica_wait():
         findings = list(run_checks(cli.connect, consensus_url(cli)))
     grades = {finding.grade for finding in findings}
     problem = "bad" in grades or (strict and "warn" in grades)

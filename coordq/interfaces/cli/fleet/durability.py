@@ -18,10 +18,10 @@ def durability_command(cli: GlobalOptions, *, state: str | None) -> None:
     overrides ?durability=replicas in URLs.
     """
     from coordq.engine._sync import durability_setting
-    from coordq.engine.durability import not_waiting
+    from coordq.engine.durability import skip_replica_wait
     from coordq.interfaces.cli.doctor.durability_checks import describe_durability
 
-    with not_waiting():  # or a URL with the setting would turn it on
+    with skip_replica_wait():  # or a URL with the setting would turn it on
         engine = cli.client.engine
     if state == "on":
         durability_setting.turn_on(engine)

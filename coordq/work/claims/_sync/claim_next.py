@@ -28,7 +28,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
 from coordq.engine.call import Call, blocking
-from coordq.engine.durability import not_waiting
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     BlobStoreUnavailable,
@@ -254,7 +254,7 @@ def run_renewal(engine: Engine, call: Call[ClaimStatus | None]) -> ClaimStatus |
 
     Until then it is a heartbeat. Afterwards it tells a repeated `finish` that its result is stored.
     """
-    with not_waiting():
+    with skip_replica_wait():
         status = engine.run(call)
     has_ended = status is not None and status.standing == "ended"
     if has_ended and engine.durability.applies_to(call.script):

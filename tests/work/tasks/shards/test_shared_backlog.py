@@ -164,11 +164,11 @@ def test_what_never_fits_gets_no_time_for_a_retry(shards: ShardedNamespace) -> N
     with pytest.raises(QueueFull) as rejected:
         client.tasks.enqueue("job", {"text": "x" * 100}, on_full="reject")
     assert offer(client, 1)
-    with pytest.raises(QueueFull) as not_waiting:
+    with pytest.raises(QueueFull) as skip_replica_wait:
         client.tasks.enqueue("job", {"text": "x" * 100}, on_full="wait")
 
     assert (rejected.value.depth, rejected.value.retry_after) == (0, None)
-    assert (not_waiting.value.depth, not_waiting.value.retry_after) == (1, None)
+    assert (skip_replica_wait.value.depth, skip_replica_wait.value.retry_after) == (1, None)
 
 
 def test_a_task_of_exactly_max_bytes_fits(shards: ShardedNamespace) -> None:
