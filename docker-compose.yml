@@ -10,7 +10,7 @@
 #
 # Redis has no password unless you set REDIS_PASSWORD, to letters and digits, as it goes into a URL.
 #
-# The dashboard is at http://localhost:8075 and needs a token. Set COORDQ_TOKEN, or take the link with
+# The dashboard is at http://localhost:8075 and needs a token. Set COORDQ_TOKEN, or take
 # a random one from `docker compose logs dashboard`.
 #
 # To try etcd as the consensus store (in production each member needs a machine of its own):
@@ -130,9 +130,12 @@ services:
       - |
         if [ -z "$$COORDQ_TOKEN" ]; then
           export COORDQ_TOKEN="$$(python -c 'import secrets; print(secrets.token_hex(24))')"
-          echo "Open http://localhost:8075/?token=$$COORDQ_TOKEN"
+          echo "Open http://localhost:8075 and enter the token $$COORDQ_TOKEN"
         fi
-        exec coordq dashboard
+        # Only a token from a file can have the scope approve.
+        tokens="$$(mktemp)"
+        echo "operator write,approve $$COORDQ_TOKEN" > "$$tokens"
+        exec coordq dashboard --token-file "$$tokens"
     environment:
       COORDQ_URL: redis://:${REDIS_PASSWORD:-}@redis:6379/0
       COORDQ_CONSENSUS:

@@ -67,6 +67,8 @@ nav:
   - Guides:
       - Writing tasks:
           - guides/arguments.md
+          - guides/catalog.md
+          - guides/secret-arguments.md
           - guides/results.md
           - guides/retries.md
           - guides/timeouts.md
@@ -103,6 +105,7 @@ nav:
           - guides/flask.md
           - guides/outbox.md
           - guides/gevent.md
+          - guides/http-api.md
           - guides/other-languages.md
   - Agents:
       - Calling models:
@@ -140,6 +143,8 @@ nav:
       - production/managed-redis.md
       - production/durability.md
       - production/security.md
+      - production/tokens.md
+      - production/reverse-proxy.md
       - production/workers.md
       - production/supervisors.md
       - production/scaling.md
@@ -173,6 +178,7 @@ nav:
       - Python API:
           - reference/api/client.md
           - reference/api/tasks.md
+          - reference/api/catalog.md
           - reference/api/queues.md
           - reference/api/dead_letters.md
           - reference/api/limits.md

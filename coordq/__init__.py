@@ -110,6 +110,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff as Backoff
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget as Budget
+    from coordq.work.tasks.catalog.model import TaskDefinition as TaskDefinition
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
     from coordq.work.tasks.control_exceptions import Reject as Reject
     from coordq.work.tasks.control_exceptions import Retry as Retry
@@ -216,6 +217,7 @@ _MODULE_OF = {
     "Task": "coordq.work.tasks.model",
     "TaskHandle": "coordq.work.tasks._sync.api",
     "TaskLogFilter": "coordq.work.process.logs",
+    "TaskDefinition": "coordq.work.tasks.catalog.model",
     "TaskOptions": "coordq.work.tasks.options",
     "TaskOptionsDict": "coordq.work.tasks.typed_options",
     "TaskState": "coordq.work.tasks.model",

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from coordq.work.limits.api import AsyncLimitsAPI
     from coordq.work.schedules.api import AsyncSchedulesAPI
     from coordq.work.tasks.api import AsyncTasksAPI
+    from coordq.work.tasks.catalog.api import AsyncCatalogAPI
     from coordq.work.tasks.dead_letters.api import AsyncDeadLettersAPI
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.queues.api import AsyncQueuesAPI
@@ -51,6 +52,8 @@ class AsyncClient:
     """List, pause, configure and purge queues."""
     dead_letters: AsyncDeadLettersAPI
     """Tasks that have used up their retries."""
+    catalog: AsyncCatalogAPI
+    """The tasks that workers have declared, with their schemas and options."""
     tenants: AsyncTenantsAPI
     """Tenants, and their shares of the queues."""
     limits: AsyncLimitsAPI

@@ -441,6 +441,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
         "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
+        "unknown-task": "No worker has declared a task with this name. See `coordq catalog`.",
         "worker-not-found": "No running worker has this name. See `coordq fleet workers list`.",
     },
     RedisUnreachable: {
@@ -481,6 +482,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "not-participant": (
             "A speaker or recipient is not in the session. Let them join first. Facts: id, name."
         ),
+        "name-in-use": "Another MCP client acts as this agent. Choose another name. Facts: name.",
         "not-your-turn": "It is another participant's turn. Wait for yours. Facts: id, next.",
         "open-transaction": "A handler left a transaction of Django open. It was rolled back.",
         "permission-denied": (
@@ -490,6 +492,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "session-full": (
             "The session has reached its limit of turns, bytes or participants. Facts: id."
         ),
+        "task-in-use": "A running worker declares this task. Remove it from the code first.",
         "too-few-judges": (
             "Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."
         ),

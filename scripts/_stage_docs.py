@@ -31,7 +31,7 @@ STAGE: Final = ROOT / "build" / "docs"
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 EXAMPLE: Final = re.compile(r"^\[([^]]+)\]\(([^)]*examples/[^)]*)(?<!\.md)\)$", re.MULTILINE)
 GENERATED: Final = re.compile(r"\*The site that `./scripts/docs` builds lists the (.+) here\.\*")
-LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".sh": "sh", "": "text"}
+LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".sh": "sh", ".mjs": "javascript", "": "text"}
 """By suffix, where they differ from it."""
 NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
 HIDDEN_MEMBERS: Final = {

@@ -20,6 +20,7 @@ PROGRAMS: Final = {
     "mutate": "_mutate",
     "bench": "benchmarks.main",
     "bench-dashboard": "dashboard.benchmark",
+    "bench-api": "benchmarks.http_api",
     "bench-calls": "benchmarks.calls.benchmark",
     "bench-neighbours": "benchmarks.calls.neighbours",
     "swarm": "benchmarks.swarm",

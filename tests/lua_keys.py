@@ -109,6 +109,9 @@ LUA_KEYS = {
     "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
     "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
     "known-id:<task_id>": "An id that its caller chose, until a day after its record: STRING.",
+    "catalog-agent:<name>": "The versions of an agent in the catalog: SET on shard 0.",
+    "catalog-versions": "The versions of all agents, by when they were started: ZSET on shard 0.",
+    "catalog-workers:<version>": "The workers that run a version of an agent: SET on shard 0.",
     "claim-passed:<name>": (
         "That a worker has left a task to others and woken them: STRING for 20 s, on each shard."
     ),
@@ -125,6 +128,7 @@ LUA_KEYS = {
         "The server that stored the epoch, by its run id and its last promotion: STRING."
     ),
     "event-nonce:<nonce>": "Events of the leader that were written already: STRING, expires.",
+    "agent-owner:<name>": "The MCP client that acts as this agent: STRING, expires; shard 0.",
     "expired-lease-seen": (
         "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
     ),
@@ -138,6 +142,7 @@ LUA_KEYS = {
     "holders-checked:<task_id>": (
         "A task has checked that the holders of its limit still run: STRING, expires; shard 0 only."
     ),
+    "http:idempotency:<digest>": "The task of a caller's Idempotency-Key: STRING, expires.",
     "last-leader": "The last leader, and whether it resigned: STRING; shard 0 only.",
     "leader-seen": "When a leader last led: STRING, milliseconds; shard 0 only.",
     "bus:progress-groups": "The groups that subscribe to `task.progress`: SET.",
@@ -211,6 +216,7 @@ LUA_KEYS = {
     "report:<part>": (
         "The last report of a service of the leader: STRING, JSON, expires; shard 0 only."
     ),
+    "sweep-position": "How far lua/catalog/sweep.lua has come: STRING, JSON.",
     "reroute:<code_version>": (
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),

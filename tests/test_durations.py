@@ -16,9 +16,9 @@ from coordq.fleet.bus.calls.consumer_group import new_group
 from coordq.fleet.bus.model import _expires_ms
 from coordq.work.limits.api import _pause_ms
 from coordq.work.limits.model import _check_period
-from coordq.work.schedules.model import _to_ms, _value_to_json
+from coordq.work.schedules.model import _to_ms
 from coordq.work.tasks.calls.approvals_and_signals import send_signal
-from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.options import options_to_json, to_seconds
 from coordq.work.tasks.progress import make_progress
 
 CONVERSIONS: dict[str, Callable[[Any], object]] = {
@@ -33,7 +33,7 @@ CONVERSIONS: dict[str, Callable[[Any], object]] = {
     "pause of a limit": _pause_ms,
     "period of a limit": lambda time: _check_period("rate", time, time),
     "schedule": lambda time: _to_ms("every", time, least_s=0),
-    "option of a schedule": _value_to_json,
+    "option of a schedule": lambda time: options_to_json({"timeout": time}),
     "message": _expires_ms,
     "consumer group": lambda time: new_group("g", "topic", visibility=time),
     "memory": lambda time: ttl_ms(time, "note"),

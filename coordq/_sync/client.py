@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from coordq.work.limits._sync.api import LimitsAPI
     from coordq.work.schedules._sync.api import SchedulesAPI
     from coordq.work.tasks._sync.api import TasksAPI
+    from coordq.work.tasks.catalog._sync.api import CatalogAPI
     from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.queues._sync.api import QueuesAPI
@@ -50,6 +51,8 @@ class Client:
     """List, pause, configure and purge queues."""
     dead_letters: DeadLettersAPI
     """Tasks that have used up their retries."""
+    catalog: CatalogAPI
+    """The tasks that workers have declared, with their schemas and options."""
     tenants: TenantsAPI
     """Tenants, and their shares of the queues."""
     limits: LimitsAPI

@@ -46,6 +46,7 @@ FEATURES: Final = {
     "tasks": Feature(
         client={
             "tasks": "coordq.work.tasks.api:AsyncTasksAPI",
+            "catalog": "coordq.work.tasks.catalog.api:AsyncCatalogAPI",
             "queues": "coordq.work.tasks.queues.api:AsyncQueuesAPI",
             "dead_letters": "coordq.work.tasks.dead_letters.api:AsyncDeadLettersAPI",
             "tenants": "coordq.work.tasks.tenants.api:AsyncTenantsAPI",

@@ -101,8 +101,8 @@ def project_folder() -> Path:
     """Returns the project that this process belongs to; each has an embedded server of its own.
 
     It is COORDQ_PROJECT; else the nearest folder with one of PROJECT_FILES, from the working
-    directory up to below the home directory; else the working directory. Raises OSError when the
-    working directory was deleted.
+    directory up to below the home directory; else the working directory. In a git worktree, it is
+    the same folder of the main checkout. Raises OSError when the working directory was deleted.
     """
     if chosen := get("PROJECT"):
         return Path(chosen).expanduser().resolve()
@@ -112,8 +112,41 @@ def project_folder() -> Path:
         if folder == home:  # a repository of dotfiles does not make all projects one
             break
         if any(os.path.lexists(folder / name) for name in PROJECT_FILES):
-            return folder
+            return _in_main_checkout(folder)
     return here
+
+
+def _in_main_checkout(folder: Path) -> Path:
+    """Returns the folder of the main checkout that corresponds to one of a linked git worktree.
+
+    Any other folder is returned as it is. The files are those of gitrepository-layout(5). Reading
+    them is faster than running git, which may not be installed.
+    """
+    for top in (folder, *folder.parents):
+        if not os.path.lexists(top / ".git"):
+            continue
+        try:
+            git_dir = top / _read_text(top / ".git").removeprefix("gitdir: ")
+            common_dir = (git_dir / _read_text(git_dir / "commondir")).resolve()
+            return _main_checkout(common_dir) / folder.relative_to(top)
+        except (OSError, ValueError):  # only a linked worktree has both files
+            break
+    return folder
+
+
+def _main_checkout(common_dir: Path) -> Path:
+    """Returns the main checkout of a repository. A bare one has none, and stands for it."""
+    if common_dir.name == ".git":
+        return common_dir.parent
+    for line in _read_text(common_dir / "config").splitlines():
+        name, _, value = line.partition("=")
+        if name.strip() == "worktree":  # a submodule
+            return (common_dir / value.strip()).resolve()
+    return common_dir
+
+
+def _read_text(path: Path) -> str:
+    return os.fsdecode(path.read_bytes()).strip()
 
 
 def environment(**changes: str) -> dict[str, str]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 LISTED_MAX = 5
+_COMPARED_MAX: Final = 100
+"""A word is compared with so many names: those in which the fewest letters differ."""
 _WORD_MAX: Final = 200
 """Characters that are compared; the time for that grows faster than their square."""
 
@@ -41,7 +44,12 @@ def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str |
     """
     import difflib  # only errors need it
 
-    matches = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
+    text = str(word)[:_WORD_MAX]
+    names = list(known)
+    if len(names) > _COMPARED_MAX:  # an exact comparison of two long names takes milliseconds
+        letters = Counter(text)
+        names.sort(key=lambda name: len(name) - 2 * (letters & Counter[str](name)).total())
+    matches = difflib.get_close_matches(text, names[:_COMPARED_MAX], n=1, cutoff=cutoff)
     return matches[0] if matches else None
 
 

@@ -46,3 +46,8 @@ def agents(root: str) -> str:
 def external_agents(root: str) -> str:
     """Agents outside workers: HASH of until when they count as online, and load; shard 0 only."""
     return f"{root}external-agents"
+
+
+def agent_owner(root: str, name: str) -> str:
+    """STRING: the client that has reserved the name of an agent; see agents/reserve_name."""
+    return f"{root}agent-owner:{name}"

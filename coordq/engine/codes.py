@@ -91,6 +91,10 @@ class FLAG:
     """It is suspected of crashing workers, and waits for its turn to run alone."""
     WAS_PUT_BACK: Final = "q"
     """`put-backs:<id>` counts how often it was put back without using an attempt."""
+    BEGUN_BY_WORKER: Final = "B"
+    """A worker has had it, so no agent outside workers may claim it."""
+    LEFT_TO_WORKERS: Final = "W"
+    """Such an agent has passed over it, and it is in a ready list that only workers take from."""
     HAS_CHILDREN: Final = "m"
     """`children:<id>` holds edges to the tasks that wait for it."""
     HAS_PENDING_PARENTS: Final = "n"
@@ -196,6 +200,11 @@ class OPTION:
     """The digest of its name and arguments, if the caller has chosen its id."""
     PLAN: Final = "P"
     """The plan that has started it."""
+    MAPPED_ROUTE: Final = "R"
+    """For a map over a result: the route of the undeclared task whose queue it will follow."""
+    UNDECLARED: Final = "G"
+    """It has yet to get its declared options. The value lists those that its caller gave, or is
+    `-`."""
 
 
 class STATES:

@@ -57,6 +57,7 @@ NEVER_WAIT: Final = frozenset(
         "tasks/unregister_worker",
         "rq/renew_started",
         "agents/heartbeat",
+        "agents/reserve_name",
         "bus/extend_consumer",
         "bus/extend_visibility",
         "bus/renew_listeners",
@@ -70,6 +71,8 @@ NEVER_WAIT: Final = frozenset(
         "supervisor/report_majority",
         # Progress and log lines are acknowledged to nobody. Whoever reads them waits.
         "tasks/append_output",
+        # Workers repair the catalog by themselves.
+        "catalog/get_declarations",
         # Connecting, and changing the setting, must work without replicas.
         "engine/check_rights",
         "engine/hello",

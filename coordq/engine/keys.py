@@ -58,6 +58,16 @@ def rq_outcome(root: str, task_id: str) -> str:
     return f"{root}rq-outcome:{task_id}"
 
 
+def declaration(root: str, name: str) -> str:
+    """The options for tasks that were enqueued without them: HASH by agent, expires."""
+    return f"{root}declaration:{name}"
+
+
+def names_to_sweep(root: str) -> str:
+    """Newly declared names whose tasks may still lack their options: SET."""
+    return f"{root}names-to-sweep"
+
+
 def routes(root: str) -> str:
     """Queues and routes with requirements ever used: SET of `<queue> <route>`."""
     return f"{root}routes"
@@ -176,6 +186,21 @@ def log(root: str, task_id: str) -> str:
 def blob_retention(root: str) -> str:
     """How long large values outlive their tasks: STRING, milliseconds, on each shard."""
     return f"{root}blob-retention"
+
+
+def catalog(root: str) -> str:
+    """The names of the tasks that workers have declared, and their versions: HASH on shard 0."""
+    return f"{root}catalog"
+
+
+def catalog_tasks(root: str, version: str) -> str:
+    """The options of the tasks in one version of an agent: HASH on shard 0."""
+    return f"{root}catalog-tasks:{version}"
+
+
+def catalog_schemas(root: str, version: str) -> str:
+    """The descriptions and schemas of the tasks in one version of an agent: HASH on shard 0."""
+    return f"{root}catalog-schemas:{version}"
 
 
 def tenants(root: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, nullcontext
 from typing import Generic, Protocol, TypeVar
@@ -65,3 +65,14 @@ def result_of(future: Future[R]) -> R:
         raise ClientClosed("The client was closed during the call.") from None
     finally:
         future.cancel()
+
+
+class SingleFlight:
+    """Lets each thread make its own request: threads are few, and a lock would outlive a fork."""
+
+    def run(self, key: Hashable, request: Callable[[], R]) -> R:
+        """Returns the result of `request`."""
+        return request()
+
+    def wait(self) -> None:
+        """Does nothing: the requests belong to their threads."""

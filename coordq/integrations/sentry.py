@@ -6,15 +6,18 @@ import asyncio
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
+from coordq.base.masking import mask_texts
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
 from coordq.work.process.logs import FAILURE_LOGGER
 from coordq.work.tasks.control_exceptions import Retry
+from coordq.work.tasks.secret_arguments import current_secrets
 
 try:
     import sentry_sdk
     from sentry_sdk.integrations import logging as sentry_logging
     from sentry_sdk.scope import use_isolation_scope
+    from sentry_sdk.serializer import serialize
 except ImportError as missing:
     raise ImportError(
         "SentryMiddleware needs sentry-sdk 2 or 3: pip install 'coordq[sentry]'"
@@ -23,6 +26,15 @@ except ImportError as missing:
 if TYPE_CHECKING:
     from sentry_sdk.types import Event, Hint
 
+_PARTS_WITH_VALUES: Final = (
+    "breadcrumbs",
+    "contexts",
+    "exception",
+    "extra",
+    "logentry",
+    "message",
+    "threads",
+)
 _failed_run: Final[ContextVar[tuple[Context, sentry_sdk.Scope] | None]] = ContextVar(
     "coordq_sentry", default=None
 )
@@ -74,6 +86,7 @@ class SentryMiddleware(Middleware):
 def _start_scope(scope: sentry_sdk.Scope, ctx: Context) -> None:
     scope.clear_breadcrumbs()
     scope.set_new_propagation_context()
+    scope.add_event_processor(_mask_event)
     scope.set_tags(
         {
             "coordq.task_id": ctx.task_id,
@@ -83,6 +96,19 @@ def _start_scope(scope: sentry_sdk.Scope, ctx: Context) -> None:
             "coordq.attempt": str(ctx.attempt),
         }
     )
+
+
+def _mask_event(event: Event, _hint: Hint) -> Event:
+    """Masks the task's secrets in messages, breadcrumbs and the variables of frames."""
+    secrets = current_secrets()
+    if not secrets:
+        return event
+    # The event still holds objects, whose text Sentry would otherwise take after this function.
+    masked: Event = mask_texts(serialize(dict(event)), secrets)
+    for part in _PARTS_WITH_VALUES:
+        if part in event:
+            event[part] = masked[part]
+    return event
 
 
 def _capture(ctx: Context, error: AttemptError, *, final: bool) -> None:

@@ -1,4 +1,4 @@
-"""Serves an ASGI application, and decides who may call it. MCP, A2A and the dashboard use it."""
+"""Serves an ASGI application, and decides who may call it. All our servers but metrics use it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import socket
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from ipaddress import ip_address
-from pathlib import Path
-from typing import Final
-from urllib.parse import urlsplit
+from typing import Final, NamedTuple
+from urllib.parse import quote, urlsplit
 
 import uvicorn
 from starlette.datastructures import Headers
@@ -20,57 +20,24 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coordq.errors import InvalidSetting
+from coordq.interfaces.policy.reporting import log_call
+from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 
 MAX_BODY_BYTES: Final = 2 << 20
 """Room for the 1 MiB that the arguments of a task may have, and for escaping them."""
-MIN_TOKEN_LENGTH: Final = 16
 SHUTDOWN_S: Final = 5
 """How long open requests and streams may continue after SIGTERM."""
+HEALTH_PATH: Final = "/healthz"
+
+MakeError = Callable[[int, str, str, Mapping[str, str] | None], Response]
+"""Makes an answer in a server's protocol from a status, a code, a message and headers."""
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
-    """The owner of a bearer token. The scope `write` includes `read`."""
-
-    name: str
-    can_write: bool
-    is_shared: bool = False
-    """Whether several agents use it, so that `name` is not that of an agent."""
-
-
-LOCAL_CALLER: Final = Caller("local", can_write=True, is_shared=True)
-"""The caller of every request to a server without tokens."""
-
-
-def read_tokens(path: Path) -> dict[str, Caller]:
-    """Reads lines of `NAME read|write TOKEN`, and returns the callers by their tokens.
-
-    Raises:
-        InvalidSetting: The file is unreadable, has no token, or has an invalid line.
-
-    """
-    advice = (
-        "Write one caller on each line: a name, read or write, and a token of its own with at "
-        f"least {MIN_TOKEN_LENGTH} characters, such as the output of `openssl rand -hex 24`."
-    )
-    try:
-        lines = path.read_text().splitlines()
-    except (OSError, UnicodeError) as error:
-        raise InvalidSetting(f"The token file {path} cannot be read: {error}.") from None
-    callers: dict[str, Caller] = {}
-    for number, line in enumerate(lines, 1):
-        match line.split():
-            case [name, *_] if name.startswith("#"):
-                pass
-            case [name, "read" | "write" as scope, token] if (
-                len(token) >= MIN_TOKEN_LENGTH and token not in callers
-            ):
-                callers[token] = Caller(name, can_write=scope == "write")
-            case [_, *_]:
-                raise InvalidSetting(f"Line {number} of {path} is invalid. {advice}")
-    if not callers:
-        raise InvalidSetting(f"The token file {path} has no token. {advice}")
-    return callers
+class _Refusal(NamedTuple):
+    status: int
+    code: str
+    message: str
+    headers: Mapping[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,32 +48,60 @@ class AccessRules:
     """If it is empty, no token is needed."""
     allowed_hosts: Collection[str] = ()
     """The names by which clients reach the server, besides `localhost` and IP addresses."""
+    path_prefix: str = ""
+    """The path under which a proxy offers the server, such as `/queue`. Mounting needs none."""
 
 
 class AccessMiddleware:
     """Checks `Host`, `Origin`, the bearer token and the size of the body of each request.
 
     The application finds the `Caller` in `scope["coordq.caller"]`. The first two checks keep web
-    pages from calling a server on the user's machine, directly or by DNS rebinding.
+    pages from calling a server on the user's machine, directly or by DNS rebinding. Anybody may ask
+    for /healthz, since probes have neither a token nor the right host name.
+
+    A GET without a token also passes, with None as its caller, if it matches the shell pattern
+    `public_paths`.
     """
 
-    def __init__(self, app: ASGIApp, rules: AccessRules) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        rules: AccessRules,
+        make_error: MakeError | None = None,
+        *,
+        public_paths: str = "",
+    ) -> None:
+        self._public_paths = public_paths
         self._app = app
+        self._prefix = rules.path_prefix
+        self._make_error = make_error or error_response
         self._hosts = {"localhost", *(host.lower() for host in rules.allowed_hosts)}
         # Tokens are looked up by their digests, which prevents timing attacks.
         self._callers = {_digest(token): caller for token, caller in rules.tokens.items()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        refusal = None
-        if scope["type"] == "http":
-            headers = Headers(scope=scope)
-            caller = self._authenticate(headers)
-            scope["coordq.caller"] = caller
-            refusal = self._refusal(headers, caller)
-            if refusal is None and "transfer-encoding" in headers:  # no header gives the size
-                receive, size = await _read_ahead(receive)
-                refusal = _too_large(size)
-        app = self._app if refusal is None else refusal
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        headers = Headers(scope=scope)
+        scope = _as_the_client_sent_it(scope, headers, self._prefix)
+        if scope["path"].removeprefix(scope.get("root_path", "")) == HEALTH_PATH:
+            await health_response()(scope, receive, send)
+            return
+        caller = self._authenticate(headers)
+        scope["coordq.caller"] = caller
+        is_anonymous_get = scope["method"] == "GET" and "authorization" not in headers
+        is_public = is_anonymous_get and fnmatchcase(scope["path"] or "/", self._public_paths)
+        refusal = self._refusal(headers, may_enter=is_public or caller is not None)
+        if refusal is None and "transfer-encoding" in headers:  # no header gives the size
+            receive, size = await _read_ahead(receive)
+            refusal = _too_large(size)
+        app = self._app
+        if refusal is not None:
+            log_call(caller, scope["method"], refusal.code, path=scope["path"])
+            app = self._make_error(*refusal)
+            if refusal.code == "foreign-host" and "text/html" in headers.get("accept", ""):
+                app = PlainTextResponse(refusal.message, refusal.status)  # for a person
         await app(scope, receive, send)
 
     def _authenticate(self, headers: Headers) -> Caller | None:
@@ -118,29 +113,52 @@ class AccessMiddleware:
             return None
         return self._callers.get(_digest(token.strip()))
 
-    def _refusal(self, headers: Headers, caller: Caller | None) -> Response | None:
-        """Returns the response that refuses a request, or None if the request may pass."""
+    def _refusal(self, headers: Headers, *, may_enter: bool) -> _Refusal | None:
+        """Returns why a request is refused, or None if the request may pass."""
         host = headers.get("host", "")
         origin = headers.get("origin")
         name = _host_name(f"//{host}")
         if name not in self._hosts and not _is_address(name):
-            text = f"This server does not answer to {name!r}. If it should, add --allow-host."
-            if "text/html" in headers.get("accept", ""):  # a person with a browser
-                return PlainTextResponse(text, 421)
-            return error_response(421, "foreign-host", text)
-        if origin is not None and origin.partition("://")[2] != host:
-            return error_response(
-                403, "foreign-origin", f"Web pages from {origin} may not call coordq."
+            text = (
+                f"This server does not answer to {name!r}. If it should, add --allow-host, or "
+                "`allowed_hosts` where it is mounted."
             )
-        if caller is None:
+            return _Refusal(421, "foreign-host", text)
+        if origin is not None and origin.partition("://")[2] != host:
+            return _Refusal(403, "foreign-origin", f"Web pages from {origin} may not call coordq.")
+        if not may_enter:
             text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
-            return error_response(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
+            return _Refusal(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
         return _too_large(int(headers.get("content-length", 0)))
 
 
-def _too_large(size: int) -> JSONResponse | None:
+def _as_the_client_sent_it(scope: Scope, headers: Headers, prefix: str) -> Scope:
+    """Returns the scope with the scheme and the path that the request had before a proxy.
+
+    Links and redirects are made from them. A forged header only spoils its sender's own answer.
+    """
+    scope = dict(scope)
+    if headers.get("x-forwarded-proto") == "https":
+        scope["scheme"] = "https"
+    if prefix:
+        path = scope["path"]
+        # Some proxies remove the prefix, and others pass it on.
+        if not path.startswith(f"{prefix}/"):
+            is_index = path == prefix and "text/html" in headers.get("accept", "")
+            scope["path"] = prefix + ("/" if is_index else path)
+            scope["raw_path"] = quote(scope["path"]).encode()
+        scope["root_path"] = prefix
+    return scope
+
+
+def health_response() -> Response:
+    """Says that the process answers. It does not ask Redis, which no restart would bring back."""
+    return JSONResponse({"healthy": True}, headers={"Cache-Control": "no-store"})
+
+
+def _too_large(size: int) -> _Refusal | None:
     text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
-    return error_response(413, "payload-too-large", text) if size > MAX_BODY_BYTES else None
+    return _Refusal(413, "payload-too-large", text) if size > MAX_BODY_BYTES else None
 
 
 async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
@@ -210,14 +228,20 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
             "token. Give --token-file, or set COORDQ_TOKEN."
         )
     url_host = f"[{host}]" if ":" in host else host
-    return listener, f"http://{url_host}:{port}"
+    return listener, f"http://{url_host}:{port}{rules.path_prefix}"
 
 
 async def serve(
-    app: ASGIApp, listener: socket.socket, rules: AccessRules, on_ready: Callable[[], None]
+    app: ASGIApp,
+    listener: socket.socket,
+    rules: AccessRules,
+    on_ready: Callable[[], None],
+    make_error: MakeError = error_response,
+    *,
+    public_paths: str = "",
 ) -> None:
     """Serves `app` behind the access checks, until SIGINT or SIGTERM."""
-    guarded = AccessMiddleware(app, rules)
+    guarded = AccessMiddleware(app, rules, make_error, public_paths=public_paths)
 
     async def stoppable(scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -227,7 +251,9 @@ async def serve(
                 raise
             text = "The server has stopped during the request. Send it again."
             with suppress(RuntimeError):  # the response has begun
-                await error_response(503, "server-stopped", text)(scope, receive, send)
+                await make_error(503, "server-stopped", text, {"Retry-After": "1"})(
+                    scope, receive, send
+                )
 
     config = uvicorn.Config(
         stoppable,

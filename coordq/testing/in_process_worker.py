@@ -19,6 +19,8 @@ from coordq.testing.child_thread import ChildThread
 from coordq.work.handlers.agent import Agent
 from coordq.work.process.shutdown import ShutdownStage
 from coordq.work.tasks import arguments
+from coordq.work.tasks.catalog import cache as async_cache
+from coordq.work.tasks.catalog._sync import cache as sync_cache
 from coordq.work.worker.child_process import ChildProcess
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.settings import WorkerSettings, unique_name
@@ -169,6 +171,9 @@ class _WorkerThread(Worker):
     def _on_message(self, child: ChildProcess, message: Message) -> None:
         super()._on_message(child, message)
         if message.get("event") == "ready" and not self._serving.done():
+            # The test's next enqueue may come sooner than a cached entry expires.
+            async_cache.clear_caches()
+            sync_cache.clear_caches()
             self._serving.set_result(asyncio.get_running_loop())
 
     def _watch_signals(self) -> None:

@@ -13,6 +13,7 @@ Returns  {"ok", id, record}
          {"conflict", state, version, worker}  it has changed
          {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing
                             was changed
+         {"begun"}  a worker has had it, and the claimant is none; nothing was changed
          {"missing"}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
@@ -31,6 +32,9 @@ end
 local version = tonumber(ARG.version)
 if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
   return { 'conflict', task.state, task.version, task.worker }
+end
+if has_flag(task, FLAG.BEGUN_BY_WORKER) and not is_worker_child(ARG.claimant) then
+  return { 'begun' }
 end
 redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
 -- This must work on a full Redis, which allows this first write and then all later ones.

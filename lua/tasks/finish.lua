@@ -87,9 +87,6 @@ local function finish()
     task.version = task.version + 1
     task.since = now
     task.worker = '-'
-    local size = #records
-    records[size + 1] = KEYS[1] .. 't:' .. task.id
-    records[size + 2] = format_record(task, store_outcome(task, body))
     if state == STATE.SCHEDULED then
       due[#due + 1] = string.format('%.0f', now + delay_ms)
       due[#due + 1] = task.id
@@ -98,6 +95,10 @@ local function finish()
     else
       make_ready(task, what ~= 'continued') -- an endless task must not keep others waiting
     end
+    -- This comes after make_ready, which may give the task its declared options.
+    local size = #records
+    records[size + 1] = KEYS[1] .. 't:' .. task.id
+    records[size + 2] = format_record(task, store_outcome(task, body))
     add_event(
       task.id,
       what,
@@ -203,6 +204,9 @@ local function finish()
   -- Applies the outcome of a claim that was held, and returns its status.
   local function commit(task, kind, delay_ms, body)
     change_counter(task.queue, 'running', -1)
+    -- A task that has succeeded runs again only in a rewind, which needs a journal.
+    local may_run_again = kind ~= OUTCOME.SUCCEEDED or has_flag(task, FLAG.HAS_JOURNAL)
+    if may_run_again and is_worker_child(task.worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
     local units
     if #kind > 1 then
       kind, units, body = read_long_kind(task, kind, body)

@@ -8,6 +8,7 @@ ARGV[2]  value     JSON that goes with it
 ARGV[3]  keep_ms   how long tasks that wait later get it as well, see tasks/lib/signal_queue; 0: not
                    at all
 ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
+ARGV[5]  nonce_s   for how long the nonce is remembered
 
 Returns  {resumed, more}
          resumed   how many tasks this call has resumed, at most 40, whose copies of the value take
@@ -27,7 +28,6 @@ that moment is stored under the nonce.
 local waits = get_waits()
 local PAGE = 40
 local bytes_left = LENGTH.PAGE
-local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARG.name
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.nonce
 local is_kept = ARG.keep_ms ~= '0'
@@ -38,7 +38,7 @@ local sent_us = redis.call('GET', nonce_key)
 if not sent_us then
   if is_kept and not waits.keep_signal(ARG.name, ARG.value, ARG.keep_ms) then return { 'full' } end
   sent_us = string.format('%.0f', now_us)
-  redis.call('SET', nonce_key, sent_us, 'PX', REMEMBERED_MS)
+  redis.call('SET', nonce_key, sent_us, 'EX', ARG.nonce_s)
 end
 
 local function deliver(id)

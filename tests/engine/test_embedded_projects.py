@@ -55,6 +55,35 @@ def test_projects_share_a_server_only_on_request(
     assert url_in(home / "two/shop") == one
 
 
+def test_the_worktrees_of_a_repository_share_a_server(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Coding agents work in a worktree each, and have to find each other's plans."""
+
+    def git(folder: str, command: str) -> None:
+        options = ["-c", "user.name=a", "-c", "user.email=a@b", "-c", "protocol.file.allow=always"]
+        words = ["git", *options, *command.split()]
+        subprocess.run(words, cwd=home / folder, check=True, capture_output=True)
+
+    (home / "one/shop/pyproject.toml").touch()
+    for command in ("init", "add .", "commit -m first", "worktree add ../ada", "worktree add bob"):
+        git("one", command)
+    git(".", "clone --bare one bare.git")
+    git("bare.git", "worktree add ../cy")
+    git("bare.git", "worktree add ../dan")
+    git("two", "init")
+    git("two", "submodule add ../one part")
+    git("two/part", "worktree add ../../eve")
+
+    assert url_in(home / "ada") == url_in(home / "one/bob") == url_in(home / "one")
+    assert url_in(home / "ada/shop") == url_in(home / "one/shop") != url_in(home / "one")
+    assert url_in(home / "cy") == url_in(home / "dan") != url_in(home / "one")
+    assert url_in(home / "eve") == url_in(home / "two/part") != url_in(home / "two")
+    shared = url_in(home / "ada")
+    monkeypatch.setenv("COORDQ_PROJECT", ".")
+    assert url_in(home / "ada") != shared
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize("file", settings.PROJECT_FILES)
 def test_subfolders_belong_to_their_project(home: Path, file: str) -> None:

@@ -19,6 +19,7 @@ from tests.fixtures.processes import NewWorker
 AGENT = """
 import asyncio, logging, os, sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
+from pydantic import SecretStr
 from coordq import Agent, Backoff
 from coordq.integrations.sentry import SentryMiddleware
 
@@ -55,6 +56,14 @@ def crashing() -> None:
 @agent.task(timeout=0.05)
 async def slow() -> None:
     await asyncio.Event().wait()
+
+def leak(pin: SecretStr, password: str) -> None:
+    url = "https://bank.example/?pin=" + pin.get_secret_value()
+    logging.getLogger("app").info("GET %s", url)
+    raise ValueError(url, password)
+
+agent.task(name="leak")(leak)
+agent.task(name="leak_isolated", isolation="process")(leak)
 
 async def flaky(ctx) -> None:
     assert ctx.attempt > 1
@@ -143,3 +152,20 @@ def test_the_events_of_steps_name_the_step_and_its_attempt(
         ("book#1", "2"): "error",
     }
     assert "in work" in by_step["book#1", "2"]["contexts"]["step"]["traceback"]
+
+
+def test_secret_arguments_reach_neither_sentry_nor_the_log(
+    events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """They are in the message, in a breadcrumb and in the variables of a frame."""
+    (tmp_path / "shop.py").write_text(AGENT)
+    for name in ("leak", "leak_isolated"):
+        client.tasks.enqueue(name, {"pin": "hunter1", "password": "hunter2"}, max_attempts=1)
+    worker = new_worker(targets=(str(tmp_path / "shop.py"),))
+    worker.wait_for("failed on attempt 1", times=2)
+    worker.stop()
+
+    assert len(events) == 2
+    for text in (*map(str, events), worker.log()):
+        assert "pin=**********" in text
+        assert "hunter" not in text

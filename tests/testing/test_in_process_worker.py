@@ -209,21 +209,3 @@ def test_a_burst_goes_on_until_a_failure_has_reached_all_nodes(client: Client) -
     run_burst(client, agent, concurrency=1)
 
     assert handle.get().nodes[-1].state == "succeeded"
-
-
-def test_a_task_without_the_caps_of_its_decorator_is_reported(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A producer that has only the name cannot know them."""
-    capped = Agent("capped")
-
-    @capped.task(budget=100, limits=["model"])
-    def ask() -> None: ...
-
-    ask.enqueue(client)
-    run_burst(client, capped)
-    assert "decorator" not in caplog.text
-
-    client.tasks.enqueue_many([("ask", {})] * 2)
-    run_burst(client, capped)
-    assert caplog.text.count("without the budget and limits of its decorator") == 1

@@ -33,7 +33,13 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.search.memory_search import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search.warm_index import AsyncMemoryIndex
-from coordq.coordination.memory.stores.model import ALL_ROWS, ANY_TENANT, MemoryRow, RowFilter
+from coordq.coordination.memory.stores.model import (
+    ALL_ROWS,
+    ANY_TEAM,
+    ANY_TENANT,
+    MemoryRow,
+    RowFilter,
+)
 from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.mover import TierMover
@@ -167,8 +173,8 @@ class AsyncMemoryAPI(AsyncAPIBase):
                 expert_consensus. Defaults to "episodic".
             importance: How much it matters, from 0 to 1. Defaults to 0.5.
             tags: Up to 32 words by which searches can filter.
-            scope: "global" (default), "team:<name>", "agent:<name>" or "tenant:<name>". Without the
-                name, it is the view's.
+            scope: "global", "team:<name>", "agent:<name>" or "tenant:<name>". Without the name, it
+                is the view's. The default is the view's tenant if it has one, and else "global".
             data: JSON that is kept with it; its texts are searched too. With the content at most 1
                 MiB.
             ttl: Seconds after which it is gone; such an entry is hot. An hour for `working`, else
@@ -179,12 +185,13 @@ class AsyncMemoryAPI(AsyncAPIBase):
             Refused: The memory is full (`memory-full`).
             RedisFull: Redis has no memory left.
         """
+        default_scope = GLOBAL if self._tenant in {None, "*"} else "tenant"
         entry = new_entry(
             content,
             type=type,
             importance=importance,
             tags=tags,
-            scope=GLOBAL if scope is None else self._scope(scope),
+            scope=self._scope(default_scope if scope is None else scope),
             namespace=self._memory_namespace,
             data=data,
             author=self._agent,
@@ -308,6 +315,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         scope: str | Iterable[str] | None = None,
         limit: int = 10,
         *,
+        without_tags: Iterable[str] = (),
         tiers: Iterable[str] = TIERS,
         count_use: bool = True,
     ) -> list[MemoryEntry]:
@@ -320,6 +328,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
             scope: One, several, or "*" for all. By default, "global", and the view's team, agent,
                 tenant.
             limit: How many entries to return, 1 to 1,000. Defaults to 10.
+            without_tags: An entry must have none of them.
             tiers: Which of "hot", "warm" and "cold" are searched.
             count_use: Whether the results count as used, which keeps them warm for longer.
 
@@ -332,6 +341,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         where = replace(
             self._filter(tags, scope, type),
             min_importance=validation.check_fraction("min_importance", min_importance),
+            without_tags=validation.check_tags(without_tags),
         )
         chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
         return await self._search(
@@ -874,7 +884,8 @@ class AsyncMemoryAPI(AsyncAPIBase):
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
         own = self._own_scopes()
         scopes = one_or_many(scope) or (GLOBAL, *own)
-        named = (own.get(str(name)) or self._scope(name) for name in scopes)
+        known = {**own, ANY_TEAM: ANY_TEAM}
+        named = (known.get(str(name)) or self._scope(name) for name in scopes)
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(named),

@@ -27,8 +27,13 @@ from coordq.errors import InvalidInput
 
 T = TypeVar("T")
 _FIELDS: Final = (*FIELD_RULES, "description", "labels")
-_STATUSES: Final = ("todo", "queued", "running", "blocked", "done", "failed", "cancelled")
+STATUSES: Final = ("todo", "queued", "running", "blocked", "done", "failed", "cancelled")
 """Statuses with a meaning for progress and `after`; "Done" would silently have none."""
+_MEANT_STATUS: Final = {
+    **{status: status for status in STATUSES},
+    **dict.fromkeys(("complete", "completed", "finished", "succeeded"), "done"),
+    "canceled": "cancelled",
+}
 
 
 class _ItemField(Generic[T]):
@@ -221,8 +226,8 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
     if field == "estimate" and isinstance(value, str):
         seconds = parse_duration(value)
         return value if seconds is None else seconds
-    if field == "status" and value not in _STATUSES and str(value).lower() in _STATUSES:
-        raise invalid(item, field, value, repr(str(value).lower()))
+    if field == "status" and value not in STATUSES and str(value).lower() in _MEANT_STATUS:
+        raise invalid(item, field, value, repr(_MEANT_STATUS[str(value).lower()]))
     if field == "after" and isinstance(value, str | PlanItem):  # as in a flow
         value = [value]
     if field in {"capabilities", "after"}:

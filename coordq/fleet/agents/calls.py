@@ -125,6 +125,15 @@ def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
     return Call("agents/heartbeat", 0, (name, _load_text(load)), int)
 
 
+def reserve_name(name: str, owner: str, ttl_s: float, *, replaces: str = "") -> Call[str]:
+    """Reserves an agent's name for one client; `ttl_s=0` frees it. Returns its previous owner.
+
+    Nothing is changed if the name has another owner than `owner` or `replaces`.
+    """
+    args = (name, owner, replaces, round(ttl_s * 1000))
+    return Call("agents/reserve_name", 0, args, lambda reply: reply.decode(errors="replace"))
+
+
 def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[UpdateResult]:
     """Replaces the overrides of an operator.
 

@@ -221,7 +221,7 @@ class CommandHandler:
             work = self._restart_one_by_one if one_by_one else self._restart_all
             await self._run_exclusively(group, "restarting", work(group, report))
         for group in self._chosen(name):
-            await group.store_schedules()
+            await group.declare_without_workers()
         return "restarted: " + (", ".join(group.name for group in groups) or "none has a worker")
 
     async def _restart_all(self, group: WorkerGroup, report: ReportProgress) -> None:

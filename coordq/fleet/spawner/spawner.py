@@ -97,7 +97,7 @@ class Spawner:
         _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
         for group in self._groups.values():
             group.resize(group.spec.size)
-            self._loops.keep_running(group.store_schedules)
+            self._loops.keep_running(group.declare_without_workers)
         leader_fallback = LeaderFallback()
         leader_fallback.start(LeadershipTerm(engine, name=name, epoch=0))
         await self._changes.wait_until(self._is_finished)

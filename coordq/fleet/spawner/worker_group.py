@@ -22,10 +22,10 @@ from typing import Any
 from coordq.base import clock
 from coordq.base.durations import format_duration
 from coordq.fleet.spawner.autoscaler import ScalingInput, decide, too_large
+from coordq.fleet.spawner.declaration_loader import store_declarations
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
-from coordq.fleet.spawner.schedule_loader import store_declared_schedules
 from coordq.work.process.logs import Format
 from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.worker.child_process import describe_exit
@@ -267,10 +267,10 @@ class WorkerGroup:
             self._too_large_since = None
             self.resize(size)
 
-    async def store_schedules(self) -> None:
-        """Stores the declared schedules if it has scaled to zero, so that they can wake it."""
+    async def declare_without_workers(self) -> None:
+        """Stores the tasks and schedules if it has scaled to zero, so that they can wake it."""
         if self.spec.scaling_rule is not None and not self.wanted and not self.drained:
-            await store_declared_schedules(self.spec)
+            await store_declarations(self.spec)
 
     def _load(self, stats: NamespaceStats) -> ScalingInput:
         """Returns what the autoscaler needs to know of this group's workers and queues."""

@@ -6,7 +6,8 @@ try:
     import sse_starlette  # noqa: F401 - the SDK misses it only when a request arrives
 
     from coordq.interfaces.a2a.app import create_app
-    from coordq.interfaces.http_server import AccessRules, Caller
+    from coordq.interfaces.http_server import AccessRules
+    from coordq.interfaces.policy.tokens import Caller
 except ModuleNotFoundError as missing:
     raise missing_extra(f"The A2A server needs the module {missing.name}", "a2a") from missing
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from a2a import types as a2a
@@ -12,19 +13,37 @@ from coordq.base.ids import child_id, created_ms, is_id, new_id
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.interfaces.a2a.model import INPUT_SIGNAL, state_of
-from coordq.work.tasks.calls.approvals_and_signals import dump_value
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.model import BY_LETTER
 
 KEEP_S: Final = 86_400
 """How long an ended task is kept, and how long a repeated message is recognised."""
 
 
-class Owner(NamedTuple):
-    """A caller at one agent. Its list and all its tasks are on one shard."""
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """A caller at one agent."""
 
     agent: str
-    caller: str
-    shard: int
+    policy: CallerPolicy
+
+    @property
+    def caller(self) -> str:
+        """The caller's name."""
+        return self.policy.caller.name
+
+    @property
+    def shard(self) -> int:
+        """The shard of its list and of all its tasks."""
+        return int(digest(self.agent, self.caller), 16) % self.policy.client.engine.shards
+
+    @property
+    def key(self) -> tuple[str | int, ...]:
+        """What identifies it in Redis. Callers of different tenants may have the same name."""
+        key = (self.agent, self.caller, self.shard)
+        tenant = self.policy.caller.tenant
+        return (*key, tenant) if tenant else key
 
 
 class ListedTask(NamedTuple):
@@ -34,11 +53,6 @@ class ListedTask(NamedTuple):
     id: str
     context_id: str
     state: a2a.TaskState
-
-
-def owner_of(agent: str, caller: str, shards: int) -> Owner:
-    """Returns the owner of a caller's tasks at an agent."""
-    return Owner(agent, caller, int(digest(agent, caller), 16) % shards)
 
 
 def reserve_task(
@@ -51,11 +65,11 @@ def reserve_task(
             raise ValueError("the record of this message names no task")
         return task_id
 
-    dedup_key = digest(owner, message.message_id, message.context_id, skill, arguments)
+    dedup_key = digest(owner.key, message.message_id, message.context_id, skill, arguments)
     # Ordinary ids of one millisecond differ only in a counter, so a caller could guess others'.
     random_id = child_id(new_id(owner.shard), secrets.token_hex(16))
     args: NamedArguments = {
-        "owner": digest(owner),
+        "owner": digest(owner.key),
         "message": dedup_key,
         "id": random_id,
         "context": message.context_id,
@@ -66,15 +80,8 @@ def reserve_task(
 
 def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:
     """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
-    dedup_key = digest(owner, message.message_id, message.task_id, value)
-    args: NamedArguments = {
-        "id": message.task_id,
-        "message": dedup_key,
-        "signal": INPUT_SIGNAL,
-        "value": dump_value(value),
-        "keep_ms": KEEP_S * 1000,
-    }
-    return named_call("a2a/send_input", owner.shard, args, bool)
+    dedup_key = digest(owner.key, message.message_id, message.task_id, value)
+    return signal_task(message.task_id, INPUT_SIGNAL, value, nonce=dedup_key, keep_s=KEEP_S)
 
 
 def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:
@@ -91,4 +98,4 @@ def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask
                 tasks.append(ListedTask(since_ms, task_id, context or task_id, state))
         return next_cursor, tasks
 
-    return Call("a2a/list_tasks", owner.shard, (digest(owner), cursor), read)
+    return Call("a2a/list_tasks", owner.shard, (digest(owner.key), cursor), read)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final, NoReturn
 
@@ -22,15 +22,23 @@ from coordq.errors import (
     AgentNotFound,
     CoordqError,
     InvalidInput,
+    InvalidOption,
     TaskNotFound,
     UnrecognizedData,
     WaitTimeout,
 )
+from coordq.fleet.agents.directory import AgentView
 from coordq.interfaces.a2a import calls, model
 from coordq.interfaces.a2a.calls import ListedTask, Owner
+from coordq.interfaces.a2a.output import with_output
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.reporting import log_call, public_error
+from coordq.interfaces.policy.tokens import LOCAL_CALLER
+from coordq.work.claims.calls import address_of
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.options import CAPABILITIES_MAX
 from coordq.work.tasks.payload import dump_args
@@ -43,7 +51,7 @@ _NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or Ge
 
 
 class AgentRequestHandler(RequestHandler):
-    """Serves all agents. `context.state` has the request's `agent` and `caller`."""
+    """Serves all agents. `context.state` has the request's `agent`, `url` and `policy`."""
 
     def __init__(self, client: AsyncClient, queue: str) -> None:
         self._client = client
@@ -69,8 +77,10 @@ class AgentRequestHandler(RequestHandler):
             running = replace(task, state=TaskState.RUNNING, result=None)
             first = model.to_a2a(running, {})
             yield task_utils.apply_history_length(first, params.configuration)
-            async for event in self._updates(task, first.status, until_input=True):
-                yield event
+            updates = self._updates(task, first.status, until_input=True)
+            async with aclosing(with_output(self._client, task, updates)) as events:
+                async for event in events:
+                    yield event
 
     async def on_subscribe_to_task(
         self, params: a2a.SubscribeToTaskRequest, context: ServerCallContext
@@ -83,8 +93,10 @@ class AgentRequestHandler(RequestHandler):
                 )
             first = await self._show(task)
             yield first
-            async for event in self._updates(task, first.status, until_input=False):
-                yield event
+            updates = self._updates(task, first.status, until_input=False)
+            async with aclosing(with_output(self._client, task, updates)) as events:
+                async for event in events:
+                    yield event
 
     async def on_get_task(self, params: a2a.GetTaskRequest, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as owner:
@@ -140,33 +152,37 @@ class AgentRequestHandler(RequestHandler):
     on_create_task_push_notification_config = on_get_task_push_notification_config = _refuse_push
     on_list_task_push_notification_configs = on_delete_task_push_notification_config = _refuse_push
 
-    async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:
-        raise a2a_errors.UnsupportedOperationError("The agent has no extended card.")
+    async def on_get_extended_agent_card(
+        self, params: Any, context: ServerCallContext
+    ) -> a2a.AgentCard:
+        with self._request(params, context) as owner:
+            if owner.policy.caller is LOCAL_CALLER:  # without tokens, the first card has it all
+                raise a2a_errors.UnsupportedOperationError("The agent has no extended card.")
+            agent, skills = await find_agent(owner.policy, owner.agent)
+            return model.make_card(agent, skills, context.state["url"], needs_token=True)
 
     @contextmanager
     def _request(
         self, params: Any, context: ServerCallContext, *, writes: bool = False
     ) -> Iterator[Owner]:
-        """Checks a request, and turns the errors of coordq into those of A2A."""
+        """Checks and logs a request, and turns the errors of coordq into those of A2A."""
         agent = context.state["agent"]
-        caller = context.state["caller"]
-        if writes and not caller.can_write:
-            raise a2a_errors.InvalidRequestError(
-                "permission-denied: This token may only read. Use one with the scope write."
-            )
-        validate_proto_required_fields(params)
+        policy: CallerPolicy = context.state["policy"]
+        outcome = "ok"
         try:
-            yield calls.owner_of(agent, caller.name, self._client.engine.shards)
-        except AgentNotFound:  # its message would name agents that are not served
-            text = f"agent-not-found: {no_such_agent(agent)}"
-            raise a2a_errors.InvalidRequestError(text) from None
-        except CoordqError as error:
-            kind: type[a2a_errors.A2AError] = a2a_errors.InternalError
-            if isinstance(error, InvalidInput):
-                kind = a2a_errors.InvalidParamsError
-            elif isinstance(error, TaskNotFound):
-                kind = a2a_errors.TaskNotFoundError
-            raise kind(f"{error.code}: {error.message}", {"code": error.code}) from error
+            policy.require("write" if writes else "read")
+            validate_proto_required_fields(params)
+            yield Owner(agent, policy)
+        except a2a_errors.A2AError as error:
+            outcome = type(error).__name__
+            raise
+        except Exception as error:  # noqa: BLE001 - the SDK would send its text to the caller
+            outcome = error.code if isinstance(error, CoordqError) else "bug"
+            raise _to_a2a_error(error, agent) from None
+        finally:
+            about = {"id": params.id} if hasattr(params, "id") else {}
+            method = type(params).__name__.removesuffix("Request")
+            log_call(policy.caller, method, outcome, agent=agent, **about)
 
     async def _accept(self, owner: Owner, params: a2a.SendMessageRequest) -> Task:
         """Starts a task, or continues the one that the message names."""
@@ -190,8 +206,14 @@ class AgentRequestHandler(RequestHandler):
     ) -> str:
         """Enqueues the task of a message, and returns its id. A repeat gets the same task."""
         message = params.message
-        agent = await self._client.agents.get(owner.agent)
-        skill = model.choose_skill(agent, params)
+        agent, skills = await find_agent(owner.policy, owner.agent)
+        skill = model.choose_skill(agent, skills, params)
+        ignored = {}
+        if model.has_spare_text(message, skills[skill]):
+            del arguments["text"]
+            ignored = {model.IGNORED: "text"}
+        routing = self._routing(agent, skills[skill])
+        options = await owner.policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(owner, message, skill, arguments)
         task_id = await self._client.engine.run(reserve)
@@ -199,19 +221,45 @@ class AgentRequestHandler(RequestHandler):
             skill,
             arguments,
             id=task_id,
-            queue=self._queue,
-            role=agent.role,
-            capabilities=tuple(sorted(agent.capabilities)[:CAPABILITIES_MAX]),
-            on_full="reject",
-            result_ttl=calls.KEEP_S,
             headers={
                 model.AGENT: owner.agent,
                 model.CALLER: owner.caller,
                 model.CONTEXT_ID: message.context_id or task_id,
                 model.MESSAGE_ID: message.message_id,
+                **ignored,
             },
+            **options,
         )
+        log_call(owner.policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
+
+    def _routing(self, agent: AgentView, definition: TaskDefinition | None) -> dict[str, Any]:
+        """Returns the options that bring a task to this agent, and keep it with its caller."""
+        declared = definition.options if definition else {}
+        options: dict[str, Any] = {
+            "queue": self._queue,
+            "role": agent.role,
+            "capabilities": tuple(sorted(agent.capabilities)[:CAPABILITIES_MAX]),
+        }
+        options |= {name: declared[name] for name in options if declared.get(name)}
+        record = self._client.agents.directory.entry(agent.name)
+        if record and not record.hosted:  # other agents can give themselves the same profile
+            options |= {"role": "", "capabilities": (address_of(agent.name),)}
+        if declared.get("unique"):  # the task with that key may belong to another caller
+            if declared.get("on_duplicate", "return") not in {"return", "reject", "throttle"}:
+                raise InvalidOption(
+                    "This skill cannot be called over A2A: with its options `unique` and "
+                    "`on_duplicate`, a message could replace that of another caller.",
+                    option="on_duplicate",
+                )
+            if self._client.engine.shards > 1:
+                raise InvalidOption(
+                    "This skill cannot be called over A2A in a namespace with several shards: its "
+                    "option `unique` needs a certain shard, but a caller's tasks stay together.",
+                    option="unique",
+                )
+            options["on_duplicate"] = "reject"
+        return options
 
     async def _send_input(self, owner: Owner, message: a2a.Message, value: dict[str, Any]) -> None:
         task = await self._get(owner, message.task_id)
@@ -227,7 +275,7 @@ class AgentRequestHandler(RequestHandler):
     async def _get(self, owner: Owner, task_id: str) -> Task:
         """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
         if is_id(task_id) and shard_of(task_id) == owner.shard:
-            task = await self._client.tasks.get(task_id, load_blobs=False)
+            task = await owner.policy.get_task(task_id)
             headers = task.spec.headers
             if (headers.get(model.AGENT), headers.get(model.CALLER)) == (owner.agent, owner.caller):
                 return task
@@ -271,6 +319,28 @@ class AgentRequestHandler(RequestHandler):
             and params.status in (a2a.TaskState.TASK_STATE_UNSPECIFIED, listed.state)
             and listed.since_ms >= params.status_timestamp_after.ToMilliseconds()
         ]
+
+
+async def find_agent(policy: CallerPolicy, name: str) -> tuple[AgentView, model.Skills]:
+    """Returns an agent and its skills. Raises AgentNotFound if the caller may use none of them."""
+    agent = await policy.client.agents.get(name)
+    if not policy.may_see_agent(agent):
+        raise AgentNotFound(no_such_agent(name), name=name)
+    return agent, await model.skills_of(policy, agent)
+
+
+def _to_a2a_error(error: Exception, agent: str) -> a2a_errors.A2AError:
+    if isinstance(error, AgentNotFound):  # its message would name agents that are not served
+        return a2a_errors.InvalidRequestError(f"agent-not-found: {no_such_agent(agent)}")
+    code, message, _ = public_error(error)
+    kind: type[a2a_errors.A2AError] = a2a_errors.InternalError
+    if code == "permission-denied":
+        kind = a2a_errors.InvalidRequestError
+    elif isinstance(error, InvalidInput) or code == "unknown-task":
+        kind = a2a_errors.InvalidParamsError
+    elif isinstance(error, TaskNotFound):
+        kind = a2a_errors.TaskNotFoundError
+    return kind(f"{code}: {message}", {"code": code})
 
 
 def no_such_agent(name: str) -> str:

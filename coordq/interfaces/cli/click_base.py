@@ -17,6 +17,7 @@ _INSTEAD_OF_CELERY: Final = {
     "flower": "top",
     "inspect": "fleet workers",
     "purge": "queue purge",
+    "registered": "catalog",
     "revoke": "cancel",
 }
 _INSTEAD_IN_GROUP: Final = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,8 +18,22 @@ if TYPE_CHECKING:
     from coordq.interfaces.http_server import AccessRules
 
 
+def _check_prefix(_ctx: click.Context, _param: click.Parameter, text: str | None) -> str:
+    prefix = (text or "").rstrip("/")
+    if not re.fullmatch(r"(/[A-Za-z0-9_~-][A-Za-z0-9_.~-]*)*", prefix):
+        raise click.BadParameter("give a path that begins with a slash, such as /queue.")
+    return prefix
+
+
+path_prefix_option = option(
+    "--path-prefix PATH",
+    "The path under which a proxy offers the server, such as /queue.",
+    callback=_check_prefix,
+)
+
+
 def http_options(default_port: int) -> Callable[[Function], Function]:
-    """Returns the options `host`, `port`, `token_file` and `allow_host`."""
+    """Returns the options `host`, `port`, `token_file`, `allow_host` and `path_prefix`."""
     ports = click.IntRange(0, 65535)
     return option_group(
         option(
@@ -29,17 +44,22 @@ def http_options(default_port: int) -> Callable[[Function], Function]:
         option("--port", "Port; 0: any free port.", type=ports, default=default_port),
         option(
             "--token-file FILE",
-            "Require bearer tokens; each line is NAME read|write TOKEN. "
+            "Require bearer tokens; each line is NAME SCOPES TOKEN [tenant=NAME] [tasks=A,B]. "
+            "The scopes are read, write and approve. "
             "COORDQ_TOKEN sets one token that may write.",
             type=click.Path(path_type=Path),
         ),
         option("--allow-host NAME", "A name by which clients reach the server.", multiple=True),
+        path_prefix_option,
     )
 
 
-def access_rules(token_file: Path | None, allow_host: tuple[str, ...]) -> AccessRules:
+def access_rules(
+    token_file: Path | None, allow_host: tuple[str, ...], path_prefix: str = ""
+) -> AccessRules:
     """Returns the rules that the options and COORDQ_TOKEN give."""
-    from coordq.interfaces.http_server import MIN_TOKEN_LENGTH, AccessRules, Caller, read_tokens
+    from coordq.interfaces.http_server import AccessRules
+    from coordq.interfaces.policy.tokens import MIN_TOKEN_LENGTH, Caller, read_tokens
 
     tokens = read_tokens(token_file) if token_file else {}
     token = (settings.get("TOKEN") or "").strip()
@@ -50,4 +70,4 @@ def access_rules(token_file: Path | None, allow_host: tuple[str, ...]) -> Access
                 "`openssl rand -hex 24` makes a token."
             )
         tokens.setdefault(token, Caller("default", can_write=True, is_shared=True))
-    return AccessRules(tokens, allow_host)
+    return AccessRules(tokens, allow_host, path_prefix)

@@ -32,6 +32,9 @@ SECTIONS: Final[Sections] = {
         "task": CommandSpec(
             "work.tasks.group", "Follow tasks, list their approvals, and run tasks from a shell."
         ),
+        "catalog": CommandSpec(
+            "work.catalog", "List the tasks that workers have declared, with their signatures."
+        ),
         "queue": CommandSpec(
             "work.queues", "Manage queues, with their limits, tenants and dead letters."
         ),
@@ -50,6 +53,7 @@ SECTIONS: Final[Sections] = {
         ),
         "stats": CommandSpec("work.workers", "Show totals of tasks and workers, and rates."),
         "dashboard": CommandSpec("work.dashboard", "Serve the web dashboard."),
+        "api": CommandSpec("work.api", "Serve an HTTP API for services in other languages."),
         "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),
     },
     "The fleet": {

@@ -17,7 +17,7 @@ arguments_options = option_group(
 )
 """The arguments of a task, for `read_arguments`."""
 execution_options = option_group(
-    option("--queue -q NAME", "The queue of the task. Default: the one named default."),
+    option("--queue -q NAME", "The queue. Default: the one that the task declares, or default."),
     option("--priority", choices=("critical", "high", "normal", "low")),
     option(
         "--max-attempts N",

@@ -4,7 +4,7 @@ from coordq.errors import missing_extra
 
 try:
     from coordq.interfaces.dashboard.app import create_app
-    from coordq.interfaces.http_server import Caller
+    from coordq.interfaces.policy.tokens import Caller
 except ModuleNotFoundError as missing:
     raise missing_extra(f"The dashboard needs the module {missing.name}", "web") from missing
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
+from urllib.parse import parse_qsl
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from coordq.interfaces.http_server import Caller
+from coordq.interfaces.policy.reporting import log_call
+from coordq.interfaces.policy.tokens import Caller
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -41,16 +43,22 @@ def is_from_own_page(request: Request) -> bool:
 
 
 class TokenLogin:
-    """Exchanges the token in a link for a cookie, and recognizes that cookie afterwards.
+    """Exchanges a token for a cookie, and recognizes that cookie afterwards.
 
     Browsers send a cookie to all ports of a host. So its name has the port, and its value is only a
     digest, which no other server of coordq accepts as a token.
+
+    Args:
+        link_tokens: Those that are also accepted in a URL, where proxies log them.
     """
 
-    def __init__(self, tokens: Mapping[str, Caller], port: int) -> None:
+    def __init__(
+        self, tokens: Mapping[str, Caller], port: int, link_tokens: Collection[str] = ()
+    ) -> None:
         # The inner digest is the cookie's value. The outer one keeps lookups from leaking it by
         # their timing.
         self._callers = {_digest(_digest(token)): caller for token, caller in tokens.items()}
+        self._in_links = {_digest(_digest(token)) for token in link_tokens}
         self._cookie = f"coordq-dashboard-{port}"
 
     def authorize(self, request: Request) -> Caller | None:
@@ -58,25 +66,42 @@ class TokenLogin:
         return self._callers.get(_digest(request.cookies.get(self._cookie, "")))
 
     def wrap(self, app: ASGIApp) -> ASGIApp:
-        """Returns an application that answers links with a valid token, and passes on the rest."""
+        """Returns an application that answers logins, and passes on the rest."""
 
         async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
-            answer = self._log_in(Request(scope)) if scope["type"] == "http" else None
+            answer = (
+                await self._log_in(Request(scope, receive)) if scope["type"] == "http" else None
+            )
             await (answer or app)(scope, receive, send)
 
         return with_login
 
-    def _log_in(self, request: Request) -> RedirectResponse | None:
-        value = _digest(request.query_params.get("token", "").strip())
-        if _digest(value) not in self._callers:
-            return None
+    async def _log_in(self, request: Request) -> RedirectResponse | None:
+        """Answers the login form, which posts to the page that shows it, or a link with a token."""
+        if request.method == "POST" and not request.url.path.endswith("/actions"):
+            form = dict(parse_qsl((await request.body()).decode(errors="replace")))
+            value = _digest(form.get("token", "").strip())
+        else:
+            value = _digest(request.query_params.get("token", "").strip())
+            if _digest(value) not in self._in_links:
+                return None
+        caller = self._callers.get(_digest(value))
+        log_call(caller, "login", "ok" if caller else "invalid-token")
         url = request.url.remove_query_params("token")
         target = "/" + url.path.lstrip("/\\")  # a browser would take //name for another host
         if url.query:
             target += f"?{url.query}"
         response = RedirectResponse(target, 303, SECURITY_HEADERS)
         is_secure = "https" in {url.scheme, request.headers.get("x-forwarded-proto")}
-        response.set_cookie(self._cookie, value, httponly=True, samesite="lax", secure=is_secure)
+        if caller:  # otherwise the page shows the form again
+            response.set_cookie(
+                self._cookie,
+                value,
+                path=request.scope.get("root_path") or "/",
+                httponly=True,
+                samesite="lax",
+                secure=is_secure,
+            )
         return response
 
 

@@ -29,7 +29,9 @@ from coordq.interfaces.dashboard.cache import ReadCache
 from coordq.interfaces.dashboard.page import Page, Params, Visit
 from coordq.interfaces.dashboard.pages import ACTIONS, NAVIGATION, PAGES
 from coordq.interfaces.dashboard.rendering import TEMPLATES, digest
-from coordq.interfaces.http_server import MAX_BODY_BYTES, Caller
+from coordq.interfaces.http_server import MAX_BODY_BYTES
+from coordq.interfaces.policy.reporting import log_call
+from coordq.interfaces.policy.tokens import Caller
 from coordq.interfaces.text_format import json_text
 
 FIRST_BYTE_S: Final = 0.12
@@ -53,7 +55,8 @@ def create_app(client: Client, *, authorize: Authorize, read_only: bool = False)
             does not block your event loop.
         authorize: A function or coroutine function that receives Starlette's `Request`, for each
             request. It returns the name of the user, or None to refuse the request. To let a user
-            look but not act, it returns `Caller(name, can_write=False)`.
+            look but not act, it returns `Caller(name, can_write=False)`. A `Caller` answers
+            approvals only with `can_approve=True`.
         read_only: Whether all actions are hidden and refused.
 
     Raises:
@@ -100,12 +103,18 @@ class _Dashboard:
         if not isinstance(cast("object", user), Caller | str):
             message = f"`authorize` returned {user!r:.80}. Return the user's name, or None."
             raise InvalidOption(message, option="authorize")
-        caller = Caller(user, can_write=True) if isinstance(user, str) else user
+        caller = Caller(user, can_write=True, can_approve=True) if isinstance(user, str) else user
+        if caller.is_restricted:  # queues, workers and totals belong to no tenant
+            log_call(caller, "the dashboard", "permission-denied")
+            return None
         prefix = request.scope.get("root_path", "")
         params = Params(request.query_params)
         path = request.scope["path"].removeprefix(prefix)
         can_write = caller.can_write and not self._read_only
-        return Visit(self._client, self._cache, prefix, path, params, can_write, caller.name)
+        can_approve = caller.can_approve and not self._read_only
+        return Visit(
+            self._client, self._cache, prefix, path, params, can_write, caller.name, can_approve
+        )
 
     async def show(self, page: Page, request: Request) -> Response:
         """Sends a whole page, or only its content when an open page asks for an update.
@@ -118,7 +127,7 @@ class _Dashboard:
             prefix = request.scope.get("root_path", "")
             by_token = "coordq.caller" in request.scope
             return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
-        key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write)
+        key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write, visit.can_approve)
         shared_visit = replace(visit, user="")  # other users get the same content
         future = self._cache.get(
             key, partial(_load, page, shared_visit), page.keep_s, self._threads
@@ -149,7 +158,8 @@ class _Dashboard:
     async def act(self, request: Request) -> Response:
         """Runs the action that a form names, or first asks whether it should."""
         visit = await self._visit(request)
-        if visit is None or not visit.can_write or not is_from_own_page(request):
+        if visit is None or not is_from_own_page(request):
+            _log.warning("An action without a user, or from another site, was refused.")
             text = "You may not change anything here, or the request came from another site."
             return _html(_render("feedback.html", problem=text), 403)
         size = request.headers.get("content-length", "")
@@ -158,6 +168,11 @@ class _Dashboard:
         form = Params(parse_qsl((await request.body()).decode(errors="replace")))
         if form["action"] not in ACTIONS:
             return PlainTextResponse("There is no such action.", 400, SECURITY_HEADERS)
+        is_approval = ACTIONS[form["action"]].is_approval
+        if not (visit.can_approve if is_approval else visit.can_write):
+            _log.warning("%r may not %s: permission-denied", visit.user, form["action"])
+            text = f"You may not {'approve or reject' if is_approval else 'change'} anything here."
+            return _html(_render("feedback.html", problem=text), 403)
         return _html(await run_in_threadpool(_act, replace(visit, params=form)))
 
 

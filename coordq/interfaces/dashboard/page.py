@@ -59,6 +59,7 @@ class Visit:
     can_write: bool
     user: str = ""
     """Who acts. Pages do not know it, because users share them."""
+    can_approve: bool = False
 
     def url(self, path: str | None = None, /, **query: object) -> Markup:
         """Returns a link to a path; without one, to this page with some parameters changed."""
@@ -143,3 +144,5 @@ class Action:
     run: Callable[[Visit], str]
     """Returns a sentence that says what was done."""
     ask: Callable[[Visit], Question] | None = None
+    is_approval: bool = False
+    """Whether it needs the scope `approve`, in place of `write`."""

@@ -9,8 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused
+from coordq.base import settings
+from coordq.engine.embedded.data_dir import default_path
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused, StaleClaim
+from coordq.fleet.agents.model import check_agent_name
+from coordq.interfaces.mcp.answer_size import fit, part_of
 from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.held_claims import unfinished_claims
+from coordq.interfaces.mcp.mailbox import count_unread, fill_answer
 from coordq.interfaces.mcp.plan_tools import claim_item
 from coordq.interfaces.mcp.tool import (
     AgentName,
@@ -21,6 +27,8 @@ from coordq.interfaces.mcp.tool import (
     shortened,
     without_empty,
 )
+from coordq.interfaces.policy.memory import hidden_tags
+from coordq.work.tasks.progress import MESSAGE_MAX, Progress, read_progress
 
 if TYPE_CHECKING:
     from coordq.work.claims.api import AsyncClaimedTask
@@ -29,7 +37,7 @@ ClaimToken = Annotated[str, "As task_claim returned it."]
 TEXT_CHARS: Final = 1000
 _NO_TASK: Final = (
     "No ready task fits you. With a role or capabilities, you get only tasks that require them, "
-    "or whose names you have registered as `tasks`."
+    "or whose names you have registered as `tasks`. Tasks that workers declare are left to them."
 )
 
 
@@ -41,34 +49,55 @@ async def agent_register(
     role: str = "",
     tasks: Annotated[Sequence[str], "If given, you claim only tasks of these names."] = (),
     interests: Annotated[str, "A sentence by which others can find you."] = "",
+    resume: Annotated[bool, "Only if you have registered this name yourself before."] = False,
 ) -> Answer:
     """Join the fleet, in order to claim tasks and receive messages. Repeat it to change this."""
     name = ctx.agent_name(agent)
     if not name or ":" in name:  # a claim would refuse the colon
         raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
-    await ctx.client.agents.register(
-        name,
-        ttl=ctx.lease_s,
-        capabilities=capabilities,
-        role=role,
-        tasks=tasks,
-        interests=interests,
-    )
+    async with ctx.registering(check_agent_name(name), resume=resume):
+        await ctx.client.agents.register(
+            name,
+            ttl=ctx.lease_s,
+            capabilities=capabilities,
+            role=role,
+            tasks=tasks,
+            interests=interests,
+        )
     async with ctx.client.bus.subscribe(f"@{name}"):  # creates the mailbox
         pass
     if ctx.session:
-        ctx.session.agent = ctx.session.agent or name
+        if not ctx.session.is_online(ctx.session.agent):  # the name of --me may have been in use
+            ctx.session.agent = name
         ctx.session.keep_online(ctx.client, name)
-    return {"agent": name}
+    unfinished = await unfinished_claims(ctx, name)
+    return {"agent": name, **_whereabouts(ctx), **without_empty(unfinished=unfinished)}
+
+
+def _whereabouts(ctx: ToolContext) -> Answer:
+    """Says which fleet a client has joined. Over HTTP its URL says that, and paths stay secret."""
+    if not ctx.session:
+        return {}
+    engine = ctx.client.engine
+    with suppress(CoordqError):
+        if engine.address.path == str(default_path()):
+            return {"project": str(settings.project_folder()), "namespace": engine.namespace}
+    return {"server": engine.address.shown, "namespace": engine.namespace}
 
 
 async def agent_list(
     ctx: ToolContext,
     *,
-    query: Annotated[str, "Words from a name, role, capability or task."] = "",
+    query: Annotated[
+        str, Field(max_length=TEXT_CHARS), "Words from a name, role, capability or task."
+    ] = "",
     limit: Annotated[int, Field(ge=1, le=100)] = 20,
 ) -> Answer:
-    """List the agents that are online, with their capabilities, tasks and queues."""
+    """List the tasks that you can enqueue, with their schemas, and the agents that are online."""
+    tasks = await _find_tasks(ctx, query)
+    answer = {"tasks": tasks[:limit], "agents": [], "has_more": len(tasks) > limit}
+    if ctx.caller.tenant:  # agents belong to no tenant
+        return answer
     matches = await ctx.client.agents.find(text=query, limit=limit + 1)
     queues_of = {
         worker.name: worker.info.get("queues", ()) for worker in await ctx.client.workers.list()
@@ -78,7 +107,7 @@ async def agent_list(
             name=agent.name,
             role=agent.role,
             capabilities=sorted(agent.capabilities),
-            tasks=sorted(agent.tasks),
+            tasks=sorted(name for name in agent.tasks if ctx.policy.may_use(name, agent.role)),
             queues=sorted(
                 {queue for worker in agent.workers for queue in queues_of.get(worker, ())}
             ),
@@ -86,7 +115,24 @@ async def agent_list(
         )
         for agent in matches[:limit]
     ]
-    return {"agents": agents, "has_more": len(matches) > limit}
+    return answer | {"agents": agents, "has_more": max(len(matches), len(tasks)) > limit}
+
+
+async def _find_tasks(ctx: ToolContext, query: str) -> list[Answer]:
+    """Describes the declared tasks that have all words of a query, also those without a worker."""
+    found = []
+    for task in await ctx.policy.definitions():
+        text = " ".join([task.name, task.agent, task.role, *task.capabilities, task.description])
+        if all(word in text.casefold() for word in query.casefold().split()):
+            found.append(
+                without_empty(
+                    name=task.name,
+                    description=task.description,
+                    arguments_schema=task.arguments_schema,
+                    result_schema=task.result_schema,
+                )
+            )
+    return sorted(found, key=lambda task: task["name"] != query)  # an exact match comes first
 
 
 async def task_claim(
@@ -98,16 +144,23 @@ async def task_claim(
     queues: Sequence[str] = ("default",),
     wait: Wait = 0,
     lease: Annotated[float, "Seconds until it goes to another agent if you are gone."] = 0,
+    token: Annotated[str, "Claim nothing, but read the arguments of this claim of yours."] = "",
+    part: Annotated[int, "With `token`: which part of them."] = 1,
 ) -> Answer:
     """Take the most urgent task, or item of a plan, that fits your profile.
 
     No other agent gets it while you hold it. Do what it says, then call task_finish or task_fail.
     """
+    if token:
+        held = await _claimed(ctx, token)
+        await held.beat()  # refuses a claim that has ended, whose token anybody could give
+        return part_of(held.args, part)
     if item and not plan:
         raise InvalidArguments("task_claim: `item` needs the name of its `plan`.")
     me = await ctx.registered(agent)
     lease = lease or ctx.lease_s
-    session = ctx.session
+    # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
+    unfinished = await unfinished_claims(ctx, me.name)
     if plan:
         task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
     else:
@@ -116,7 +169,8 @@ async def task_claim(
                 me=me.name,
                 role=me.role,
                 capabilities=me.capabilities,
-                names=me.tasks,
+                names=ctx.policy.claimable_names(me.tasks),
+                allow_declared=ctx.claimable,
                 queues=queues,
                 lease=lease,
                 wait=wait_s,
@@ -124,26 +178,30 @@ async def task_claim(
             wait,
         )
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
-    if task:
-        answer |= without_empty(last_error=await _last_error(ctx, task))
-    if task and ctx.cancelled.is_set():  # nothing may be awaited between this and the answer
-        await task.release()
-        return {"claimed": False}
-    # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
-    claims = session.claims.values() if session else ()
-    held = [claim for claim in claims if claim.me == me.name]
-    if held:
-        answer["unfinished"] = [
-            {"token": claim.token, "name": claim.name, "args": claim.args} for claim in held
-        ]
+    answer |= without_empty(unfinished=unfinished)
     if task is None:
         return {"claimed": False, **answer}
+    answer |= await _earlier_attempts(ctx, task)
     note = f"Call task_progress at least every {lease:g} seconds, or you lose it."
-    if session:
-        session.keep_claim(task, lease)
+    if ctx.session:
         note = "It is yours until you end it or exit."
     facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
-    return {"claimed": True, **facts, **answer, "note": note}
+    remedy = "plan_show has each `item`." if plan else "task_claim with `token` has all arguments."
+    answer = fit({"claimed": True, **facts, **answer, "note": note}, remedy)
+    answer["unread_messages"] = await count_unread(ctx.client, me.name)
+    if ctx.cancelled.is_set():  # nothing may be awaited between this and the answer
+        await task.release()
+        return {"claimed": False}
+    if ctx.session:
+        ctx.session.keep_claim(task, lease)
+    return answer
+
+
+async def _earlier_attempts(ctx: ToolContext, task: AsyncClaimedTask) -> Answer:
+    facts = Answer()
+    with suppress(CoordqError):  # the agent has the claim, and must hear of it
+        facts["predecessor"] = await task.predecessor()
+    return without_empty(**facts, last_error=await _last_error(ctx, task))
 
 
 async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
@@ -156,7 +214,17 @@ async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
     """Returns the task of a claim token. A named caller may use only its own claims."""
-    return await ctx.client.tasks.claimed(token, me="" if ctx.caller.is_shared else ctx.caller.name)
+    task = await ctx.client.tasks.claimed(token, me="" if ctx.caller.is_shared else ctx.caller.name)
+    has_holder = task.me != "-"  # a claim that was given back has none
+    # A claim token is only an id and a time, so it can be guessed.
+    if has_holder and ctx.caller.is_shared and not ctx.session:
+        await ctx.own_name(task.me)
+    ctx.holders.append(task.me)
+    return task
+
+
+async def _last_progress(ctx: ToolContext, task: AsyncClaimedTask) -> Progress:
+    return read_progress(await ctx.client.tasks.progress(task.id)) or Progress(0)
 
 
 def _ended(ctx: ToolContext, token: str, state: str) -> Answer:
@@ -170,22 +238,31 @@ async def task_progress(
     ctx: ToolContext,
     *,
     token: ClaimToken,
-    message: Annotated[str, "What you are doing now."] = "",
-    done: float = 0,
+    message: Annotated[str, "Your state and branch, which a successor would get."] = "",
+    done: float | None = None,
     total: float | None = None,
     blockers: Annotated[Sequence[str], "What stops you. Past solutions are returned."] = (),
 ) -> Answer:
-    """Report progress on a claimed task, and renew its lease.
+    """Report progress on a claimed task, and renew its lease. Omitted numbers stay as they are.
 
-    Stop working on it after the error stale-claim or task-cancelled.
+    After the error stale-claim or task-cancelled, it is no longer yours.
     """
     task = await _claimed(ctx, token)
-    solutions = await task.progress(done, total, message, blockers=blockers)
+    last = await _last_progress(ctx, task)
+    solutions = await task.progress(
+        last.done if done is None else done,
+        last.total if total is None else total,
+        message or last.message,
+        blockers=blockers,
+    )
     with suppress(AgentNotFound, Refused):  # the claim does not depend on the registry
-        await ctx.client.agents.heartbeat(task.me)
+        await ctx.heartbeat(task.me)
+        if ctx.session:  # it may have been claimed through a server that was killed since
+            ctx.session.keep_claim(task, task.to_json()["lease_ms"] / 1000)
     hints = [
         {"id": solution.id, "content": shortened(solution.content, TEXT_CHARS, "memory_search")}
         for solution in solutions
+        if hidden_tags(ctx.caller).isdisjoint(solution.tags)
     ]
     return {"state": "running", **without_empty(solutions=hints)}
 
@@ -204,13 +281,18 @@ async def task_fail(
     error: Annotated[str, "What went wrong."] = "",
     retry: Annotated[bool, "False if no other attempt can succeed."] = True,
     release: Annotated[bool, "Only give it back for another agent. No attempt is used."] = False,
+    note: Annotated[str, Field(max_length=MESSAGE_MAX), "For the agent that gets it next."] = "",
 ) -> Answer:
     """Fail a claimed task, which is tried again while it has attempts left; or give it back."""
     is_failure = error and not release
     is_release = release and retry and not error
     if not (is_failure or is_release):
-        raise InvalidArguments("task_fail: give an `error`, or release=true and nothing else.")
+        raise InvalidArguments("task_fail: give an `error`, or release=true and at most a `note`.")
     task = await _claimed(ctx, token)
+    if note:
+        last = await _last_progress(ctx, task)
+        with suppress(StaleClaim):  # the call may be a repeat, which the outcome below recognises
+            await task.progress(last.done, last.total, note)
     if release:
         await task.release()
         return _ended(ctx, token, "released")
@@ -229,7 +311,7 @@ async def message_send(
     is_agent = to != "*" and not to.startswith(("topic:", "@"))
     channel = f"@{to}" if is_agent else to.removeprefix("topic:")
     sent = await ctx.client.bus.publish(
-        channel, body, sender=ctx.agent_name(agent), on_full="reject"
+        channel, body, sender=await ctx.own_name(agent), on_full="reject"
     )
     return {"id": sent.id, "receivers": sent.receivers}
 
@@ -240,12 +322,20 @@ async def message_read(
     agent: AgentName = "",
     wait: Wait = 0,
     limit: Annotated[int, Field(ge=1, le=100)] = 10,
+    cursor: Annotated[str, "Continues a long message."] = "",
 ) -> Answer:
-    """Take the oldest messages out of your mailbox."""
+    """Take the oldest messages out of your mailbox, as many as fit into one answer."""
     me = await ctx.registered(agent)
     mailbox = ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit)
     await ctx.after_answer.enter_async_context(mailbox)
     deliveries = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
+    read_count = 0
+    try:
+        answer, read_count = fill_answer(deliveries, cursor)
+    finally:
+        await mailbox._give_back(deliveries[read_count:])  # noqa: SLF001 - not for users
+    deliveries = deliveries[:read_count]
+    answer["unread_messages"] = max(0, await count_unread(ctx.client, me.name) - read_count)
     if ctx.cancelled.is_set():  # closing gives the messages back
         return {"messages": []}
     ctx.after_answer.push_async_callback(mailbox.ack_many, deliveries)
@@ -255,14 +345,7 @@ async def message_read(
             ctx.after_answer.push_async_callback(
                 delivery.reply_error, "no-handler", text, sender=me.name
             )
-    messages = [
-        without_empty(
-            sender=delivery.message.sender, kind=delivery.message.kind, channel=delivery.topic
-        )
-        | {"body": delivery.body}
-        for delivery in deliveries
-    ]
-    return {"messages": messages}
+    return answer
 
 
 TOOLS: Final = (

@@ -13,9 +13,9 @@ from pydantic import Field
 from coordq.coordination.memory.validation import EntryType
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, shortened, without_empty
+from coordq.interfaces.policy.memory import CallerMemory, hidden_tags
 
 if TYPE_CHECKING:
-    from coordq.coordination.memory.api import AsyncMemoryAPI
     from coordq.coordination.memory.model import MemoryEntry
 
 Fraction = Annotated[float, Field(ge=0, le=1)]
@@ -25,8 +25,8 @@ Query = Annotated[str, "A question or keywords. Without it, the newest entries a
 RequiredTags = Annotated[Sequence[str], "An entry must have all of them."]
 
 
-def _memory(ctx: ToolContext, agent: str) -> AsyncMemoryAPI:
-    return ctx.client.memory.using(me=ctx.agent_name(agent) or None)
+async def _memory(ctx: ToolContext, agent: str) -> CallerMemory:
+    return CallerMemory(ctx.policy, await ctx.own_name(agent))
 
 
 def _describe(entry: MemoryEntry, max_chars: int) -> Answer:
@@ -53,7 +53,7 @@ async def memory_create(
     ] = "episodic",
     importance: Fraction = 0.5,
     tags: Sequence[str] = (),
-    scope: Annotated[str, "global, team:NAME, or agent for your own searches only."] = "global",
+    scope: Annotated[str, "Default: shared. Also team:NAME, or agent to keep it private."] = "",
     data: Annotated[
         dict[str, Any],
         'For expert_consensus: {"votes": {"for": 3, "against": 1}, "rationale": "..."}.',
@@ -61,7 +61,8 @@ async def memory_create(
     agent: AgentName = "",
 ) -> Answer:
     """Store something that you or other agents should know later. Duplicates are merged."""
-    added = await _memory(ctx, agent).add(content, type, importance, tags, scope, data=data)
+    memory = await _memory(ctx, agent)
+    added = await memory.api.add(content, type, importance, tags, memory.scope(scope), data=data)
     return {"id": added.id, "created": added.created}
 
 
@@ -73,13 +74,22 @@ async def memory_search(
     tags: RequiredTags = (),
     min_importance: Fraction = 0,
     limit: Limit = 5,
-    scope: Annotated[str, "Default: global and your own. Also team:NAME, or * for all."] = "",
+    scope: Annotated[str, "Default: shared and your own. Also team:NAME, or * with teams."] = "",
     max_chars: MaxChars = 1000,
     agent: AgentName = "",
 ) -> Answer:
     """Search the memory that all agents share. The best match comes first."""
-    entries = await _memory(ctx, agent).search(
-        query, type, tags, min_importance, scope or None, limit, count_use=ctx.caller.can_write
+    memory = await _memory(ctx, agent)
+    scopes = memory.search_scopes(scope)
+    entries = await memory.api.search(
+        query,
+        type,
+        tags,
+        min_importance,
+        scopes,
+        limit,
+        without_tags=hidden_tags(ctx.caller),
+        count_use=ctx.caller.can_write,
     )
     return {"entries": [_describe(entry, max_chars) for entry in entries]}
 
@@ -98,8 +108,10 @@ async def memory_create_refinement_trace(
     agent: AgentName = "",
 ) -> Answer:
     """Store how a result was reached in several iterations, so that others need fewer."""
-    memory = _memory(ctx, agent)
-    added = await memory.trace(task_id, iterations, final_result, success, duration_ms, tags)
+    memory = await _memory(ctx, agent)
+    added = await memory.api.trace(
+        task_id, iterations, final_result, success, duration_ms, tags, scope=memory.scope()
+    )
     return {"id": added.id, "created": added.created}
 
 
@@ -113,8 +125,14 @@ async def memory_search_expert_consensus(
     max_chars: MaxChars = 1000,
 ) -> Answer:
     """Search decisions that several agents voted on, with the votes, rationale and dissent."""
-    matches = await _memory(ctx, "").search_consensus(
-        query, min_agreement, tags, limit, count_use=ctx.caller.can_write
+    memory = await _memory(ctx, "")
+    matches = await memory.api.search_consensus(
+        query,
+        min_agreement,
+        tags,
+        limit,
+        scope=memory.search_scopes(),
+        count_use=ctx.caller.can_write,
     )
     decisions = [
         without_empty(
@@ -132,9 +150,10 @@ async def memory_search_expert_consensus(
     return {"decisions": decisions}
 
 
-async def memory_forget(ctx: ToolContext, *, id: str) -> Answer:
+async def memory_forget(ctx: ToolContext, *, id: str, agent: AgentName = "") -> Answer:
     """Delete an entry of the memory for all agents. This cannot be undone."""
-    return {"forgotten": await ctx.client.memory.forget(id)}
+    memory = await _memory(ctx, agent)
+    return {"forgotten": await memory.forget(id)}
 
 
 TOOLS: Final = (

@@ -15,13 +15,17 @@ from pydantic import Field
 
 from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.model import ENDED_STATUSES
 from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
+from coordq.interfaces.masking import ItemMask, mask_edits
 from coordq.interfaces.mcp.context import ToolContext
-from coordq.interfaces.mcp.task_tools import RESULT_TTL_S, task_result
+from coordq.interfaces.mcp.task_tools import task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
+from coordq.interfaces.policy.plans import ItemChecker
+from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.items import PlanItem
@@ -51,10 +55,11 @@ async def plan_show(
     async with await ctx.client.plans.open(plan, me="mcp", create=False) as replica:
         if item:
             return without_empty(
-                **replica[item].to_dict(), outcome=await _outcome(ctx, replica[item])
+                **await _masked_fields(ctx, replica[item]),
+                outcome=await _outcome(ctx, replica[item]),
             )
         items = replica.items()
-        conflicts = await replica.conflicts()
+        conflicts = mask_edits(await replica.conflicts())
         chosen = [entry for entry in items if status in {"", entry.status}]
         end = offset + limit
         answer = without_empty(
@@ -67,6 +72,12 @@ async def plan_show(
         )
         answer["items"] = [_summary(entry) for entry in chosen[offset:end]]
         return answer
+
+
+async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
+    """Returns the fields of an item. The catalog refuses an edit that sends the masks back."""
+    mask = ItemMask(item.to_dict())
+    return mask.fields([await ctx.client.catalog.find(name) for name in mask.task_names])
 
 
 async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
@@ -91,8 +102,8 @@ async def plan_edit(
         dict[str, dict[str, Any] | None],
         'Fields to set, by item id: {"docs": {"title": "Write the guide", "after": ["api"]}}. A '
         "new id adds an item, and null removes one. Fields: title, description, status (todo, "
-        "done, cancelled), after, priority, capabilities, role, labels, estimate, fields. An item "
-        "that workers are to run has task and args.",
+        "done, cancelled), after, priority, assignee, capabilities, role, labels, estimate, "
+        "fields. An item that workers are to run has task and args.",
     ] = {},  # noqa: B006 - pydantic copies it
     start: Annotated[Sequence[str], "Then enqueue the tasks of these items, each once."] = (),
     agent: AgentName = "",
@@ -101,6 +112,7 @@ async def plan_edit(
 
     To work on an item, claim it with task_claim. To repeat one that has ended, set it to todo.
     """
+    _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
     try:
         replica = await ctx.client.plans.open(plan, me=me, create=False)
@@ -108,10 +120,12 @@ async def plan_edit(
         # The edit is tried on a local draft first, so that a wrong edit creates no plan.
         draft = PlanView(Replica(me=me, peer=1, now_ms=lambda: 0))
         _check_after(draft, items)
+        await ItemChecker(ctx.policy).check_edit(draft, items)
         draft.update(items)
         replica = await ctx.client.plans.open(plan, me=me)
     async with replica:
         _check_after(replica, items)
+        await ItemChecker(ctx.policy).check_edit(replica, items)
         statuses = _new_statuses_of_started_items(replica, items)
         replica.update(items)
         for name, status in statuses.items():
@@ -121,17 +135,30 @@ async def plan_edit(
         await replica.sync()
         started = {}
         refused = {}
+        checker = ItemChecker(ctx.policy)
         for name in start:
             try:
                 item = replica[name]
                 if item.status in ENDED_STATUSES:
                     raise Conflict(f"Item {name!r} is {item.status}. To repeat it, set it to todo.")
-                needs_ttl = item.task and "result_ttl" not in item.options
-                options: Answer = {"result_ttl": RESULT_TTL_S} if needs_ttl else {}
+                options = await checker.check_start(item.to_dict())
                 started[name] = (await replica.start(item, **options)).id
             except CoordqError as error:  # the edits and the other starts stay
+                log_call(ctx.caller, "plan_edit", error.code, plan=plan, start=name)
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
+
+
+def _check_statuses(items: Mapping[str, Mapping[str, Any] | None]) -> None:
+    """Refuses a status that a model has made up, since the items after it would wait for ever."""
+    for name, fields in items.items():
+        status = (fields or {}).get("status")
+        if status is not None and status not in STATUSES:
+            raise InvalidInput(
+                f"Item {name!r:.80} cannot have the status {status!r:.40}. Use 'done', 'todo' or "
+                "'cancelled'. To work on it, call task_claim.",
+                code="invalid-plan-edit",
+            )
 
 
 def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) -> None:
@@ -212,13 +239,22 @@ def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     item = plan[name]
     obstacle = find_obstacle(plan, name, (me.role, me.capabilities))
     if item.run and item.status in {"running", "blocked"}:
+        if item.assignee == me.name:
+            return "You have it. Its token is in `unfinished`."
         return f"{item.assignee or 'A worker'} has it."
     if item.run and item.status == "queued" and not isinstance(obstacle, Conflict):
         return f"It waits for a retry or a worker. Ask task_why about {item.run}."
     if obstacle and item.status not in ENDED_STATUSES:
         has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
         return obstacle.message if isinstance(obstacle, Conflict) else has_task
-    return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
+    return _advice_for_status(item)
+
+
+def _advice_for_status(item: PlanItem) -> str:
+    if item.status == "todo" and item.assignee:
+        return f"It is assigned to {item.assignee}. To take it over, name it as `item`."
+    advice = f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
+    return advice if item.status in STATUSES else f"{advice} If it is finished, set it to done."
 
 
 TOOLS: Final = (Tool(plan_show, "reads"), Tool(plan_edit, "removes"))

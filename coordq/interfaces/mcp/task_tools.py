@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Final, Literal
 
@@ -14,22 +13,21 @@ from pydantic import Field
 
 from coordq.errors import (
     FlowFailed,
-    FlowNotFound,
+    InvalidArguments,
     RedisAccessDenied,
     TaskCancelled,
     TaskFailed,
-    TaskNotFound,
     WaitTimeout,
 )
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_empty
-from coordq.work.flows.file.parser import parse_standalone
+from coordq.interfaces.policy.flows import get_task_or_flow, run_flow, visible_result
+from coordq.interfaces.policy.reporting import public_task_error
 from coordq.work.flows.status.view import FlowView
-from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.model import Task
 
-RESULT_TTL_S: Final = 86_400
-"""A model may ask for a result much later than a program would."""
+FAILED_NODES_SHOWN: Final = 10
+SCANNED_MAX: Final = 20_000
 
 Priority = Literal["critical", "high", "normal", "low"]
 TaskOrFlow = Annotated[str, "The id of a task or a flow."]
@@ -42,29 +40,23 @@ async def task_enqueue(
     args: dict[str, Any] = {},  # noqa: B006 - pydantic copies it
     capabilities: Annotated[Sequence[str], "Only an agent with all of these may take it."] = (),
     role: Annotated[str, "Only an agent with this role may take it."] = "",
-    queue: Annotated[str, "One of the agent's queues in agent_list."] = "default",
-    priority: Priority = "normal",
+    queue: Annotated[str, "Only for a task that declares no queue."] = "",
+    priority: Priority | None = None,
     delay: Annotated[float, "Seconds until it may start."] = 0,
     depends_on: Annotated[Sequence[str], "Ids of tasks that must succeed first."] = (),
     unique: Annotated[str, "While a task with this key has not ended, that one is returned."] = "",
 ) -> Answer:
     """Enqueue a task for a worker or another agent. Its result is kept for a day."""
-    check_not_reserved(name)
-    handle = await ctx.client.tasks.enqueue(
-        name,
-        args,
+    options = without_empty(
         queue=queue,
         priority=priority,
-        on_full="reject",
-        result_ttl=RESULT_TTL_S,
-        **without_empty(
-            capabilities=tuple(capabilities),
-            role=role,
-            delay=delay or None,
-            depends_on=depends_on,
-            unique=unique,
-        ),
+        capabilities=tuple(capabilities),
+        role=role,
+        delay=delay or None,
+        depends_on=depends_on,
+        unique=unique,
     )
+    handle = await ctx.policy.enqueue(name, args, options)
     return {"id": handle.id, "created": handle.created}
 
 
@@ -79,23 +71,24 @@ async def flow_run(
     ],
 ) -> Answer:
     """Run tasks that depend on each other. task_result, task_why and task_cancel take its id."""
-    return {"id": (await ctx.client.flows.run(parse_standalone(flow, "flow"))).id}
-
-
-async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
-    """Reads a task or a flow. Raises TaskNotFound if the id is neither."""
-    try:
-        return await ctx.client.tasks.get(id, load_blobs=False)
-    except TaskNotFound:
-        with suppress(FlowNotFound):
-            return await ctx.client.flows.get(id, nodes=False)
-        raise
+    return {"id": await run_flow(ctx.policy, flow)}
 
 
 async def _has_ended_after(ctx: ToolContext, id: str, pause_s: float) -> bool:
     await asyncio.sleep(pause_s)
-    subject = await _get(ctx, id)
+    subject = await get_task_or_flow(ctx.policy, id)
     return subject.state.ended if isinstance(subject, Task) else subject.ended
+
+
+async def _result(ctx: ToolContext, subject: Task | FlowView, wait: float) -> Any:
+    if isinstance(subject, Task):
+        return await ctx.client.tasks.result(subject.id, timeout=wait)
+    result = await ctx.client.flows.result(subject.id, timeout=wait)
+    if not ctx.caller.is_restricted:
+        return result
+    flow = await get_task_or_flow(ctx.policy, subject.id)  # it may have grown during the wait
+    assert isinstance(flow, FlowView)
+    return visible_result(ctx.caller, flow, result)
 
 
 async def task_result(
@@ -106,13 +99,12 @@ async def task_result(
     max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
 ) -> Answer:
     """Get the result or the error of a task or flow. If it has not ended, this says why."""
-    subject = await _get(ctx, id)
+    subject = await get_task_or_flow(ctx.policy, id)
     details = Answer()
-    api = ctx.client.tasks if isinstance(subject, Task) else ctx.client.flows
     has_ended = subject.state.ended if isinstance(subject, Task) else subject.ended
     try:
         if wait or has_ended:  # asking for a result that is not there writes to Redis
-            result = await api.result(id, timeout=wait)
+            result = await _result(ctx, subject, wait)
             return {"state": "succeeded", "result": shortened(result, max_chars)}
     except (TaskFailed, TaskCancelled, FlowFailed) as error:
         details["error"] = shortened(error.message, max_chars)
@@ -123,8 +115,28 @@ async def task_result(
             raise
         await ctx.wait_for(partial(_has_ended_after, ctx, id), wait)
         return await task_result(ctx, id=id, max_chars=max_chars)
-    subject = await _get(ctx, id) if wait else subject
+    subject = await get_task_or_flow(ctx.policy, id) if wait else subject
+    if ctx.caller.is_restricted:
+        return _public_status(subject)
     details = details or {"why": await ctx.client.tasks.why(id)}
+    return await _full_status(ctx, subject, details, max_chars)
+
+
+def _public_status(subject: Task | FlowView) -> Answer:
+    """Describes work without exceptions, and without explanations, which name others' tasks."""
+    if isinstance(subject, Task):
+        error = public_task_error(subject)
+        message = error.message if error else None
+        return without_empty(state=subject.state, progress=subject.progress, error=message)
+    failed = {node.key: node.id for node in subject.failures()[:FAILED_NODES_SHOWN]}
+    return without_empty(
+        state=subject.state, nodes=subject.total, nodes_left=subject.left, failed_tasks=failed
+    )
+
+
+async def _full_status(
+    ctx: ToolContext, subject: Task | FlowView, details: Answer, max_chars: int
+) -> Answer:
     if not isinstance(subject, Task):
         return {
             "state": subject.state,
@@ -155,8 +167,49 @@ async def _failed_steps(ctx: ToolContext, task: Task, max_chars: int) -> Any:
     return shortened(steps, max_chars)
 
 
+async def task_list(
+    ctx: ToolContext,
+    *,
+    state: Annotated[str, "Such as ready, running, suspended, succeeded or failed."] = "",
+    queue: str = "",
+    name: str = "",
+    limit: Annotated[int, Field(ge=1, le=100)] = 20,
+    cursor: Annotated[str, "From the previous answer, which has one if there may be more."] = "",
+) -> Answer:
+    """List the tasks that were enqueued, with their states, and who works on them."""
+    if cursor and ctx.caller.is_restricted:
+        raise InvalidArguments("task_list: this token takes no `cursor`. Narrow the filters.")
+    if name and not ctx.caller.has_task(name):  # `has_more` would let it count such tasks
+        return {"tasks": [], "has_more": False}
+    page = await ctx.client.tasks.list(
+        limit=limit,
+        max_scanned=SCANNED_MAX,
+        large_results=False,
+        **without_empty(
+            state=state, queue=queue, name=name, cursor=cursor, tenant=ctx.caller.tenant
+        ),
+    )
+    tasks = [
+        without_empty(
+            id=task.id,
+            name=task.name,
+            state=task.state,
+            queue=task.queue,
+            holder=None if ctx.caller.is_restricted else task.worker,
+        )
+        for task in page
+        if ctx.policy.may_see(task)
+    ]
+    if ctx.caller.is_restricted:  # a cursor can name the tasks, queues and tenants of others
+        return {"tasks": tasks, "has_more": page.cursor is not None}
+    return {"tasks": tasks, **without_empty(cursor=page.cursor)}
+
+
 async def task_why(ctx: ToolContext, *, id: TaskOrFlow) -> Answer:
     """Explain why a task or flow is not running, and what would change that."""
+    if ctx.caller.is_restricted:
+        subject = await get_task_or_flow(ctx.policy, id)
+        return {"why": f"Its state is {subject.state}.", **_public_status(subject)}
     return {"why": await ctx.client.tasks.why(id)}
 
 
@@ -164,7 +217,8 @@ async def task_cancel(
     ctx: ToolContext, *, id: TaskOrFlow, reason: str = "cancelled by request"
 ) -> Answer:
     """Cancel a task or flow. A running task stays `running` until its worker has stopped it."""
-    api = ctx.client.tasks if isinstance(await _get(ctx, id), Task) else ctx.client.flows
+    subject = await get_task_or_flow(ctx.policy, id)
+    api = ctx.client.tasks if isinstance(subject, Task) else ctx.client.flows
     return {"state": (await api.cancel(id, reason=reason)).state}
 
 
@@ -172,6 +226,7 @@ TOOLS: Final = (
     Tool(task_enqueue, "adds"),
     Tool(flow_run, "adds"),
     Tool(task_result, "reads"),
+    Tool(task_list, "reads"),
     Tool(task_why, "reads"),
     Tool(task_cancel, "removes"),
 )

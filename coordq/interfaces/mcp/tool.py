@@ -56,6 +56,8 @@ class Tool:
             is_required = parameter.default is parameter.empty
             default = ... if is_required else parameter.default  # as pydantic marks it
             fields[parameter.name] = (_described(hints[parameter.name]), default)
+        if not self.writes:  # the server handles it, by running the tool again
+            fields["part"] = (int, Field(0, ge=0, description="For an answer that was cut."))
         self._arguments = create_model(function.__name__, __config__=_CONFIG, **fields)
         schema = self._arguments.model_json_schema(schema_generator=_SchemaWithoutTitles)
         del schema["title"]

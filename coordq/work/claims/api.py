@@ -16,11 +16,13 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.claim_next import claim_next, from_token, run_renewal
 from coordq.work.claims.model import (
+    PLAN_ITEM_KEPT_S,
     PLAN_ITEMS_QUEUE,
     HeldClaim,
     check_lease,
@@ -39,7 +41,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
-from coordq.work.tasks.progress import Progress, make_progress, read_progress
+from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
@@ -119,6 +121,10 @@ class AsyncClaimedTask(AsyncAPIBase):
         await self.beat()
         if not await self._engine.run(append_output(self.claim.key, progress=report.to_json())):
             raise claim_lost(self.id)
+        if self.claim.queue == PLAN_ITEMS_QUEUE:
+            shard = shard_of(self.id)
+            key = keys.progress(keys.root(self._namespace, shard), self.id)
+            await self._engine.execute(shard, "PEXPIRE", key, PLAN_ITEM_KEPT_S * 1000)
         return await self.memory._for_blockers(report.blockers) if report.blockers else []  # noqa: SLF001
 
     async def blocked(self, *blockers: str) -> list[MemoryEntry]:
@@ -128,6 +134,31 @@ class AsyncClaimedTask(AsyncAPIBase):
         return await self.progress(
             last.done, last.total, last.message, unit=last.unit, blockers=blockers
         )
+
+    async def predecessor(self) -> dict[str, Any]:
+        """Returns what earlier claims of the task have left. Call it before you report progress.
+
+        Returns:
+            Those of these keys that are known, so none for the first claim. `agent` has lost or
+            released the task, and `ended` says which. `note`, `done`, `total` and `blockers` are
+            from the last report of progress.
+        """
+        shard = shard_of(self.id)
+        root = keys.root(self._namespace, shard)
+        holder, reason = await self._engine.execute(
+            shard, "HMGET", keys.put_backs(root, self.id), "holder", "reason"
+        )
+        report = await self._engine.execute(shard, "GET", keys.progress(root, self.id))
+        last = parse_progress(report) or Progress(0)
+        facts = {
+            "agent": holder and holder.decode(errors="replace"),
+            "ended": reason and reason.decode(errors="replace"),
+            "note": last.message,
+            "done": last.done,
+            "total": last.total,
+            "blockers": list(last.blockers),
+        }
+        return {name: value for name, value in facts.items() if value}
 
     async def finish(self, result: Any = None, *, cost: float | None = None) -> None:
         """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.

@@ -11,18 +11,27 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from typing import Any, Final
 
+from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
+from coordq.base.names import NAME
 from coordq.base.untrusted_data import check_shape
 from coordq.engine.call import Call, paged
 from coordq.errors import Refused
 from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE
-from coordq.work.tasks.calls.claim import Claim, can_serve, read_claim
+from coordq.work.tasks.calls.claim import WORKERS_ONLY, Claim, can_serve, read_claim
 from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
 
 ROUTES_PAGE: Final = 1000
 """How many ready lists one call reads."""
 FLOW_NODES: Final = (EXPAND, SYNTHESIZE)
+ADDRESS_PREFIX: Final = "only-for:"
+
+
+def address_of(agent: str) -> str:
+    """Returns the capability that only the claimant of this name has."""
+    address = ADDRESS_PREFIX + agent
+    return address if NAME.match(address) else ADDRESS_PREFIX + digest(agent)  # it was too long
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +45,8 @@ class Claimant:
     """The names of the tasks that it takes. If there are none, see `serves`."""
     queues: tuple[str, ...]
     lease_ms: int
+    allow_declared: tuple[str, ...] = ()
+    """The tasks that it takes although workers declare them; `*` matches any text."""
 
     @property
     def takes_any(self) -> bool:
@@ -48,6 +59,8 @@ class Claimant:
 
     def serves(self, route: str) -> bool:
         """Returns whether it takes tasks of a route."""
+        if route.endswith(WORKERS_ONLY):
+            return False
         name, _, requirement = route.partition("@")
         names = self.names
         if name.startswith(RESERVED):
@@ -56,12 +69,14 @@ class Claimant:
             # Any name will do. But an agent with a role or capabilities, and without names, gets
             # only tasks that require some.
             names = (name,)
-        return can_serve(route, names, self.role, self.capabilities)
+        # Nobody gets the tasks of another agent by naming its address as a capability.
+        capabilities = [own for own in self.capabilities if not own.startswith(ADDRESS_PREFIX)]
+        return can_serve(route, names, self.role, [*capabilities, address_of(self.name)])
 
 
 def read_claimant(text: bytes) -> Claimant:
     """Reads a claimant as `list_ready_routes` has stored it. Raises one of READ_ERRORS."""
-    name, role, capabilities, names, queues, lease_ms = read_json(text)
+    name, role, capabilities, names, queues, lease_ms, allow_declared = read_json(text)
     return Claimant(
         name=check_shape(name, str),
         role=check_shape(role, str),
@@ -69,6 +84,7 @@ def read_claimant(text: bytes) -> Claimant:
         names=tuple(check_shape(names, [str])),
         queues=tuple(check_shape(queues, [str])),
         lease_ms=int(lease_ms),
+        allow_declared=tuple(check_shape(allow_declared, [str])),
     )
 
 

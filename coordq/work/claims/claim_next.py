@@ -13,9 +13,10 @@ import logging
 import math
 import random
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -26,6 +27,7 @@ from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
+from coordq.base.names import NAME
 from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
@@ -58,15 +60,17 @@ from coordq.work.claims.calls import (
     routes_of,
 )
 from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_result
+from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.large_results import store_result
 from coordq.work.flows.resolve_inputs import resolve
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.builtin_names import SYNTHESIZE
+from coordq.work.tasks.builtin_names import RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
     Claim,
     ClaimRequest,
     ClaimResult,
+    can_serve,
     claim,
     join_routes,
     read_route,
@@ -74,6 +78,7 @@ from coordq.work.tasks.calls.claim import (
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.model import unrecognized_record
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
@@ -125,7 +130,8 @@ async def _wait_for_marker(
     """Blocks for up to `block_s` on the markers by which Redis announces new ready tasks."""
     root = keys.root(engine.namespace, shard)
     known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
-    routes = filter(claimant.serves, (*claimant.names, *FLOW_NODES, *map(read_route, known)))
+    candidates = (*claimant.names, *FLOW_NODES, *map(read_route, known))
+    routes = await _served(engine, claimant, candidates, MARKERS_MAX)
     markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
     words = ("BZPOPMIN", *islice(markers, MARKERS_MAX), blocking(block_s))
     with waiting():
@@ -162,19 +168,39 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
         index = keys.ready_index(keys.root(engine.namespace, shard), queue)
         start = len(first_page)
         has_more = len(first_page) == ROUTES_PAGE // len(ready.routes)  # the queues share a page
-        routes = _first_served(claimant, first_page)
+        routes = await _served(engine, claimant, first_page, ROUTES_MAX)
         while has_more and not routes:
             lists = await engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
             start += len(lists)
             has_more = len(lists) == ROUTES_PAGE
-            routes = _first_served(claimant, routes_of(lists))
+            routes = await _served(engine, claimant, routes_of(lists), ROUTES_MAX)
         queues_and_routes += [(queue, route) for route in routes]
     return queues_and_routes
 
 
-def _first_served(claimant: Claimant, routes: list[str]) -> list[str]:
-    served = filter(claimant.serves, routes)
-    return list(islice(served, ROUTES_MAX))
+async def _served(
+    engine: AsyncEngine, claimant: Claimant, routes: Iterable[str], limit: int
+) -> list[str]:
+    """Returns the first routes that fit the claimant, and that it need not leave to workers."""
+    served = []
+    for route in filter(claimant.serves, routes):
+        if not await is_left_to_workers(engine, claimant, route):
+            served.append(route)
+        if len(served) == limit:
+            break
+    return served
+
+
+async def is_left_to_workers(engine: AsyncEngine, claimant: Claimant, route: str) -> bool:
+    """Returns whether a declared handler can run a route, and the claimant may not replace it."""
+    name = route.partition("@")[0]
+    is_allowed = any(fnmatchcase(name, pattern) for pattern in claimant.allow_declared)
+    if is_allowed or name in FLOW_NODES or not NAME.match(name):
+        return False
+    return name == RQ_JOB or any(
+        can_serve(route, [name], declaration.role, declaration.capabilities)
+        for declaration in await AsyncCatalogCache(engine).declarations(name)
+    )
 
 
 async def _maintain_shard(engine: AsyncEngine, shard: int, ready: ReadyRoutes) -> None:
@@ -250,7 +276,7 @@ async def _run_flow_node(engine: AsyncEngine, node: Claim) -> Any:
     if node.name == SYNTHESIZE:
         return run_synthesis(read_json(node.args))
     expansion = expand(node.id, read_json(node.args))
-    nodes = await blobs.store_flow_args(engine, expansion.nodes)
+    nodes = await prepare_nodes(engine, expansion.nodes)
     for call in add_tasks(node.spec.flow, nodes, expansion.edges, added_by=node.key):
         await engine.run(call)
     return expansion.result

@@ -27,6 +27,8 @@ from coordq.work.tasks.payload import dump_args
 
 PLAN_ITEMS_QUEUE: Final = "plan-items"
 """The queue of the tasks that stand for claims of a plan's items. No worker serves it."""
+PLAN_ITEM_KEPT_S: Final = 90 * 86_400
+"""For the result and the last note of an item. Agents may get to the next items weeks later."""
 LEASE_MIN_MS: Final = 100
 LEASE_MAX_MS: Final = 12 * 3_600_000
 
@@ -85,7 +87,14 @@ def claim_lost(task_id: str) -> StaleClaim:
 
 
 def make_claimant(
-    name: str, *, role: str, capabilities: object, names: object, queues: object, lease: object
+    name: str,
+    *,
+    role: str,
+    capabilities: object,
+    names: object,
+    queues: object,
+    lease: object,
+    allow_declared: object = None,
 ) -> Claimant:
     """Checks the arguments of a claim. Raises InvalidInput (invalid-name), InvalidOption."""
     check_name("claimant", name)
@@ -98,7 +107,16 @@ def make_claimant(
         _names("names", "task", names),
         _names("queues", "queue", queues) or ("default",),
         check_lease(lease),
+        check_patterns(names if allow_declared is None else allow_declared),
     )
+
+
+def check_patterns(patterns: Any) -> tuple[str, ...]:
+    """Checks names of tasks in which `*` matches any text. Raises InvalidInput."""
+    is_list = isinstance(patterns, Collection) and not isinstance(patterns, str)
+    examples = [str(pattern).replace("*", "_") for pattern in patterns] if is_list else patterns
+    _names("allow_declared", "task", examples)
+    return tuple(map(str, patterns))
 
 
 def _names(option: str, kind: str, names: object) -> tuple[str, ...]:

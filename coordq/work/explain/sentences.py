@@ -241,11 +241,20 @@ def _explain_ready(
     if not claimant_names:
         unserved = explain_unserved(task.queue, task.spec.route, workers)
         if unserved:
-            return unserved
+            return unserved + _explain_undeclared(task, workers)
     if details.limit_wait:
         return _explain_limit(details.limit_wait)
     able = [worker for worker in workers if can_claim(worker, task)]
     return _explain_position(task, details, able, claimant_names)
+
+
+def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
+    """Returns a further sentence if the queue of a task may still change."""
+    if not task.was_undeclared or "queue" in (task.spec.given_options or ()):
+        return ""
+    if not workers or any(_serves_route(worker, task.spec.route) for worker in workers):
+        return ""
+    return " It gets its declared queue and options when a worker declares it."
 
 
 def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:

@@ -241,6 +241,7 @@ class Flow:
         shared = {
             "queue": item_task.template.spec.queue,
             "priority": item_task.template.spec.priority,
+            "tenant": item_task.template.spec.tenant or None,
         }
         template, _ = self._tasks.template(label, EXPAND, shared)
         inputs = {"over": over.result if isinstance(over, Node) else over}

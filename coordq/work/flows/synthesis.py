@@ -8,6 +8,7 @@ give themselves are kept and never used.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
@@ -89,8 +90,9 @@ class Synthesis:
         Silent agents count as asked. An agent that gave different answers supports none of them.
         """
         asked = len(self.agents) + len(self.silent)
+        inconsistent = set(self.inconsistent_agents)
         for opinion in self.opinions:
-            agents = [agent for agent in opinion.agents if agent not in self.inconsistent_agents]
+            agents = [agent for agent in opinion.agents if agent not in inconsistent]
             if 2 * len(agents) > asked:
                 return opinion
         return None
@@ -98,16 +100,14 @@ class Synthesis:
     @property
     def dissent(self) -> tuple[AnswerGroup, ...]:
         """All opinions except that of the majority."""
-        return tuple(opinion for opinion in self.opinions if opinion is not self.majority)
+        majority = self.majority
+        return tuple(opinion for opinion in self.opinions if opinion is not majority)
 
     @property
     def inconsistent_agents(self) -> tuple[str, ...]:
         """Agents that gave different answers."""
-        return tuple(
-            agent
-            for agent in self.agents
-            if sum(agent in opinion.agents for opinion in self.opinions) > 1
-        )
+        counts = Counter(agent for opinion in self.opinions for agent in opinion.agents)
+        return tuple(agent for agent, count in counts.items() if count > 1)
 
     @property
     def voters(self) -> tuple[dict[str, str | None], ...]:

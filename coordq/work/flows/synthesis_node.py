@@ -57,8 +57,8 @@ def synthesis_args(
     return {"asked": [node.key for node in nodes], **options}, {"answers": inputs}
 
 
-def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
-    if same not in COMPARISON_KEYS:
+def _options(flow: str, key: str, same: Any, at_least: Any) -> dict[str, Any]:
+    if not isinstance(same, str) or same not in COMPARISON_KEYS:
         refuse(flow, key, f"same={same!r:.40}: use one of {', '.join(COMPARISON_KEYS)}")
     if at_least is None:
         return {"same": same}

@@ -14,9 +14,17 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import RESERVED, VERDICT
-from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, to_seconds
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.catalog.declared_options import mark_undeclared
+from coordq.work.tasks.options import (
+    TaskTemplate,
+    TaskTemplateCache,
+    is_by_name,
+    merge_options,
+    to_seconds,
+)
+from coordq.work.tasks.payload import FLAT, dump_args
 from coordq.work.tasks.result_refs import Mark
+from coordq.work.tasks.secret_arguments import reveal
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -99,9 +107,13 @@ class CheckedTaskBuilder:
                 values, deferred=_deferred(task, values, inputs, deferred)
             )
             own = {option: value for option, value in own.items() if option not in _IGNORED}
-            options = {**self._defaults, **own, **options}
-        elif self._defaults:
-            options = {**self._defaults, **options}
+            options = merge_options(own, options)
+        elif is_by_name(name):
+            options = mark_undeclared(options)  # see declared_options.py
+        if self._defaults:
+            options = merge_options(self._defaults, options)
+        if not FLAT.issuperset(map(type, values.values())):
+            values, options = reveal(values, options)
         if AmbiguousValue in map(type, values.values()):
             values, options = split_readings(values, options)
         template, delay_ms = self.template(key, name, options)

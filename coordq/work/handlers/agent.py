@@ -200,6 +200,7 @@ class Agent:
                 fn,
                 name=task_name,
                 options=task_options,
+                declared_options=options,
                 isolation=_check_isolation(task_name, isolation, fn),
                 batch=check_batch(task_name, batch, isolation),
                 retry_on=_check_exceptions(task_name, "retry_on", retry_on),

@@ -37,6 +37,7 @@ from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.ids import is_id
+from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
 from coordq.base.wording import closest
@@ -61,6 +62,7 @@ from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.options import INSTEAD_OF, NAMES
 from coordq.work.tasks.progress import Progress, make_progress
+from coordq.work.tasks.secret_arguments import current_secrets
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 
@@ -305,8 +307,8 @@ class Context(Generic[ClientT]):
     def memory(self) -> Any:
         """`ctx.client.memory` as this agent: it is the author, and searches include its own scope.
 
-        `add(..., scope="agent")` keeps an entry to the agent, and `scope="tenant"` to the tenant of
-        this task. `past_work` and `assignments` show only the tasks of that tenant.
+        `add(..., scope="agent")` keeps an entry to the agent. If this task has a tenant, entries
+        belong to it by default, and `past_work` and `assignments` show only its tasks.
         """
         client: Any = self.client
         tenant = getattr(self._claim.spec, "tenant", "")
@@ -367,6 +369,8 @@ class Context(Generic[ClientT]):
         Raises:
             InvalidInput: A number is not finite, or a text is not text.
         """
+        if message:
+            message = mask_texts(message, current_secrets())
         report = self._progress = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
@@ -412,7 +416,8 @@ class Context(Generic[ClientT]):
     def log(self, text: object) -> None:
         """Adds a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
         if self._reporter is not None and not self._over:
-            self._reporter.log(self._claim, str(text)[:LINE_MAX])
+            line = mask_texts(str(text), current_secrets())
+            self._reporter.log(self._claim, line[:LINE_MAX])
 
     # -- steps, spawns and waits -----------------------------------------------------------------
 

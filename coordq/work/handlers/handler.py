@@ -108,6 +108,7 @@ class Handler:
         *,
         name: str,
         options: TaskOptions,
+        declared_options: Mapping[str, Any] | None = None,
         isolation: Isolation = "none",
         batch: Batch | None = None,
         retry_on: tuple[type[Exception], ...] = (),
@@ -119,6 +120,8 @@ class Handler:
         self.fn = fn
         self.name = name
         self.options = options
+        self.declared_options = dict(declared_options or {})
+        """Those of `options` that the decorator names."""
         self.isolation = isolation
         self.batch = batch
         """How tasks are collected for one call; None: each has its own call."""

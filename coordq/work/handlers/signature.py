@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.signatures import read_signature
@@ -26,7 +27,14 @@ from coordq.work.handlers.injection import (
     is_context,
     resolve_hint,
 )
+from coordq.work.tasks.argument_errors import (
+    VALIDATOR_CRASHED,
+    explain_problems,
+    invalid_argument,
+    no_such_parameter,
+)
 from coordq.work.tasks.round_trip import ValueChanged
+from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
 from coordq.work.tasks.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
@@ -36,7 +44,6 @@ from coordq.work.tasks.type_codec import (
     compile_arguments,
     compile_result,
     first_line,
-    short_repr,
 )
 
 if TYPE_CHECKING:
@@ -99,7 +106,7 @@ def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
         why = f"it has a parameter {name!r}: a task is a function, not a method"
     elif is_context(name, parameter.annotation):
         why = f"the context {name!r} must be the first parameter"
-    elif type(parameter.default).__module__.partition(".")[0] == "pydantic":
+    elif type(parameter.default).__module__ in {"pydantic.fields", "pydantic.v1.fields"}:
         why = f"{name!r} has a pydantic Field as its default: write Annotated[..., Field(...)]"
     else:
         return
@@ -262,6 +269,22 @@ class Signature:
         """The pydantic-core schema of the arguments."""
         return self._codec().schema
 
+    @property
+    def is_simple(self) -> bool:
+        """Whether the hints of the arguments have only the types of JSON."""
+        return self._codec().simple
+
+    @cached_property
+    def secret_names(self) -> frozenset[str]:
+        """The parameters, and the fields in them, whose hint is a secret such as `SecretStr`."""
+        return frozenset() if self._codec().simple else names_in_schema(self.schema)
+
+    @cached_property
+    def secret_defaults(self) -> dict[str, Any]:
+        """The defaults that are secrets, as in `api_key: str = os.environ["KEY"]`, by parameter."""
+        defaults = {parameter.name: parameter.default for parameter in self.shape.parameters}
+        return secret_fields(defaults, self.secret_names)
+
     def _codec(self) -> ArgumentCodec:
         if self._arguments is None:
             self.prepare()
@@ -278,7 +301,7 @@ class Signature:
             if name not in self.parameters and self._is_declared(name):
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
             if name not in self.parameters and self.extra is _EMPTY:
-                raise self._invalid(name, self._no_such_parameter())
+                raise self._invalid(name, no_such_parameter(self.parameters))
         if not deferred & self.required:
             return full_codec
         if deferred not in self._partial:
@@ -400,35 +423,9 @@ class Signature:
     def _convert_error(self, error: Exception) -> InvalidArguments:
         get_details = getattr(error, "errors", None)
         if get_details is None:
-            return self._invalid("", f"they cannot be checked: {first_line(error)}")
+            return self._invalid("", f"{VALIDATOR_CRASHED}: {first_line(error)}")
         problems: list[ErrorDetails] = get_details(include_url=False, include_context=False)
-        first = problems[0]
-        more = len(problems) - 1
-        path = ".".join(str(part) for part in first["loc"])
-        name = str(first["loc"][0]) if first["loc"] else ""
-        problem = self._describe(first, nested=len(first["loc"]) > 1)
-        if more:
-            problem += f" (and {more} more problem{'s' if more > 1 else ''})"
-        return self._invalid(name, problem, path=path)
-
-    def _describe(self, error: ErrorDetails, *, nested: bool) -> str:
-        if not nested and error["type"] == "missing":
-            return "it is required, but was not given"
-        if not nested and error["type"] == "extra_forbidden":
-            return self._no_such_parameter()
-        if not nested and error["type"] == "json_invalid":
-            return error["msg"]
-        return f"{error['msg']}, but it is {short_repr(error['input'])}"
-
-    def _no_such_parameter(self) -> str:
-        return f"there is no such parameter. It takes: {', '.join(self.parameters) or 'none'}"
+        return explain_problems(self.task, self.parameters, problems, self.secret_names)
 
     def _invalid(self, name: str, problem: str, *, path: str = "") -> InvalidArguments:
-        shown = short_repr(path or name)
-        where = f"argument {shown}" if shown != "''" else "arguments"
-        return InvalidArguments(
-            f"task {self.task!r}, {where}: {problem}.",
-            task=self.task,
-            parameter=name,
-            problem=problem,
-        )
+        return invalid_argument(self.task, name, problem, path=path)

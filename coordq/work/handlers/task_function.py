@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpac
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.options import DEFAULTS, NAMES, FunctionName, merge_options
+from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -175,8 +176,8 @@ class TaskFunction(Generic[P, R]):
             InvalidOption: An option is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        options = {**self._options, **changes}
-        self.handler.options.merge(**options)
+        options = merge_options(self._options, changes)
+        DEFAULTS.merge(**options)
         return TaskFunction(self.handler, options)
 
     def item(
@@ -213,7 +214,9 @@ class TaskFunction(Generic[P, R]):
         """
         if not isinstance(arguments, Mapping):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
-        return self.name, self.handler.signature.bind((), arguments), dict(self._options)
+        signature = self.handler.signature
+        options = with_header(self._options, signature.secret_names)
+        return self.name, signature.bind((), arguments), options
 
     @overload
     def enqueue(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]: ...
@@ -286,8 +289,10 @@ class TaskFunction(Generic[P, R]):
                 raise
             advice = f"For the option, write {self.__name__}.options({name}=...).enqueue(...)."
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
-        task = OutgoingTask(self.name, arguments, dict(self._options))
+        task = OutgoingTask(FunctionName(self.name), arguments, dict(self._options))
         self.handler.hooks.before_enqueue(task)
+        if signature.secret_names:
+            task.options.update(with_header(task.options, signature.secret_names))
         return task
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

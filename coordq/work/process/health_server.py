@@ -51,7 +51,8 @@ _log = logging.getLogger("coordq")
 class HealthServer:
     """Serves the health pages of a process: `open` it, `connect` to Redis, then `attach` it."""
 
-    def __init__(self) -> None:
+    def __init__(self, path_prefix: str = "") -> None:
+        self._path_prefix = path_prefix
         self._facts: Facts = lambda: {"healthy": True, "ready": False, "state": "starting"}
         self._exporter: Any = None
         self._pages: dict[str, Page] | None = None
@@ -127,6 +128,8 @@ class HealthServer:
     async def _answer(self, target: str) -> Answer:
         """Returns the status and body for `target`, which is a request's path and query."""
         path, _, query = target.partition("?")
+        if path.startswith(f"{self._path_prefix}/"):  # unless the proxy has removed it
+            path = path.removeprefix(self._path_prefix)
         if path in {"/healthz", "/readyz"}:
             facts = self._facts()
             if path == "/readyz" and facts["ready"] is None:  # it does not watch Redis itself

@@ -14,12 +14,15 @@ import queue
 import reprlib
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
+from coordq.base.masking import mask_texts
 from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
+from coordq.work.tasks.secret_arguments import current_secrets
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
@@ -80,6 +83,36 @@ def add_trace_fields(record: logging.LogRecord) -> bool:
     for name, value in trace_fields().items():
         vars(record).setdefault(name, value)
     return True
+
+
+def mask_record(record: logging.LogRecord) -> bool:
+    """Masks the running task's secrets in a record, as a filter that lets every record pass."""
+    secrets = current_secrets()
+    if not secrets:
+        return True
+    with suppress(Exception):  # logging's handlers report a message that cannot be formatted
+        message = record.getMessage()
+        if (masked := mask_texts(message, secrets)) != message:
+            record.msg = masked
+            record.args = ()
+    if record.exc_info:
+        trace = logging.Formatter().formatException(record.exc_info)
+        if (masked := mask_texts(trace, secrets)) != trace:
+            record.exc_text = masked
+            record.exc_info = None  # or a formatter could print the exception itself
+    return True
+
+
+class _MaskingRecordFactory:
+    """Masks records when they are made, so that the application's own handlers get them masked."""
+
+    def __init__(self, make_record: Callable[..., logging.LogRecord]) -> None:
+        self._make_record = make_record
+
+    def __call__(self, *args: Any, **options: Any) -> logging.LogRecord:
+        record = self._make_record(*args, **options)
+        mask_record(record)
+        return record
 
 
 def _task_of(record: logging.LogRecord) -> dict[str, Any]:
@@ -165,7 +198,7 @@ class JSONFormatter(logging.Formatter):
         }
         for name, given in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES:
-                value = _json_value(given)
+                value = mask_texts(_json_value(given), current_secrets())
                 is_name_taken = entry.setdefault(str(name), value) != value
                 if is_name_taken:
                     entry[f"extra_{name}"] = value
@@ -302,3 +335,6 @@ def configure(
     if everything:
         logging.captureWarnings(capture=True)
         logging.basicConfig = _basic_config
+        make_record = logging.getLogRecordFactory()
+        if not isinstance(make_record, _MaskingRecordFactory):
+            logging.setLogRecordFactory(_MaskingRecordFactory(make_record))

@@ -19,8 +19,16 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
 from coordq.work.schedules.occurrences import check_cron, explain_cron, time_zone
 from coordq.work.tasks.calls.enqueue import TaskRequest
-from coordq.work.tasks.options import DEFAULTS, DURATION_MAX_S, make_template
+from coordq.work.tasks.options import (
+    DEFAULTS,
+    DURATION_MAX_S,
+    make_template,
+    options_from_json,
+    options_to_json,
+    template_of_call,
+)
 from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.secret_arguments import reveal
 from coordq.work.tasks.spec import write_spec
 
 OVERLAP: Final = ("skip", "queue", "cancel-oldest")
@@ -30,7 +38,6 @@ _LATEST_TIME_S: Final = 2**33
 _NOT_ALLOWED: Final = {
     "id": "every run has its own",
     "at": "the schedule says when; use start=",
-    "delay": "the schedule says when; use start= or jitter=",
     "unique": 'overlap="skip" keeps runs from piling up',
     "unique_for": 'overlap="skip" keeps runs from piling up',
     "on_duplicate": 'overlap="skip" keeps runs from piling up',
@@ -92,18 +99,18 @@ class Schedule(JSONFields):
 
     def task_request(self, occurrence_ms: int, *, shard: int) -> TaskRequest:
         """Returns the task of one occurrence, ready to be enqueued; 0: it is started by hand."""
-        task_template = make_template(self.task, DEFAULTS.merge(**_options_from_json(self.options)))
+        task_template = template_of_call(self.task, options_from_json(self.options))
         spec = replace(task_template.spec, schedule=self.name, occurrence_ms=occurrence_ms)
-        delay_ms = 0
+        delay_ms = int(task_template.delay)
         if self.jitter_ms and occurrence_ms:
             # A hash instead of a random number, so that every leader computes the same delay.
             checksum = crc32(f"{self.name}@{occurrence_ms}".encode())
-            delay_ms = self.jitter_ms * checksum // 2**32
+            delay_ms += self.jitter_ms * checksum // 2**32
         task_template = replace(
             task_template,
             spec=spec,
             spec_line=write_spec(spec),
-            delay=f"@{occurrence_ms + delay_ms}" if delay_ms else "0",
+            delay=f"@{occurrence_ms + delay_ms}" if delay_ms and occurrence_ms else str(delay_ms),
         )
         return TaskRequest(new_id(shard), task_template, dump_args(self.task, self.args))
 
@@ -141,6 +148,7 @@ def make_schedule(
     if not isinstance(tz, str) or not tz:
         raise _invalid("tz", f"tz={tz!r}: use a name such as 'Europe/Berlin'.")
     time_zone(tz)  # raises if there is no such zone
+    args, options = reveal(args, options or {})
     schedule = Schedule(
         name=name,
         task=check_name("task", task),
@@ -265,32 +273,9 @@ def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
         raise _invalid(
             "on_full", 'on_full="shed" does not belong to a schedule: use wait, reject or force.'
         )
-    checked = DEFAULTS.merge(**_options_from_json(options))
+    checked = DEFAULTS.merge(**options_from_json(options))
     make_template(task, checked)
-    return {name: _value_to_json(getattr(checked, name)) for name in sorted(options)}
-
-
-def _value_to_json(value: Any) -> Any:
-    if isinstance(value, timedelta):
-        return value.total_seconds()
-    if isinstance(value, tuple | list | set | frozenset):
-        return sorted(value)
-    if isinstance(value, Mapping):
-        return dict(value)
-    is_backoff = hasattr(value, "encode") and not isinstance(value, str)
-    return value.encode() if is_backoff else value
-
-
-def _options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the options as coordq.TaskOptions takes them."""
-    converted = dict(options)
-    if isinstance(converted.get("backoff"), str):
-        from coordq.work.tasks.backoff import Backoff
-
-        converted["backoff"] = Backoff.decode(converted["backoff"])
-    if isinstance(converted.get("capabilities"), list):
-        converted["capabilities"] = tuple(converted["capabilities"])
-    return converted
+    return options_to_json({name: getattr(checked, name) for name in options})
 
 
 def _invalid(field: str, message: str) -> InvalidInput:

@@ -14,7 +14,8 @@ from coordq.errors import Conflict, InvalidInput, NotFound, UnrecognizedData
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.changes import anchor_of, change_call, still_due
-from coordq.work.schedules.model import Schedule
+from coordq.work.schedules.model import Schedule, inherited_options
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 OVERDUE_MS: Final = 10_000
@@ -37,6 +38,15 @@ async def get(engine: AsyncEngine, name: str) -> ScheduleView:
     page, _ = await read_existing(engine, name)
     (view,) = await with_warnings(engine, page)
     return view
+
+
+async def with_declared_options(engine: AsyncEngine, view: ScheduleView) -> ScheduleView:
+    """Returns a schedule with the options that its task declares now, to enqueue a run."""
+    schedule = view.schedule
+    if schedule.declared_by:  # its worker has stored them
+        return view
+    options = await AsyncCatalogCache(engine).resolve(schedule.task, schedule.options)
+    return replace(view, schedule=replace(schedule, options=inherited_options(options)))
 
 
 async def with_warnings(engine: AsyncEngine, page: SchedulePage) -> list[ScheduleView]:

@@ -40,8 +40,10 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options import TaskTemplate, options_key
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
@@ -54,6 +56,7 @@ from coordq.work.tasks.task_builder import (
     TaskBuilder,
     batch_calls,
     split_into_batches,
+    split_items,
 )
 
 if TYPE_CHECKING:
@@ -130,6 +133,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         super().__init__(engine)
         self._client = client
         self._builder = TaskBuilder(engine.shards)
+        self._catalog = AsyncCatalogCache(engine)
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
         self._poller = AsyncTaskPoller(engine, TASKS)
@@ -151,6 +155,9 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> AsyncTaskHandle[Any]:
         """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
 
+        The task gets the options of its decorator from `client.catalog`; those of the call win. If
+        no worker has declared it yet, it gets them when one does.
+
         `depends_on` takes ids or handles of tasks that must succeed first. When one of them fails
         or is cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
@@ -165,11 +172,12 @@ class AsyncTasksAPI(AsyncAPIBase):
                 the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        with tracing.sending("enqueue", options.get("queue", "default")) as note:
+        resolved = await self._catalog.resolve(name, options)
+        with tracing.sending("enqueue", resolved.get("queue", "default")) as note:
             if "depends_on" in options:
                 (result,) = await self._enqueue_after([(name, args)], options)
             else:
-                result = await self._enqueue(self._builder.build(name, args, options))
+                result = await self._enqueue(self._builder.build(name, args, resolved))
             note([result])
         return AsyncTaskHandle(self, result)
 
@@ -218,13 +226,31 @@ class AsyncTasksAPI(AsyncAPIBase):
             if "depends_on" in options:
                 results = await self._enqueue_after(items, options)
             else:
-                requests = self._builder.build_many(items, options)
+                requests = await self._build_many(items, options)
                 try:
                     results = await self._enqueue_in_batches(requests)
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
             note(results)
         return [AsyncTaskHandle(self, result) for result in results]
+
+    async def _build_many(
+        self, items: Iterable[Item], common: Mapping[str, Any]
+    ) -> builtins.list[TaskRequest]:
+        requests = []
+        templates: dict[object, TaskTemplate] = {}  # most items share their name and options
+        common_id = common.get("id")
+        for name, args, own in split_items(items):
+            key: object = (name, type(name), options_key(own) if own else None)
+            try:
+                template = templates.get(key)
+            except TypeError:  # an option is not hashable, such as a mapping
+                template = key = None
+            if template is None:
+                options = await self._catalog.resolve(name, {**common, **own})
+                template = templates[key] = self._builder.template(name, options)
+            requests.append(self._builder.request(template, args, own.get("id", common_id)))
+        return requests
 
     async def _enqueue_in_batches(
         self, requests: builtins.list[TaskRequest]
@@ -266,9 +292,10 @@ class AsyncTasksAPI(AsyncAPIBase):
             handle = await self.enqueue(name, args, **options)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox
+        resolved = await self._catalog.resolve(name, options)
         with ExitStack() as stack:
-            with tracing.sending("enqueue", options.get("queue", "default")) as note:
-                request = self._builder.build(name, args, options, mailbox=mailbox)
+            with tracing.sending("enqueue", resolved.get("queue", "default")) as note:
+                request = self._builder.build(name, args, resolved, mailbox=mailbox)
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)
                 note([enqueued])
@@ -624,6 +651,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
+        allow_declared: Collection[str] | None = None,
         queues: Collection[str] = (),
         lease: float | timedelta = CLAIM_LEASE_S,
         wait: float | timedelta | None = 0,
@@ -638,6 +666,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
+        allow_declared: Collection[str] | None = None,
         queues: Collection[str] = (),
         lease: float | timedelta = CLAIM_LEASE_S,
         wait: float | timedelta | None = 0,
@@ -654,14 +683,18 @@ class AsyncTasksAPI(AsyncAPIBase):
             capabilities: What it can do. A task fits if it requires no other role or capability.
             names: Only tasks of these names. Without them, an agent with a role or capabilities
                 takes only tasks that require some of these; one with neither takes any task of its
-                queues.
+                queues that workers do not declare.
+            allow_declared: The tasks that it takes although workers declare them, where `*`
+                matches any text. By default those in `names`. A task that a worker has begun is
+                never claimed.
             queues: The first ones are preferred. By default the queue "default".
             lease: Seconds without a beat after which the task is back, from 0.1 to 12 hours.
             wait: Seconds to wait for a task. None means no limit.
 
         Raises:
             InvalidInput: A name, an option or a time is not valid.
-            Conflict: The task with `task_id` is not free, or has another version.
+            Conflict: The task with `task_id` is not free, has another version, or was begun by a
+                worker.
             TaskNotFound: There is no such task, or it has expired.
         """
         if isinstance(task_id, EllipsisType):
@@ -670,8 +703,11 @@ class AsyncTasksAPI(AsyncAPIBase):
             fit = {"role": role, "capabilities": capabilities, "names": names, "queues": queues}
             with features.loading:
                 from coordq.work.claims.api import claim_task
-            return await claim_task(self._client, me, wait, lease=lease, **fit)
-        if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
+            return await claim_task(
+                self._client, me, wait, lease=lease, allow_declared=allow_declared, **fit
+            )
+        has_filter = role or capabilities or names or queues or allow_declared
+        if has_filter or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
             )
@@ -779,6 +815,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def close(self) -> None:
         """Sends what is pending, and stops waiting for results."""
+        await self._catalog.wait_for_requests()
         await self._batcher.close()
         await self._completions.close()
         if streams := self._streams.get("output"):

@@ -6,6 +6,8 @@ from typing import Final
 
 from coordq.base.names import invalid_name
 
+RQ_JOB: Final = "rq.job"
+"""The task that stands for a job of RQ. Its workers do not list it in the catalog."""
 RESERVED: Final = "coordq."
 APPROVAL: Final = "coordq.approval"
 SIGNAL: Final = "coordq.signal"

@@ -119,10 +119,20 @@ class Task(JSONFields):
         """Why it failed or was cancelled, in one word."""
         return None if self.error is None else self.error.get("reason")
 
+    @property
+    def was_undeclared(self) -> bool:
+        """Whether it waits with only the options of its call, as no worker knew its name then.
+
+        This ends when it starts or gets declared options. A decorator without any leaves it as is.
+        """
+        is_pending = self.state in (TaskState.WAITING, TaskState.SCHEDULED, TaskState.READY)
+        return self.spec.given_options is not None and not self.attempt and is_pending
+
     def to_json(self) -> dict[str, Any]:
         """Returns all fields, and what the task's options say about routing and its schedule."""
         return {
             **JSONFields.to_json(self),
+            "was_undeclared": self.was_undeclared,
             "parent": self.spec.parent or None,
             "role": self.spec.role or None,
             "capabilities": list(self.spec.capabilities),

@@ -18,6 +18,7 @@ from coordq.base.wording import did_you_mean
 from coordq.engine.codes import OPTION, UNIQUE_MODE
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name
+from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.spec import PRIORITIES, TaskSpec, write_headers, write_spec
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ class TaskOptions:
     def __post_init__(self) -> None:
         _check(self)
 
-    def merge(self, **changes: Any) -> TaskOptions:
+    def merge(self, /, **changes: Any) -> TaskOptions:
         """Returns a copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
         if not changes:
             return self
@@ -296,7 +297,7 @@ def to_unix_ms(at: object, option: str = "at") -> int:
         at = at.timestamp()
     if not is_number(at, 0, 2**33):
         raise invalid_time(
-            option, f"{option}={at!r}: give an aware datetime or seconds since 1970."
+            option, f"{option}={at!r}: give seconds since 1970, or in Python an aware datetime."
         )
     return int(at * 1000)
 
@@ -308,6 +309,69 @@ def unique_digest(name: str, key: str) -> str:
 
 
 DEFAULTS: Final = TaskOptions()
+UNDECLARED: Final = "_undeclared"
+"""Marks the options of a call whose task is not in the catalog. Its value is a `GivenOptions`."""
+
+
+class GivenOptions(tuple[str, ...]):
+    """The names of the options that a call gave, which the declared ones must not replace."""
+
+    __slots__ = ()
+
+
+class FunctionName(str):
+    """The name in a call of a task function, which has its declared options already."""
+
+    __slots__ = ()
+
+
+def is_by_name(name: object) -> bool:
+    """Returns whether a call with this name needs the catalog for its declared options."""
+    if not isinstance(name, str) or isinstance(name, FunctionName):
+        return False
+    return not name.startswith(RESERVED)
+
+
+def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the declared options, overridden by those of a call. Headers are merged by name."""
+    merged = {**declared, **given}
+    if declared.get("headers") and isinstance(given.get("headers"), Mapping):
+        merged["headers"] = {**declared["headers"], **given["headers"]}
+    if given.get("at") is not None and "delay" not in given:
+        merged.pop("delay", None)
+    if merged.get("unique") is None and "unique_for" not in given:
+        merged.pop("unique_for", None)
+    return merged
+
+
+def options_to_json(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns valid options as JSON: seconds for times, and a string for the backoff."""
+    return {name: _value_to_json(name, options[name]) for name in sorted(options)}
+
+
+def _value_to_json(name: str, value: Any) -> Any:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, tuple | list) and name == "limits":
+        return list(value)
+    if isinstance(value, tuple | list | set | frozenset):
+        return sorted(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    return value.encode() if name == "backoff" and value is not None else value
+
+
+def options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Reverses `options_to_json`."""
+    converted = dict(options)
+    if isinstance(converted.get("backoff"), str):
+        from coordq.work.tasks.backoff import Backoff
+
+        converted["backoff"] = Backoff.decode(converted["backoff"])
+    for name in ("capabilities", "limits"):
+        if isinstance(converted.get(name), list):
+            converted[name] = tuple(converted[name])
+    return converted
 
 
 @dataclass(frozen=True)
@@ -365,7 +429,19 @@ class TaskTemplate:
         )
 
 
-def make_template(name: str, options: TaskOptions) -> TaskTemplate:
+def template_of_call(name: str, options: Mapping[str, Any]) -> TaskTemplate:
+    """Checks options, which may have the mark `UNDECLARED`, and makes their template."""
+    mark = options.get(UNDECLARED)
+    if not isinstance(mark, GivenOptions):
+        return make_template(name, DEFAULTS.merge(**options))
+    unmarked = {option: value for option, value in options.items() if option != UNDECLARED}
+    given = tuple(option for option in mark if option in NAMES)
+    return make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
+
+
+def make_template(
+    name: str, options: TaskOptions, *, given_options: tuple[str, ...] | None = None
+) -> TaskTemplate:
     """Makes the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
     if callable(name):
         raise InvalidInput(
@@ -379,7 +455,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
     unique = unique_digest(name, options.unique) if options.unique is not None else ""
     spec = TaskSpec(
         queue=options.queue,
-        name=name,
+        name=str(name) if isinstance(name, FunctionName) else name,
         priority=options.priority,
         role=options.role,
         capabilities=tuple(sorted(set(options.capabilities))),
@@ -397,6 +473,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         limits=_limit_slots(options, unique),
         cost=float(options.cost),
         budget=options.budget,
+        given_options=given_options,
     )
     delay = f"@{to_unix_ms(options.at)}" if options.at is not None else str(_ms(options.delay))
     return TaskTemplate(
@@ -429,6 +506,12 @@ def _ms(value: Seconds) -> int:
     return math.ceil(to_seconds("time", value) * 1000)
 
 
+def options_key(options: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Returns a key for caches, which is hashable if all values are."""
+    # with the types, since 1 == True: an invalid value must not find a valid one
+    return (*options.items(), *map(type, options.values()))
+
+
 class TaskTemplateCache:
     """Templates by task name and options. Thread-safe."""
 
@@ -441,7 +524,7 @@ class TaskTemplateCache:
 
         Raises InvalidInput (invalid-name).
         """
-        cached = self._by_name.get(name) if type(name) is str else None
+        cached = self._by_name.get(name) if isinstance(name, str) else None
         return cached or self._remember(self._by_name, name, make_template(name, DEFAULTS))
 
     def get(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
@@ -450,13 +533,12 @@ class TaskTemplateCache:
         Raises InvalidOption, InvalidInput (invalid-name).
         """
         try:
-            # with the types, since 1 == True: an invalid value must not find a valid one
-            cache_key = (name, *options.items(), *map(type, options.values()))
+            cache_key = name, options_key(options)
             cached = self._by_options.get(cache_key)
         except TypeError:  # an option is not hashable, such as a mapping
-            return make_template(name, DEFAULTS.merge(**options))
+            return template_of_call(name, options)
         return cached or self._remember(
-            self._by_options, cache_key, make_template(name, DEFAULTS.merge(**options))
+            self._by_options, cache_key, template_of_call(name, options)
         )
 
     @staticmethod

@@ -16,6 +16,7 @@ from coordq.work.tasks.blobs.model import INLINE_MAX
 PAYLOAD_MAX: Final = INLINE_MAX
 """Bytes of JSON that the arguments, or the result, of a task may take in Redis."""
 DEPTH_MAX: Final = 100
+PATH_CHARS_MAX: Final = 120
 VALUES_MAX: Final = 2**19
 """Values in containers that occur again: the check ends for a list that contains itself."""
 
@@ -78,6 +79,7 @@ def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for eac
     seen: set[int] = set()
     while stack:
         item_path, item, depth = stack.pop()
+        item_path = item_path[:PATH_CHARS_MAX]  # each of its children gets a copy
         if isinstance(item, dict):
             if keys := [key for key in item if not isinstance(key, str)]:
                 return f"{item_path} has the key {keys[0]!r}, which is not text"

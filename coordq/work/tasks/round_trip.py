@@ -20,8 +20,8 @@ Location = tuple[Any, ...]
 """The field names, keys and indexes that lead to a part of a value."""
 
 MASKED: Final = (
-    "it is a secret, and would arrive as stars. Values are stored and shown as plain text: send "
-    "the name of the secret, or reveal it with a serializer"
+    "it is a secret, which only an argument with the hint SecretStr can carry. Other values are "
+    "shown as plain text: send the name of the secret, or reveal it with a serializer"
 )
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _SEQUENCES: Final = (list, tuple, deque)

@@ -1,4 +1,4 @@
-"""The second line of a record: the options that a task was enqueued with. It never changes.
+"""The second line of a record: the options that a task was enqueued or declared with.
 
 `<queue> <name>`, then one `<letter>=<value>` for each option that is not the default.
 `coordq.engine.codes.OPTION` names and explains the letters.
@@ -96,6 +96,10 @@ class TaskSpec:
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
     parent: str = ""
     """The id of the task that spawned it."""
+    given_options: tuple[str, ...] | None = None
+    """While it has yet to get its declared options: the names of those that its caller gave."""
+    mapped_route: str = ""
+    """For a map over a result: the route of the undeclared task whose queue it will follow."""
 
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
@@ -126,6 +130,7 @@ def route(name: str, role: str = "", capabilities: tuple[str, ...] = ()) -> str:
 
 def write_spec(spec: TaskSpec) -> str:
     """Writes `spec` as a line."""
+    given = spec.given_options
     options = {
         OPTION.PRIORITY: "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
         OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities),
@@ -155,6 +160,8 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.WAITS_FOR: quote(spec.waits_for, safe=":"),
         OPTION.DEPENDS_ON: ",".join(spec.depends_on),
         OPTION.SPAWNED_BY: spec.parent,
+        OPTION.MAPPED_ROUTE: spec.mapped_route,
+        OPTION.UNDECLARED: "" if given is None else ",".join(given) or "-",
     }
     option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return f"{spec.queue} {spec.name}{option_words}"
@@ -179,6 +186,7 @@ def _parse(line: bytes) -> TaskSpec:
     cost = options.get(OPTION.COST)
     budget = options.get(OPTION.BUDGET)
     conditions = options.get(OPTION.CONDITIONS)
+    given = options.get(OPTION.UNDECLARED)
     return TaskSpec(
         queue=queue,
         name=name,
@@ -214,6 +222,8 @@ def _parse(line: bytes) -> TaskSpec:
         waits_for=unquote(options.get(OPTION.WAITS_FOR, "")),
         depends_on=tuple(filter(None, options.get(OPTION.DEPENDS_ON, "").split(","))),
         parent=options.get(OPTION.SPAWNED_BY, ""),
+        mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
+        given_options=None if given is None else tuple(filter(None, given.strip("-").split(","))),
     )
 
 

@@ -46,6 +46,8 @@ def error_body(error: BaseException, reason: str, **facts: Any) -> bytes:
     """Returns an exception as bounded JSON: its `error_fields`, "reason" and `facts`."""
     fields = error_fields(error) | facts
     trace = fields.pop("traceback")
+    kind, colon, detail = reason.partition(":")
+    reason = kind + colon + _masked(detail)
     body = {**fields, "traceback": trace, "reason": _without_escapes(reason)}
     return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -59,7 +61,7 @@ def error_fields(error: BaseException) -> dict[str, Any]:
     return {
         "type": type(error).__name__,
         **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
-        "message": _valid_unicode(message_of(error))[:MESSAGE_MAX],
+        "message": _valid_unicode(_masked(message_of(error)))[:MESSAGE_MAX],
         "traceback": _valid_unicode(_trace(error)),
         **vars(error).get(ORIGIN, {}),
     }
@@ -71,6 +73,15 @@ def message_of(error: object) -> str:
         return str(error)
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
         return "<its message cannot be shown>"
+
+
+def _masked(text: str) -> str:
+    """Masks the running task's secrets. Do so before cutting, which could leave half of one."""
+    # A process that only enqueues imports this module, but never gets here.
+    from coordq.base.masking import mask_texts
+    from coordq.work.tasks.secret_arguments import current_secrets
+
+    return str(mask_texts(text, current_secrets()))
 
 
 def _valid_unicode(text: str) -> str:
@@ -93,7 +104,7 @@ def _trace(error: BaseException) -> str:
         lines = traceback.format_exception(type(error), error, own, limit=-FRAMES_MAX)
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
         lines = traceback.format_tb(own, limit=-FRAMES_MAX)
-    text = "".join(lines)
+    text = _masked("".join(lines))
     return text if len(text) <= TRACEBACK_MAX else _tail(text)
 
 

@@ -19,6 +19,7 @@ from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
+from coordq.work.tasks.spec import write_spec
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -45,14 +46,34 @@ class TaskBuilder:
         Args:
             near: The id of a task whose shard it shares, if it can.
         """
-        templates = self._templates
-        template = templates.get(name, options) if options else templates.get_default(name)
+        template = self.template(name, options)
+        return self.request(template, args, options.get("id"), mailbox, near)
+
+    def template(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
+        """Checks a name and options, and returns what all tasks with them share."""
+        return self._templates.get(name, options) if options else self._templates.get_default(name)
+
+    def request(
+        self,
+        template: TaskTemplate,
+        args: Any,
+        task_id: str | None,
+        mailbox: str = "",
+        near: str = "",
+    ) -> TaskRequest:
+        """Returns the request for one task of a template. See `build` for the other arguments."""
+        name = template.spec.name
+        try:
+            text = dump_args(name, args, VALUE_MAX)
+        except InvalidArguments:
+            text = b""
+        if not text:  # only now, so that tasks without secrets do not pay for the search
+            template, text = _dump_with_secrets(template, args)
         if tracing.tracer is not None or current_claims.get():
             template = self._with_trace(template)
-        if not options and self.shards == 1:
-            return TaskRequest(new_id(0), template, dump_args(name, args, VALUE_MAX), mailbox)
-        text = dump_args(name, args, VALUE_MAX)
-        if task_id := options.get("id"):
+        if not task_id and self.shards == 1:
+            return TaskRequest(new_id(0), template, text, mailbox)
+        if task_id:
             check_given_id(task_id, template.spec, self.shards)
             line = f"{template.spec_line} I={digest(name, read_json(text))}"
             template = replace(template, spec_line=line)
@@ -71,22 +92,28 @@ class TaskBuilder:
             self._last_traced = template, context, traced
         return traced
 
-    def build_many(self, items: Iterable[Item], options: Mapping[str, Any]) -> list[TaskRequest]:
-        """Builds the requests for `(name, args)` or `(name, args, options)` items."""
-        try:
-            listed = iter(items)
-        except TypeError as error:
-            raise InvalidArguments(
-                f"enqueue_many takes a collection of (name, args), not {items!r:.80}."
-            ) from error
-        return [
-            self.build(name, args, {**options, **own} if own else options)
-            for name, args, own in map(split_item, listed)
-        ]
+
+def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate, bytes]:
+    """Writes arguments that contain a `SecretStr`. Raises InvalidArguments for other objects."""
+    from coordq.work.tasks.secret_arguments import reveal
+
+    args, options = reveal(args, {"headers": template.spec.headers})
+    text = dump_args(template.spec.name, args, VALUE_MAX)
+    spec = replace(template.spec, headers=options["headers"])
+    return replace(template, spec=spec, spec_line=write_spec(spec)), text
 
 
-def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
-    """Returns name, arguments and options of an item. Raises InvalidArguments, InvalidOption."""
+def split_items(items: Iterable[Item]) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
+    """Yields the name, arguments and options of each item. Raises InvalidInput."""
+    try:
+        return map(_split_item, items)
+    except TypeError as error:
+        raise InvalidArguments(
+            f"enqueue_many takes a collection of (name, args), not {items!r:.80}."
+        ) from error
+
+
+def _split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
     match item:
         case (name, args):
             return name, args, {}

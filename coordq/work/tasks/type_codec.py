@@ -23,6 +23,7 @@ from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.tasks.payload import DEPTH_MAX
 from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
+from coordq.work.tasks.secret_arguments import unmask
 from coordq.work.tasks.type_adapter import make_adapter
 
 if typing.TYPE_CHECKING:
@@ -280,7 +281,7 @@ def compile_arguments(
     convert = partial(adapter.validator.validate_python, by_name=True)
 
     def write(values: dict[str, Any], **options: Any) -> bytes:
-        return _write_item(_serializer(typed_dict), values, **options)
+        return _write_with_secrets(_serializer(typed_dict), values, **options)
 
     round_trip = RoundTrip(write, read, convert, omits_defaults=True)
 
@@ -296,6 +297,21 @@ def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: 
         [value], exclude=exclude and {0: exclude}, warnings="none", **options
     )
     return text[1:-1]  # without the brackets of the list
+
+
+def _write_with_secrets(
+    serializer: Any, value: Any, *, exclude: Any = None, **options: Any
+) -> bytes:
+    """Like `_write_item`, but writes the values of secrets, for which pydantic has no option."""
+    text = _write_item(serializer, value, exclude=exclude, **options)
+    if _MASK not in text:
+        return text
+    from pydantic_core import from_json, to_json
+
+    (dumped,) = serializer.to_python(
+        [value], exclude=exclude and {0: exclude}, warnings="none", **options
+    )
+    return to_json(unmask(from_json(text), dumped), bytes_mode="base64")
 
 
 @cache

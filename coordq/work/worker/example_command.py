@@ -38,7 +38,6 @@ def _command(handler: Handler, queues: Sequence[str]) -> str:
     for name, hint in handler.signature.parameters.items():
         if name in handler.signature.required:
             words.append(f"{name}={_example_value(hint)}")
-    queue = handler.options.queue if handler.options.queue in queues else queues[0]
-    if queue != "default":
-        words += ["--queue", queue]
+    if handler.options.queue not in queues:
+        words += ["--queue", queues[0]]
     return shlex.join([*words, "--wait"])

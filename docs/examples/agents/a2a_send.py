@@ -15,7 +15,7 @@ async def main() -> None:
         ],
         metadata={"skill": "shorten"},
     )
-    async with await create_client("http://127.0.0.1:8074/agents/writer") as writer:
+    async with await create_client("http://127.0.0.1:8074/agents/writer/") as writer:
         async for event in writer.send_message(SendMessageRequest(message=message)):
             if event.HasField("status_update"):
                 print(TaskState.Name(event.status_update.status.state))

@@ -103,6 +103,7 @@ local function make_edge_resolver(count_for_flow)
   -- Releases a task that waits for no other any more: it runs, or waits for what its spec names.
   function resolver.release(task)
     remove_from_backlog(task)
+    apply_declaration(task)
     local waits_for = option(task, OPTION.WAITS_FOR)
     local delay_ms = tonumber(option(task, OPTION.DELAY_AFTER_PARENTS) or 0)
     if waits_for and waits_for ~= WAITS_FOR.TIME then

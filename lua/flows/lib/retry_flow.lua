@@ -141,6 +141,7 @@ local function make_retry(flow, flows)
       .. FLAG.REPORTED_SPENDING
       .. FLAG.HAS_BUDGET
       .. FLAG.HAS_OUTPUT
+      .. FLAG.BEGUN_BY_WORKER
     task.flags = string.gsub(task.flags, '[^' .. KEPT .. ']', '') .. flags
     redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
     change_counter(task.queue, 'waiting', 1)

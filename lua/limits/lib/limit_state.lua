@@ -378,6 +378,7 @@ local function get_limits()
   -- Puts an entry near the head of its ready list, behind those that are older.
   local function push_by_age(task, entry)
     local AHEAD_MAX = 100
+    apply_declaration(task, true)
     local list = ready_list_of(task)
     local key_of_list = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
     local head = redis.call('LINDEX', key_of_list, 0)

@@ -229,7 +229,7 @@ local function add_record(group, id, args, size)
   end
   local at = #new_records
   new_records[at + 1] = KEYS[1] .. 't:' .. id
-  new_records[at + 2] = status .. '\n' .. group.spec .. '\n' .. body
+  new_records[at + 2] = status .. '\n' .. group.stored_spec .. '\n' .. body
   group.ids[#group.ids + 1] = id
   group.bytes = group.bytes + size
   handled[id] = group.digest or true
@@ -333,6 +333,7 @@ end
 local function queue_group(group)
   local amount = #group.ids
   if amount == 0 then return end
+  if group.move_to_declared_queue then group.move_to_declared_queue() end
   if group.mode == UNIQUE_MODE.KEEP_LAST then
     -- The task waits for a running holder through this limit, see limits/lib/limit_state.
     local ONE_AT_ONCE = '0 0 0 '
@@ -364,6 +365,34 @@ local function queue_full_reply(name)
   local settings = get_queue_settings(name)
   local tasks, bytes = backlog_of(name)
   return { 'full', name, tasks, settings.high, bytes, settings.max_bytes }
+end
+
+-- Sets `group.stored_spec`. It differs from the spec if a worker has declared the name, but the
+-- caller did not know that yet. Then this also sets `group.move_to_declared_queue`. Room is checked
+-- before that move, in the queue that the caller has named, because only there can it wait for room.
+local function choose_stored_spec(group)
+  group.stored_spec = group.spec
+  if not string.find(group.spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then return end
+  local task_name = string.match(group.spec, '^[^ ]+ ([^ ]+)')
+  if redis.call('EXISTS', KEYS[1] .. 'declaration:' .. task_name) == 0 then return end
+  --- @include catalog/lib/declared_spec
+  --- @include tasks/lib/make_ready
+  --- @include tasks/lib/record
+  local spec, detail = declared_spec(group.spec, read_declarations(task_name))
+  if not spec then return end
+  group.stored_spec = spec
+
+  function group.move_to_declared_queue()
+    local task = parse_record(STATE.READY .. '1\n' .. spec .. '\n')
+    group.queue = task.queue
+    group.list = ready_list_of(task)
+    group.expires_ms = tonumber(option(task, OPTION.QUEUE_TIMEOUT) or 0)
+    group.total_ms = tonumber(option(task, OPTION.TOTAL_TIMEOUT) or 0)
+    group.bytes = group.bytes + #group.ids * (#spec - #group.spec)
+    for _, id in ipairs(group.ids) do
+      add_event(id, 'declared', task, detail)
+    end
+  end
 end
 
 local function write_groups(groups)
@@ -425,6 +454,9 @@ local function create_tasks(mode, groups, room_maker)
   on_full = string.match(mode, '^%l*')
   has_asked_other_shards = string.find(mode, '-now', 1, true) ~= nil
   make_room = room_maker
+  for _, group in ipairs(groups) do
+    choose_stored_spec(group)
+  end
   local success, answer = pcall(write_groups, groups)
   if success then return answer end
   undo(groups)

@@ -95,6 +95,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     task.fence = string.format('%d', first + i - 1)
     task.since = now
     task.worker = worker
+    if task.flags ~= FLAG.NONE then remove_flag(task, FLAG.LEFT_TO_WORKERS) end
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)
     records[2 * i - 1], records[2 * i] = KEYS[1] .. 't:' .. task.id, text
@@ -138,6 +139,7 @@ end
 
 local limits_exist = false -- whether tasks have to pass limits/lib/limit_admission
 local bytes_left = LENGTH.PAGE
+local is_outside_claim = false -- whether the claimant is an agent outside workers
 
 -- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a
 -- worker for them.
@@ -159,10 +161,26 @@ local function return_entries(queue, list, entries, first, texts, owners)
   wake_workers(queue, list, 1)
 end
 
+-- Moves a task that a worker has begun to a list that only workers take from. There it keeps its
+-- age, and is not in the way of the tasks that agents outside workers may have.
+local function leave_to_workers(task, entry)
+  --- @include tasks/lib/routes
+  if has_flag(task, FLAG.LEFT_TO_WORKERS) then return end -- the entry was out of date
+  add_flag(task, FLAG.LEFT_TO_WORKERS)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  local list = ready_list_of(task)
+  register_route(task.queue, route_of(list))
+  push_ready(task.queue, list, { entry })
+  wake_workers(task.queue, list, 1) -- also those that read events, since this makes none
+end
+
 -- Adds a ready task to `tasks`, unless a limit makes it wait or ends it.
 local function take_task(task, entry, tasks, seen)
   local AT_SIGN = 64
   bytes_left = bytes_left - #task.text
+  if is_outside_claim and has_flag(task, FLAG.BEGUN_BY_WORKER) then
+    return leave_to_workers(task, entry)
+  end
   local has_large_args = string.byte(task.text, task.args_start) == AT_SIGN
   if has_large_args then bytes_left = bytes_left - task_bytes(task) end
   local decision = not limits_exist or get_admission().admit(task, entry)
@@ -380,6 +398,7 @@ end
 -- tasks, `more` as in tasks/claim, and `next_due` or an earlier time at which to ask again.
 local function choose_tasks(queues, served, want, claimant, next_due)
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
+  is_outside_claim = not is_worker_child(claimant)
   local is_read_only, has_preference
   is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key)
   local due_or_never = next_due or math.huge

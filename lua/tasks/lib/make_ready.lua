@@ -7,6 +7,7 @@ of its list it keeps its age instead, because it was there before.
 --- @include tasks/lib/record
 --- @include tasks/lib/ready_lists
 --- @include lib/clock
+--- @include lib/event
 --- @include tasks/lib/queue
 --- @include tasks/lib/tenant_fairness
 -- Returns a time in base32hex, as ids and the entries of ready lists have it.
@@ -23,8 +24,11 @@ end
 
 -- Returns the ready list of a task within its queue: priority, route and tenant.
 local function ready_list_of(task)
-  if task.options == '' then return '2' .. task.name end
+  local is_left_to_workers = has_flag(task, FLAG.LEFT_TO_WORKERS)
+  if task.options == '' and not is_left_to_workers then return '2' .. task.name end
   local requirement = option(task, OPTION.REQUIREMENT)
+  -- Every worker has this capability. It is not a valid name, so no other agent can state it.
+  if is_left_to_workers then requirement = (requirement or '') .. '+:worker' end
   local tenant = option(task, OPTION.TENANT)
   return (option(task, OPTION.PRIORITY) or '2')
     .. task.name
@@ -42,8 +46,32 @@ local function task_bytes(task)
   return size
 end
 
+-- Most calls meet no task with OPTION.UNDECLARED, so these two are made on first use.
+local is_declared -- task name -> whether this shard has a declaration
+local declare_marked_task
+
+-- Gives a ready, scheduled or waiting task the options that were declared since its creation, and
+-- stores it. Returns whether it has changed. With `is_in_counters`, its counts move from the old
+-- queue to the new one. The caller moves its entry, if it has one in a ready list.
+local function apply_declaration(stored, is_in_counters)
+  if not string.find(stored.options, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then return false end
+  -- The node of a map follows the declaration of the task that it maps.
+  local followed = string.match(option(stored, OPTION.MAPPED_ROUTE) or stored.name, '^[^@]*')
+  is_declared = is_declared or {}
+  if is_declared[followed] == nil then
+    is_declared[followed] = redis.call('EXISTS', KEYS[1] .. 'declaration:' .. followed) == 1
+  end
+  if not is_declared[followed] then return false end
+  if not declare_marked_task then
+    --- @include catalog/lib/declare_task
+    declare_marked_task = declare_task
+  end
+  return declare_marked_task(stored, followed, is_in_counters)
+end
+
 -- Adds a task to its ready list and to the counters. One that continues a run goes `at_head`.
 local function make_ready(task, at_head)
+  apply_declaration(task)
   local list = ready_list_of(task)
   push_ready(task.queue, list, { at_head and task.id or task.id .. encode_ms(now) }, at_head)
   if at_head and option(task, OPTION.TENANT) then get_fairness().return_turn(task.queue, list) end

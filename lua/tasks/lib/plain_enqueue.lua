@@ -46,7 +46,13 @@ local function enqueue_plain(values, first)
   local name = string.match(list, '^2([^@~]+)$')
   local has_chosen_id = string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true)
   if not name or has_chosen_id then return false end
-  if redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return false end
+  local obstacles
+  if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then
+    obstacles = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'declaration:' .. name)
+  else
+    obstacles = redis.call('EXISTS', KEYS[1] .. 'read-only')
+  end
+  if obstacles > 0 then return false end
   if redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'settings') then return false end
 
   local status = STATE.READY .. '1' -- the first line of a record, see tasks/lib/record

@@ -16,6 +16,7 @@ local function read_plain_spec(spec)
     .. OPTION.REQUIREMENT
     .. OPTION.RESULT_TTL
     .. OPTION.RUN_TIMEOUT
+    .. OPTION.UNDECLARED
     .. ']'
   if queue and (options == '' or not string.find(options, OTHER_OPTION)) then
     return queue, name, options

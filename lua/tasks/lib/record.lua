@@ -5,7 +5,7 @@ A record is one string of three or four lines:
 
   status   <state><version> <fence> <attempt> <crashes> <since_ms> <worker> <mailbox> <flags>
            A new record may have only the first word. See STATE and FLAG; '-' means none.
-  spec     <queue> <name>[ <OPTION>=<value>]...   never changes
+  spec     <queue> <name>[ <OPTION>=<value>]...   only catalog/lib/declare_task changes it
   args     a JSON object, or '@' when it is stored in p:<id>
   outcome  JSON: the result, or the last error; missing until there is one; begins with '@' when it
            is stored in o:<id>, see tasks/lib/outcome
@@ -152,4 +152,9 @@ end
 local function has_ended(task)
   local state = task.state
   return state == STATE.SUCCEEDED or state == STATE.FAILED or state == STATE.CANCELLED
+end
+
+-- Whether a holder or claimant is "<worker>/<child>", and not an agent outside workers.
+local function is_worker_child(name)
+  return string.find(name, '/%d') ~= nil
 end

@@ -36,6 +36,7 @@ local function release_claim(task, what, crashed)
   if crashed and not was_waiting then task.crashes = task.crashes + 1 end
   local fence = task.fence
   local worker = task.worker
+  if is_worker_child(worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
   if has_flag(task, FLAG.PAID_LIMITS) then get_limits().keep_paid(task) end
   if what == 'released' and has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
     get_limits().release(task, true)

@@ -48,6 +48,7 @@ local function requeue_task(task)
     .. FLAG.REPORTED_SPENDING
     .. FLAG.HAS_BUDGET
     .. FLAG.HAS_OUTPUT
+    .. FLAG.BEGUN_BY_WORKER
   remove_flag(task, '[^' .. KEPT_FLAGS .. ']')
   if not option(task, OPTION.FLOW) then
     local edges_done =

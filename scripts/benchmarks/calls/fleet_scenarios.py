@@ -15,6 +15,7 @@ from coordq.coordination.memory.work_history.recorder_settings import forget_sum
 from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
+from coordq.fleet.agents.calls import reserve_name
 from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
@@ -92,6 +93,7 @@ async def agents(run: ScenarioRun) -> None:
         run.name, persona={"about": "x" * 16_000}, interests="x" * 4000
     )
     await run.client.agents.heartbeat(run.name)
+    await run.call(reserve_name(run.name, "token", 30))
     await run.client.agents.update(run.name, weight=2)
     await run.client.agents.set_stand_in(run.name, "bench")
     names = [agent.name for agent in await run.client.agents.list()]
@@ -298,7 +300,8 @@ async def integrations(run: ScenarioRun) -> None:
                 "a2a/reserve_task", 0, (run.name, f"{run.name}{index}", run.name, index, 60_000), id
             )
         )
-    await run.call(Call("a2a/send_input", 0, (run.name, run.name, "input", "{}", 60_000), id))
+    await run.call(Call("tasks/signal_task", 0, (run.name, run.name, "input", "{}", 60_000), id))
+    await run.call(Call("http/reserve_task", 0, (run.name, "0", run.name, "new", 60_000), id))
     await run.call(Call("a2a/list_tasks", 0, (run.name, 0), id))
     register = RegisterWrite(run.value().encode(), 0, bytes(8)).apply(Register.decode(b"", key=""))
     await run.call(Call("consensus/compare_and_set", 0, (0, run.name, 0, register.encode()), id))

@@ -28,6 +28,9 @@ from coordq.work.tasks.blobs.api import SWEEP_PAGE
 from coordq.work.tasks.calls import heartbeat
 from coordq.work.tasks.calls.code_versions import list_code_versions, register_code_version
 from coordq.work.tasks.calls.task_data import start_suspect
+from coordq.work.tasks.catalog import calls as catalog
+from coordq.work.tasks.catalog import late_declarations
+from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX
@@ -203,6 +206,31 @@ async def lost_workers(run: ScenarioRun) -> None:
     await run.call(LossDetector("plain").check(0, durable=False, marking=True))
     await run.call(register_code_version(run.name, [run.name], []))
     await run.call(list_code_versions())
+    await _publish_tasks(run)
+
+
+async def _publish_tasks(run: ScenarioRun) -> None:
+    names = [f"{run.name}-{number}" for number in range(100)]
+    declaration = f'{{"agent":"{run.name}"}}'
+    entries = [catalog.CatalogEntry(name, declaration, "x" * 5000) for name in names]
+    await run.call(catalog.register_worker("ab", run.name, run.name))
+    for adding in catalog.add_tasks("ab", entries):
+        await run.call(adding)
+    await run.call(get_declarations(names[0]))
+    for removing in catalog.remove_tasks("ab", names):
+        await run.call(removing)
+
+
+@scenario
+async def late_options(run: ScenarioRun) -> None:
+    """A backlog gets its queue and timeouts from a declaration that comes later."""
+    await run.client.tasks.enqueue_many([(run.name, {})] * 1000)
+    options = {"queue": run.name, "tenant": "late", "expires": 3600, "total_timeout": 3600}
+    declaration = late_declarations.make_declaration(run.name, options, agent=run.name)
+    await run.call(late_declarations.declare(0, [declaration] * SMALL_PAGE))
+    while await run.call(late_declarations.sweep(0)) != "done":
+        pass
+    await run.client.queues.purge(run.name)
 
 
 @with_values

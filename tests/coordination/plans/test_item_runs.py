@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Plan, TaskOptions
+from coordq import Plan
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
 from coordq.engine import scripts
@@ -135,7 +135,7 @@ def test_a_slow_start_of_a_removed_item_is_refused(fleet: PlanFleet) -> None:
     ada.refresh()
 
     with raises_code("plan-item-not-found"):
-        runs.start_task(slow, runs.task_request("t", None, TaskOptions()))
+        runs.start_task(slow, runs.task_request("t", None, {}))
     assert len(fleet.client.tasks.list()) == 1
 
 

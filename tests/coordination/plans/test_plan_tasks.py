@@ -180,7 +180,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     runs, flow = ItemRuns(client.engine, plan.name, 0), Flow("f")
     plan.close()
     flow.task("build")
-    request, staged = runs.task_request("build", None, TaskOptions()), flow.compile()
+    request, staged = runs.task_request("build", None, {}), flow.compile()
     client.engine.run(next(stage_pages(staged)))
     calls: list[Any] = [
         runs.start_task_call(ItemStart("a", "w#1"), request),

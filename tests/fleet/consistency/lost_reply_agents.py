@@ -153,3 +153,14 @@ def add_agent_totals(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     counts = {"ann": agent_totals.AgentTotals(2, 1, 30)}
     return agent_totals.add_agent_totals("w1", counts, {}, keep_ms=600_000), check
+
+
+@case
+def reserve_agent_name(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeat finds its own reservation, which is no refusal."""
+
+    def check(previous: Any) -> None:
+        assert previous in {"", "first"}
+        assert shard.run(calls.reserve_name("ada", "second", 60)) == "first"
+
+    return calls.reserve_name("ada", "first", 60), check

@@ -291,6 +291,17 @@ def test_a_declared_schedule_wakes_its_group(
     assert "No supervisor" not in client.schedules.get("job").warning
 
 
+def test_a_task_by_name_wakes_a_group_that_has_never_run(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path
+) -> None:
+    """The group grows only for its own queue, which no worker could declare yet."""
+    (tmp_path / "later.py").write_text(LATER.format("queue='images'"))
+    handle = client.tasks.enqueue("job")
+    new_spawner(SLEEPING.replace("./", f"{tmp_path}/").replace("default", "images"))
+
+    assert handle.result(timeout=60) == "done"
+
+
 @pytest.mark.quick
 def test_whatever_comes_due_counts_as_backlog(new_spawner: NewSpawner, client: Client) -> None:
     """Groups grow for ready tasks, and without workers only the spawner makes them ready."""

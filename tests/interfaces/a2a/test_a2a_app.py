@@ -20,6 +20,7 @@ from a2a.types import Message
 import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
+from coordq.interfaces.policy.api import CallerPolicy
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
 from tests.damage import VALUES
@@ -225,9 +226,14 @@ async def test_progress_that_is_not_unicode_is_still_shown(url: str, client: coo
     assert task["status"]["message"]["parts"][0] == {"text": "a?"}
 
 
+def ada_at_clerk(client: Any) -> calls.Owner:
+    """An owner reads only the number of shards from its client, so a sync one will do."""
+    return calls.Owner("clerk", CallerPolicy(client, Caller("ada", can_write=True)))
+
+
 def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -> None:
     """A list is bounded by its tasks, however long one of them waits."""
-    owner = calls.owner_of("clerk", "ada", 1)
+    owner = ada_at_clerk(client)
 
     def reserve(message_id: str) -> str:
         return client.engine.run(calls.reserve_task(owner, Message(message_id=message_id), "a", {}))
@@ -247,7 +253,7 @@ def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -
 
 def test_the_id_of_a_task_does_not_reveal_its_neighbours(client: coordq.Client) -> None:
     """Ordinary ids of one millisecond differ only in a counter, their last two characters."""
-    owner = calls.owner_of("clerk", "ada", 1)
+    owner = ada_at_clerk(client)
     messages = [Message(message_id=str(number)) for number in range(100)]
     # The ids are made here, without a round trip between them, so many share their millisecond.
     reservations = [calls.reserve_task(owner, message, "a", {}) for message in messages]
@@ -273,6 +279,7 @@ async def test_only_the_named_agents_are_served(url: str, client: coordq.Client)
         task = (await result(http, sending(metadata={}), "/agents/coder/"))["task"]
         assert "task-not-found" in (await http.post(AGENT, json=rpc("GetTask", id=task["id"]))).text
 
+    assert client.tasks.claim(me="twin", capabilities=["python"]) is None
     claimed = client.tasks.claim(me="coder", capabilities=["python"])
     assert claimed
     assert claimed.id == task["id"]

@@ -15,9 +15,11 @@ import pytest
 pytest.importorskip("a2a")
 
 import httpx
+from a2a.client import create_client
 from a2a.helpers import get_artifact_text
 from a2a.types import (
     CancelTaskRequest,
+    GetExtendedAgentCardRequest,
     GetTaskRequest,
     ListTasksRequest,
     SubscribeToTaskRequest,
@@ -83,6 +85,20 @@ async def power(exponent: int) -> Any:
     return {"value": 2**exponent + 1}
 
 
+@helper.task
+async def dictate(ctx: coordq.Context, text: str) -> str:
+    async def draft() -> None:
+        RUNS[text] += 1
+        await ctx.emit(f"draft {RUNS[text]}")
+        await wait_until_async(GATES[text].is_set)
+        if RUNS[text] == 1:
+            raise ConnectionError("The model hung up.")
+
+    await ctx.emit("Title")
+    await ctx.step("draft", draft)
+    return "written"
+
+
 @dataclass
 class Fleet:
     client: coordq.Client
@@ -116,7 +132,7 @@ def test_the_card_is_made_from_the_profile(fleet: Fleet) -> None:
     with httpx.Client(headers={"Authorization": f"Bearer {token('ada')}"}) as http:
         answer = http.get(f"{fleet.url}/.well-known/agent-card.json")
         assert http.get(f"{fleet.root}/.well-known/agent-card.json").json() == answer.json()
-        assert http.get(fleet.root).json() == {"helper": fleet.url}
+        assert http.get(fleet.root).json() == {"helper": f"{fleet.url}/"}
     card = answer.json()
 
     assert (card["name"], card["description"]) == ("helper", "Small jobs.")
@@ -266,16 +282,16 @@ async def test_only_its_caller_sees_and_cancels_a_task(fleet: Fleet) -> None:
 async def test_outcomes_arrive_unchanged_and_without_tracebacks(fleet: Fleet) -> None:
     """A data part would round a large integer; a traceback would show the agent's code."""
     async with remote(fleet.url, streaming=False) as agent:
-        sent = ({"exponent": 60}, {"exponent": -1}, "text")
-        large, failed, unfit = await asyncio.gather(
+        sent = ({"exponent": 60}, {"exponent": -1})
+        large, failed = await asyncio.gather(
             *(send(agent, request(one, skill="power")) for one in sent)
         )
+        with pytest.raises(errors.InvalidParamsError, match="argument 'exponent'"):
+            await send(agent, request("text", skill="power"))
 
     assert get_artifact_text(large.artifacts[0]) == f'{{"value": {2**60 + 1}}}'
     assert state(failed.status) == ("failed", "Too small.")
-    assert state(unfit.status)[0] == "failed"
-    assert "argument" in state(unfit.status)[1]
-    assert __file__ not in str(failed) + str(unfit)
+    assert __file__ not in str(failed)
 
 
 def test_a_client_of_protocol_0_3_is_served(fleet: Fleet) -> None:
@@ -307,3 +323,58 @@ async def test_a_request_that_waits_is_told_when_the_server_stops(redis_url: str
             process.terminate()
             response = await waiting
     assert (response.status_code, "server-stopped" in response.text) == (503, True)
+
+
+async def test_output_is_streamed_and_replaced_after_a_retry(fleet: Fleet) -> None:
+    """The task goes on only when the caller has its first chunks, so these cannot come last."""
+    artifacts: dict[str, list[str]] = {}
+    async with remote(fleet.url) as agent:
+        async for event in agent.send_message(request("letter", skill="dictate")):
+            if not event.HasField("artifact_update"):
+                continue
+            assert "result" not in artifacts
+            update = event.artifact_update
+            name = update.artifact.name
+            texts = [part.text for part in update.artifact.parts if part.text]
+            artifacts[name] = artifacts[name] + texts if update.append else texts
+            if "draft 1" in texts:
+                GATES["letter"].set()
+
+    assert artifacts == {"output": ["Title", "draft 2"], "result": ["written"]}
+
+
+@pytest.mark.long
+async def test_a_client_with_default_timeouts_waits_for_a_slow_task(fleet: Fleet) -> None:
+    """It gives up after five seconds of silence, and one call of a model often takes longer."""
+    with server(fleet.redis) as (_, root):
+        async with await create_client(f"{root}/agents/helper/") as agent:
+            asyncio.get_running_loop().call_later(8, GATES["essay"].set)
+
+            assert "essay done" in str(await events(agent, request("essay", skill="slow")))
+
+
+async def test_a_card_without_a_token_only_says_how_to_log_in(fleet: Fleet) -> None:
+    """Clients read the card to learn that they need a token; strangers must learn no more."""
+    path = ".well-known/agent-card.json"
+    async with httpx.AsyncClient(base_url=fleet.root) as http, remote(fleet.url) as agent:
+        real, invented = [await http.get(f"/agents/{name}/{path}") for name in ("helper", "nobody")]
+        refused = [
+            await http.get(f"/{path}"),
+            await http.get(real.url, headers={"Authorization": "Bearer wrong"}),
+            await http.post(real.url),
+        ]
+        extended = await agent.get_extended_agent_card(GetExtendedAgentCardRequest())
+
+    assert real.json()["securityRequirements"] == [{"schemes": {"token": {}}}]
+    assert real.text == invented.text.replace("nobody", "helper")
+    assert {answer.status_code for answer in refused} == {401}
+    assert {skill.id for skill in extended.skills} == set(helper.handlers)
+
+
+async def test_text_beside_data_does_not_fail_a_task_that_takes_none(fleet: Fleet) -> None:
+    """Models add a polite sentence to their arguments."""
+    async with remote(fleet.url, streaming=False) as agent:
+        task = await send(agent, request("Please compute:", {"exponent": 3}, skill="power"))
+
+    assert state(task.status) == ("completed", "")
+    assert task.metadata["ignored"] == "text"

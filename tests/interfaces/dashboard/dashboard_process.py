@@ -91,8 +91,8 @@ class DashboardProcess(Startable):
 
     def cookie(self, token: str = "") -> str:
         """Logs in with a token, by default that of the link, and returns the header `Cookie`."""
-        query = f"token={token}" if token else urlsplit(self.link).query
-        return self.request(f"/?{query}").headers["set-cookie"].partition(";")[0]
+        form = {"token": token or self.link.partition("token=")[2]}
+        return self.request("/", form).headers["set-cookie"].partition(";")[0]
 
     def content(self, path: str, cookie: str) -> str:
         """Asks for an update of a page, as a tab does, until Redis has answered."""

@@ -38,7 +38,7 @@ def team_url(redis_url: str) -> str:
 def team(team_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DashboardProcess]:
     """A dashboard on which Ada may write and Bob may read."""
     tokens = tmp_path_factory.mktemp("team") / "tokens"
-    tokens.write_text(f"ada write {WRITER}\nbob read {READER}\n")
+    tokens.write_text(f"ada write,approve {WRITER}\nbob read {READER}\n")
     options = ("--token-file", str(tokens), "--allow-host", "queue.example.com")
     with DashboardProcess(team_url, *options) as dashboard:
         yield dashboard
@@ -79,14 +79,23 @@ def test_the_token_of_the_link_becomes_a_cookie(dashboard: DashboardProcess) -> 
 )
 def test_a_login_leads_to_no_other_site(team: DashboardProcess, path: str) -> None:
     r"""Browsers read `//host` and `/\host` as another host."""
-    location = team.request(f"{path}?token={WRITER}").headers["location"]
+    location = team.request(path, {"token": WRITER}).headers["location"]
 
     assert re.match(r"/[^/\\\t]", location)
 
 
+def test_a_token_from_a_file_is_not_accepted_in_a_url(team: DashboardProcess) -> None:
+    """It does not expire, and proxies log URLs. A link that worked would be passed around."""
+    answer = team.request(f"/?token={WRITER}")
+
+    assert answer.status == 403
+    assert 'method="post"' in answer.text
+    assert "set-cookie" not in team.request("/", {"token": "wrong"}).headers
+
+
 def test_a_cookie_behind_tls_is_secure(team: DashboardProcess) -> None:
     """The proxy says that the browser uses HTTPS."""
-    answer = team.request(f"/?token={WRITER}", X_Forwarded_Proto="https")
+    answer = team.request("/", {"token": WRITER}, X_Forwarded_Proto="https")
 
     assert "Secure" in answer.headers["set-cookie"]
 
@@ -138,7 +147,8 @@ def test_every_action_is_logged_with_its_user(team: DashboardProcess, name: str)
 
     assert act(team, WRITER, form).status == 200
 
-    (line,) = team.log()[before:].splitlines()
+    login, line = team.log()[before:].splitlines()
+    assert "'ada' called login" in login
     assert re.search(f"'ada' (did|could not) {name} .*'queue': 'mail'", line)
 
 
@@ -157,7 +167,7 @@ def test_only_known_host_names_are_answered(team: DashboardProcess) -> None:
 
     assert ask(Host="evil.test").status == 421
     assert ask(Host="evil.test", Accept="text/html").text.startswith("This server does not answer")
-    assert team.request(f"/?token={WRITER}", Host="evil.test").status == 421
+    assert team.request("/", {"token": WRITER}, Host="evil.test").status == 421
     assert ask(Host="queue.example.com").status == ask(Host="localhost:1").status == 200
 
 

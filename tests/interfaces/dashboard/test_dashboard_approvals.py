@@ -41,7 +41,7 @@ def tab(
     client: Client, new_dashboard: NewDashboard, new_tab: NewTab, tmp_path: Path
 ) -> Iterator[Tab]:
     """Ada's tab, and a worker."""
-    (tmp_path / "tokens").write_text(f"ada write {TOKEN}")
+    (tmp_path / "tokens").write_text(f"ada approve {TOKEN}")
     with InProcessWorker(client, agent, drain_timeout=0):
         yield new_tab(new_dashboard("--token-file", str(tmp_path / "tokens")), TOKEN)
 

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from coordq import Client, ConsumerGroup
+from coordq import Agent, Client, ConsumerGroup
 from coordq.base.clock import redis_now_ms
 from coordq.engine import keys
+from coordq.testing import run_burst
 from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
@@ -27,6 +28,21 @@ def add_worker(client: Client, name: str, *, silent_ms: int = 0, **info: Any) ->
     root, facts = keys.root(client.namespace, 0), {"beat_ms": 600_000, "slots": 8, **info}
     client.engine.execute(0, "SET", keys.worker(root, name), json.dumps(facts))
     client.engine.execute(0, "ZADD", keys.workers(root), redis_now_ms() - silent_ms, name)
+
+
+def test_the_catalog_lists_signatures_and_options(client: Client, tab: Tab) -> None:
+    """Also when the workers have stopped."""
+    agent = Agent("mailer")
+
+    @agent.task(queue="mail")
+    def send(to: str) -> None:
+        """Sends a <b>mail</b>."""
+
+    run_burst(client, agent)
+    tab.open("/catalog?q=SEND")
+
+    for text in ("send(to: str) -> None", "Sends a <b>mail</b>.", "queue: mail", "No workers"):
+        expect(tab.rows("Declared tasks")).to_contain_text(text)
 
 
 def test_a_schedule_is_paused_resumed_and_run(client: Client, tab: Tab) -> None:

@@ -114,12 +114,14 @@ def test_the_compose_service_needs_a_token(tmp_path: Path, url: str, token: str)
     variables = (f"PATH={Path(sys.executable).parent}:/bin", f"COORDQ_URL={url}", ANY_PORT)
     words = ("/usr/bin/env", *variables, f"COORDQ_TOKEN={token}", *service["entrypoint"], script)
     with Command(tmp_path, *words, ready_text="http://127.0.0.1") as server:
-        address, logged = last_link(server), re.findall(r"token=(\w+)", server.log())
+        address, logged = last_link(server), re.findall(r"the token (\w+)", server.log())
         probe = service["healthcheck"]["test"][-1].replace("http://127.0.0.1:8075/", address)
 
         assert len(logged) == (0 if token else 1)
         assert httpx.get(address, trust_env=False).status_code == 403
-        assert "Overview" in content(f"{address}?token={token or logged[0]}")
+        form = {"token": token or logged[0]}
+        page = httpx.post(address, data=form, trust_env=False, follow_redirects=True)
+        assert "Overview" in page.text
         with Command(tmp_path, sys.executable, "-c", probe, ready_text="") as check:
             assert check.wait() == 0
         assert server.stop() == 0

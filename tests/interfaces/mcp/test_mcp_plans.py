@@ -57,7 +57,7 @@ async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
 async def test_results_and_errors_of_items_reach_the_next_agent(
     server: MCPServerProcess, client: Client
 ) -> None:
-    """They are kept for a day, since a model needs longer than the ten minutes of other tasks."""
+    """They are kept for months, since a plan takes longer than the ten minutes of other tasks."""
     items = {"a": {}, "b": {"after": ["a"]}, "c": {"task": "build", "options": {"queue": "none"}}}
     async with server.connect("ada") as call:
         await call("agent_register")
@@ -65,7 +65,7 @@ async def test_results_and_errors_of_items_reach_the_next_agent(
         first = await call("task_claim", plan="results")
         await call("task_finish", token=first["token"], result={"table": "refunds"})
         for run in first["id"], edited["started"]["c"]:
-            assert client.tasks.get(run).spec.result_ttl == 86_400
+            assert client.tasks.get(run).spec.result_ttl == 90 * 86_400
 
         second = await call("task_claim", plan="results")
         assert second["earlier_items"]["a"]["result"] == {"table": "refunds"}
@@ -82,13 +82,13 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
     items = {
         "late": {"after": ["held"]},
         "held": {},
-        "odd": {"status": "pending"},
+        "odd": {"status": "blocked"},
         "job": {"task": "build"},
         "rust": {"capabilities": ["rust"]},
     }
     expected = {
-        "held": "ada has it",
-        "odd": "status is pending",
+        "held": "You have it",
+        "odd": "status is blocked",
         "job": "`start` of plan_edit",
         "rust": "needs the capability rust",
         "late": "after held (running)",
@@ -178,8 +178,7 @@ async def test_no_tool_enqueues_a_task_of_coordq_itself(server: MCPServerProcess
     async with server.connect("ada") as call:
         assert "coordq's own" in await call.error("task_enqueue", name="coordq.expand")
         items = {"a": {"task": "coordq.expand"}}
-        edited = await call("plan_edit", plan="own", items=items, start=["a"])
-        assert edited["not_started"]["a"]["code"] == "invalid-name"
+        assert "coordq's own" in await call.error("plan_edit", plan="own", items=items)
 
 
 @pytest.mark.long

@@ -100,6 +100,17 @@ async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client,
     assert (task.result(), task.get().attempt) == (1, 1)
 
 
+async def test_a_restarted_client_takes_over_its_claims(client: Client, url: str) -> None:
+    """The server gives back exactly the claims that it renews, which shows without a wait."""
+    task = client.tasks.enqueue("review")
+    assert client.tasks.claim(me="ada", lease=3600)
+    async with over_stdio(url) as call:
+        assert len((await call("agent_register", agent="ada"))["unfinished"]) == 1
+        assert task.get().state == "running"
+
+    assert task.get().state == "ready"
+
+
 async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
     client: Client, url: str
 ) -> None:
@@ -203,21 +214,19 @@ async def test_messages_are_acknowledged_only_after_they_were_returned(
 
 
 @pytest.mark.long
-async def test_an_agent_goes_on_when_another_client_of_its_name_exits(url: str) -> None:
+async def test_an_agent_goes_on_when_another_client_of_its_name_exits(
+    url: str, client: Client
+) -> None:
     """Users open a second window with the same configuration."""
     async with over_stdio(url, "--me=ada") as call:
         await call("agent_register", capabilities=["python"])
-        await call("task_enqueue", name="review", capabilities=["python"])
         async with over_stdio(url, "--me=ada") as other:
-            await other("agent_register", capabilities=["python"])
-            await other("message_send", to="ada", body="first")
-            await other("message_send", to="ada", body="second")
-            assert "first" in str(await other("message_read", limit=1))
-            assert (await other("task_claim"))["claimed"]
+            assert "name-in-use" in await other.error("agent_register")
+            await other("agent_register", agent="ada-2")
+            await other("message_send", to="ada", body="hello")
 
-        assert (await call("task_claim"))["claimed"]
-        assert [one["body"] for one in (await call("message_read"))["messages"]] == ["second"]
-        assert [one["name"] for one in (await call("agent_list"))["agents"]] == ["ada"]
+        assert client.agents.get("ada").state == "external"
+        assert (await call("message_read"))["messages"][0]["sender"] == "ada-2"
 
 
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
@@ -261,4 +270,4 @@ async def test_the_tools_that_read_need_no_right_to_write_in_redis(
         assert (await call("task_result", id=waiting.id))["state"] == "ready"
         assert (await call("task_result", id=flow.id))["nodes_left"] == 1
         assert (await call("memory_search", query="Fridays"))["entries"]
-        assert await call("agent_list") == {"agents": [], "has_more": False}
+        assert await call("agent_list") == {"tasks": [], "agents": [], "has_more": False}

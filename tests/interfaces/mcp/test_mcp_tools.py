@@ -168,6 +168,7 @@ async def test_a_client_finds_the_queue_of_a_task(server: MCPServerProcess, clie
             (queue,) = mailer["queues"]
             task = (await call("task_enqueue", name="send_mail", queue=queue))["id"]
             assert (await call("task_result", id=task, wait=50))["result"] == "sent"
+    client.catalog.delete("send_mail")  # the other tests use names that no worker declares
 
 
 async def test_the_log_names_who_wrote_and_keeps_contents_out(server: MCPServerProcess) -> None:
@@ -185,9 +186,9 @@ async def test_the_log_names_who_wrote_and_keeps_contents_out(server: MCPServerP
         await bob.error("task_progress", token=token)
 
     server.wait_for(f"'bob' called task_progress {{'id': '{task}'}}: task-cancelled")
-    assert "'viewer' may not call task_cancel" in server.log()
+    assert "'viewer' called task_cancel {}: permission-denied" in server.log()
     assert f"'bob' called task_cancel {{'id': '{task}'}}: ok" in server.log()
-    unwanted = ("4-2-4-2", token, "task_why", "task_claim {'agent': 'bob'}: ok")
+    unwanted = ("4-2-4-2", token, "task_claim {'agent': 'bob'}: ok")
     assert not [text for text in unwanted if text in server.log()]
 
 

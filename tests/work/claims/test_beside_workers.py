@@ -84,7 +84,8 @@ def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:
 
     assert client.tasks.claim(me="ada") is None
     client.engine.execute(0, "PEXPIRE", lua_key(root(client), "expired-lease-seen"), 600_000)
-    assert take(client).id == held.id
+    assert client.tasks.claim(me="ada") is None  # it goes to the next worker
+    assert client.tasks.get(held.id).state == "ready"
 
 
 def test_the_claim_of_a_worker_is_no_token(client: Client) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from coordq.engine.call import Call
@@ -13,6 +14,9 @@ from coordq.work.tasks.calls import cancel, claim, code_versions, finish, querie
 from coordq.work.tasks.calls import enqueue as ordering
 from coordq.work.tasks.calls import heartbeat as work_heartbeat
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.catalog import calls as catalog
+from coordq.work.tasks.catalog import late_declarations
+from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.events.model import add_event as note
 from coordq.work.tasks.journal.calls import append, read_page
@@ -183,6 +187,83 @@ def register_code_version(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert len(shard.run(code_versions.list_code_versions())) == 1
 
     return code_versions.register_code_version("ab", ["default"], []), check
+
+
+def _declare_queue() -> Call[bool]:
+    declaration = late_declarations.make_declaration("job", {"queue": "mail"}, agent="a")
+    return late_declarations.declare(0, [declaration])
+
+
+@case
+def declare(_shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeated call still asks for the sweep."""
+
+    def check(needs_sweep: Any) -> None:
+        assert needs_sweep
+
+    return _declare_queue(), check
+
+
+@case
+def sweep(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task is moved once."""
+    request = task_request()
+    marked = replace(request.template, spec_line="default job G=-")
+    shard.enqueue_request(request._replace(template=marked))
+    shard.run(_declare_queue())
+
+    def check(left: str) -> None:
+        assert (left, shard.queue("mail").ready) == ("done", 1)
+
+    return late_declarations.sweep(0), check
+
+
+ENTRY = catalog.CatalogEntry("job", '{"agent":"a","role":"","capabilities":[],"options":{}}', "{}")
+
+
+@case
+def register_catalog_worker(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The worker still learns that it has to add its tasks, and which version has stopped."""
+    shard.run(catalog.register_worker("cd", "a", "gone"))
+
+    def check(state: catalog.VersionState) -> None:
+        assert state == (0, ["cd"])
+
+    return catalog.register_worker("ab", "a", "w"), check
+
+
+@case
+def add_catalog_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The version is listed once."""
+
+    def check(_: int) -> None:
+        assert len(shard.run(get_declarations("job"))) == 1
+
+    return next(catalog.add_tasks("ab", [ENTRY])), check
+
+
+@case
+def remove_catalog_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Only that version is removed."""
+    for version in ("ab", "cd"):
+        shard.run(next(catalog.add_tasks(version, [ENTRY])))
+
+    def check(was_removed: object) -> None:
+        assert was_removed
+        assert [one.version for one in shard.run(get_declarations("job"))] == ["cd"]
+
+    return next(catalog.remove_tasks("ab", ["job"])), check
+
+
+@case
+def get_catalog_declarations(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.run(next(catalog.add_tasks("ab", [ENTRY])))
+
+    def check(declarations: Any) -> None:
+        assert [one.agent for one in declarations] == ["a"]
+
+    return get_declarations("job"), check
 
 
 @case

@@ -142,6 +142,22 @@ def send_signal(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def signal_task(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeat reports success, and does not answer the task's next wait for that signal."""
+    held = suspended_task(shard, wait("signal", name="go"))
+    call = approvals_and_signals.signal_task(held.id, "go", 1, nonce="one", keep_s=600)
+
+    def check(was_sent: Any) -> None:
+        assert was_sent
+        again = shard.claim_only(served=("waiter",))
+        assert suspend(shard, again, wait("signal", "second", name="go")) == "ok"
+        shard.run(call)
+        assert shard.state(held.id) == "suspended"
+
+    return call, check
+
+
+@case
 def flow_cleanup(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The flow is gone; the next one is not deleted instead."""
     flows = FlowClient(shard)

@@ -142,3 +142,11 @@ def test_a_failing_comparison_is_reported() -> None:
     """The error names the agent whose answer it failed on."""
     with pytest.raises(InvalidInput, match="'b'"):
         synthesize(agent_answers("yes", 3), same=str.casefold)
+
+
+def test_the_answers_of_the_largest_map_may_all_differ() -> None:
+    """Comparing each opinion with all others would occupy a worker for days."""
+    synthesis = synthesize(AgentAnswer(f"ask.{number}", number) for number in range(10_000))
+
+    assert synthesis.majority is None
+    assert len(synthesis.dissent) == 10_000

@@ -180,7 +180,7 @@ def test_a_value_arrives_equal_or_is_refused(sample: Sample, kinds: list[Any]) -
 @pytest.mark.parametrize(
     ("hint", "value", "problem"),
     [
-        (None, model(SecretStr, SecretStr("hunter2")), "x.*it is a secret"),
+        (None, model(Any, SecretStr("hunter2")), "x.*it is a secret"),
         (None, model(Doubled, 4), "x.*another value"),
         (None, model(Any, {1: 2}), "other keys"),
         (None, changed(Line(1), "total"), "total.*init=False"),

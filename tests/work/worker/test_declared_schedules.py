@@ -99,7 +99,8 @@ def test_add_takes_a_task_function_with_its_options(client: Client) -> None:
 
     view = client.schedules.add("s", task, {"days": 2}, every=60, priority="high")
 
-    assert view.schedule.options == {"queue": "slow", "priority": "high"}
+    assert view.schedule.options == {"queue": "slow", "priority": "high", "delay": 5}
+    assert view.schedule.task_request(60_000, shard=0).template.delay == "@65000"
     with pytest.raises(InvalidArguments):
         client.schedules.add("s", task, {"dais": 2}, every=60)
 

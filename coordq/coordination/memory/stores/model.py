@@ -19,7 +19,8 @@ ROW_FIELDS: Final = (*COLUMNS.split(", "), "embedder", "vector")
 PASSAGES_MAX: Final = 32
 """The most vectors of one row."""
 ANY_TENANT: Final = "tenant:*"
-"""In the scopes of a filter, it stands for the scope of each tenant."""
+ANY_TEAM: Final = "team:*"
+"""In the scopes of a filter, they stand for the scope of each tenant, and of each team."""
 TOMBSTONE_US: Final = 30 * 86_400 * 1_000_000
 """How long a store refuses old versions of a forgotten row. Versions are times in microseconds."""
 
@@ -61,9 +62,10 @@ class RowFilter:
     with_hidden: bool = False
 
     @property
-    def or_any_tenant(self) -> str:
+    def or_any_owner(self) -> str:
         """What follows the condition on scopes in SQL."""
-        return " OR substr(scope, 1, 7) = 'tenant:'" if ANY_TENANT in self.scopes else ""
+        prefixes = [scope[:-1] for scope in (ANY_TENANT, ANY_TEAM) if scope in self.scopes]
+        return "".join(f" OR substr(scope, 1, {len(prefix)}) = '{prefix}'" for prefix in prefixes)
 
     def accepts(self, entry: MemoryEntry) -> bool:
         """Whether the state of an entry passes. It ignores `min_agreement` and `without_tags`."""

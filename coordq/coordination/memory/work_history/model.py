@@ -32,6 +32,7 @@ EVENT_WORDING: Final = {
     "partition-healed": "is back after a network partition",
 }
 """The events that a rule can keep, and how an entry says it."""
+REFINED_TAG: Final = "refined"
 TASK_EVENT_TAG: Final = "task-event"
 FLEET_EVENT_TAG: Final = "fleet-event"
 FLEET_EVENTS: Final = ("partition-detected", "partition-healed")

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.ids import created_ms
+from coordq.base.masking import mask_fields, mask_texts, secret_texts
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.records import trace_fields
 from coordq.coordination.memory.stores.terms import query_terms, split_terms
@@ -15,11 +16,13 @@ from coordq.coordination.memory.work_history.model import (
     FLEET_EVENT_TAG,
     FLEET_EVENTS,
     OWN_SCOPE,
+    REFINED_TAG,
     TASK_EVENT_TAG,
     MemoryRule,
 )
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import Task
+from coordq.work.tasks.secret_arguments import names_in_headers
 
 PART_MAX: Final = 500
 """Characters of an error, of arguments and of a result."""
@@ -34,7 +37,10 @@ def describe(name: str, kind: str, task: Task | None, *, payloads: bool) -> str:
         text += f": {task.error.get('type')}: {task.error.get('message')}"[:PART_MAX]
     if task and payloads:
         result = task.result if kind == "succeeded" else None
-        for title, value in (("Arguments", task.args or None), ("Result", result)):
+        secret_names = names_in_headers(task.spec.headers)
+        result = mask_texts(result, secret_texts(task.args, secret_names))
+        args = mask_fields(task.args or None, secret_names)
+        for title, value in (("Arguments", args), ("Result", result)):
             if value is not None:
                 text += f"\n{title}: {json.dumps(value, ensure_ascii=False)[:PART_MAX]}"
     return storable(text)
@@ -113,7 +119,7 @@ def trace_entry(
     text, data = trace_fields(event.subject, count, outcome, success, duration_ms)
     data |= {"iterations": attempts, "task": event.name, "queue": event.queue}
     agent = attempts[-1]["agent"] or ""
-    return _entry(rule, agent, tenant, text, data=data, tags=["refined"], type="refinement_trace")
+    return _entry(rule, agent, tenant, text, data=data, tags=[REFINED_TAG], type="refinement_trace")
 
 
 def as_of(event: Event, task: Task | None) -> Task | None:

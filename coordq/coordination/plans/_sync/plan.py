@@ -33,7 +33,6 @@ from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import (
-    CLAIM_RESULT_TTL_S,
     CLAIM_TASK,
     ENDED_STATUSES,
     ItemRun,
@@ -60,7 +59,7 @@ from coordq.errors import (
 )
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
-from coordq.work.claims.model import PLAN_ITEMS_QUEUE, make_claimant
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
@@ -68,6 +67,7 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.options import DEFAULTS, to_unix_ms
 from coordq.work.tasks.spec import PRIORITIES
 
@@ -247,7 +247,8 @@ class Plan(PlanView, APIBase):
         again.
 
         Args:
-            item: The item or its id. By default, the most urgent one that is free and fits.
+            item: The item or its id. By default, the most urgent one that is free and fits. Items
+                whose `assignee` is this agent come first, and those of others are left to them.
             role: The role of the agent. An item fits if it names this role or none.
             capabilities: Those of the agent. An item fits if it needs no others.
             lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1 to
@@ -276,16 +277,17 @@ class Plan(PlanView, APIBase):
         runs = self._follow()
         with self._replica.lock:
             free = [
-                (candidate.id, PRIORITIES.index(candidate.priority))
+                candidate
                 for candidate in self
                 if (
                     runs[candidate.id].is_free
                     if candidate.id in runs
-                    else candidate.status == "todo"
+                    else candidate.status == "todo" and candidate.assignee in {None, me.name}
                 )
                 and not find_obstacle(self, candidate.id, (me.role, me.capabilities))
             ]
-        for name, _ in sorted(free, key=lambda pair: pair[1]):
+            free.sort(key=lambda one: (one.assignee != me.name, PRIORITIES.index(one.priority)))
+        for name in [candidate.id for candidate in free]:
             with suppress_errors(Conflict, "plan-item-not-found", "invalid-plan-edit"):  # changed
                 if task := self._claim_item(name, me, again=False):
                     return task
@@ -298,11 +300,11 @@ class Plan(PlanView, APIBase):
             raise not_claimable(name)
         self._check_ready(name, me, again=again)
         if run is None or start.replaces:
-            options = DEFAULTS.merge(
-                queue=PLAN_ITEMS_QUEUE,
-                estimate=fields["estimate"] or 0,
-                result_ttl=CLAIM_RESULT_TTL_S,
-            )
+            options = {
+                "queue": PLAN_ITEMS_QUEUE,
+                "estimate": fields["estimate"] or 0,
+                "result_ttl": PLAN_ITEM_KEPT_S,
+            }
             args = {"plan": self._replicator.name, "item": name}
             request = self._runs.task_request(CLAIM_TASK, args, options)
             run = self._started_run(name, self._runs.start_task(start, request))
@@ -358,8 +360,10 @@ class Plan(PlanView, APIBase):
                 item=name,
             )
         if flow is None and item["flow"] is None:
-            options = {"estimate": item["estimate"] or 0, **options_of(item), **overrides}
-            request = self._runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
+            estimate = {"estimate": item["estimate"]} if item["estimate"] else {}
+            given = {**estimate, **options_of(item), **overrides}
+            options = CatalogCache(self._client.engine).resolve(item["task"], given)
+            request = self._runs.task_request(item["task"], item["args"], options)
             check_not_reserved(item["task"])
             return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**{**options_of(item), **overrides})

@@ -11,8 +11,6 @@ FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assi
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
 CLAIM_TASK: Final = "plan-item"
 """The name of the task that stands for a claimed item. No worker runs it."""
-CLAIM_RESULT_TTL_S: Final = 86_400
-"""Agents read the result of an item when they get to those that come after it."""
 PROGRESS_STEP: Final = 5
 """An item's progress follows in steps of so many percent, so that a run makes few edits."""
 

@@ -32,11 +32,11 @@ from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
+from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.lookup import delete_flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks import operations
-from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
 from coordq.work.tasks.calls.claim import claim_one
@@ -44,7 +44,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import StatusWord
-from coordq.work.tasks.options import TaskOptions, make_template
+from coordq.work.tasks.options import TaskOptions, template_of_call
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 
@@ -73,18 +73,18 @@ class ItemRuns:
         """By run, claimant and name, the agent of a task that runs in a worker."""
 
     def task_request(
-        self, name: str, args: Mapping[str, Any] | None, options: TaskOptions
+        self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> TaskRequest:
         """Builds the request for the task of an item. Raises InvalidInput."""
         for option in ("id", "unique", "on_full"):
-            value = getattr(options, option)
+            value = options.get(option)
             is_refused = (value == "shed") if option == "on_full" else (value is not None)
             if is_refused:
                 raise InvalidOption(
                     f"The task of an item cannot have {option}={value!r}: leave it out.",
                     option=option,
                 )
-        template = make_template(name, options)
+        template = template_of_call(name, options)
         template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
@@ -109,7 +109,7 @@ class ItemRuns:
         self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
     ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
-        flow = replace(flow, nodes=await blobs.store_flow_args(self._engine, flow.nodes))
+        flow = replace(flow, nodes=await prepare_nodes(self._engine, flow.nodes))
         for call in calls.stage_pages(flow, force=options.force):
             await self._engine.run(call)
         result = await self._engine.run(self.start_flow_call(start, flow, options))

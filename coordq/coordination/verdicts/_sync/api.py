@@ -31,6 +31,9 @@ from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, su
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.catalog.declared_options import choose
+from coordq.work.tasks.options import merge_options
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
 from coordq.work.tasks.results.completion import result_of
@@ -115,10 +118,13 @@ class VerdictsAPI(APIBase):
         """
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+        declared: Mapping[str, Any] = {}
         if hasattr(task, "schedule_item"):
             _, args, declared = task.schedule_item({} if args is None else args)
-            inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
-            options = inherited | options
+        elif declarations := CatalogCache(self._engine).declarations(task):
+            declared = choose(declarations, options).options
+        inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
+        options = merge_options(inherited, options)
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = self.trusted_list(quorum.group)

@@ -208,6 +208,10 @@ class AsyncSubscription(AsyncAPIBase):
         """Acknowledges many messages in one round trip per shard."""
         await self._buffer.ack_many([delivery.prefetched for delivery in deliveries])
 
+    async def _give_back(self, deliveries: Sequence[AsyncDelivery]) -> None:
+        """Makes messages unread again. Unlike `nack`, it does not count as a failed delivery."""
+        await self._buffer.give_back([delivery.prefetched for delivery in deliveries])
+
     async def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry, together with others that are acknowledged at the same time."""
         self._acks.append(entry)

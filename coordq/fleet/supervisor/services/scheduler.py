@@ -17,6 +17,7 @@ from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.occurrences import MissedOccurrences
+from coordq.work.schedules.operations import with_declared_options
 from coordq.work.tasks.shards.api import find_room
 
 CHECK_S: Final = 1.0
@@ -76,6 +77,7 @@ class Scheduler(ShardService):
             await self._report_unreadable(term, shard, view)
             return _BLOCKED
         try:
+            view = await with_declared_options(term.engine, view)
             return await self._catch_up(term, shard, view, now_ms)
         except (StaleEpoch, RedisUnreachable):
             raise

@@ -28,6 +28,7 @@ from rq.worker import DequeueStrategy, WorkerStatus
 
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.masking import mask_keywords
 from coordq.base.settings import rq_url
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import CoordqError
@@ -145,7 +146,7 @@ class ChildWorker(ClaimingWorker):
         self.child.on_idle()
 
     def log_start(self, job: Job, queue: Queue) -> None:
-        _log.info("%s: %s (%s)", queue.name, job.description, job.id)
+        _log.info("%s: %s (%s)", queue.name, mask_keywords(job.description or ""), job.id)
 
     def execute_job(self, job: Job, queue: Queue) -> None:
         """Runs a job, and logs its success here: a horse must copy each page that it touches."""

@@ -29,6 +29,7 @@ from rq.utils import now
 from rq.worker import BaseWorker, WorkerStatus
 
 from coordq.base import clock
+from coordq.base.masking import mask_keywords
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import CoordqError
 from coordq.integrations.rq.calls import (
@@ -236,7 +237,8 @@ class ClaimingWorker(_RQWorker):
 
     def log_start(self, job: Job, queue: Queue) -> None:
         """Logs a claimed job, as RQ does."""
-        shown = f"{job.description} ({job.id})" if self.log_job_description else job.id
+        description = mask_keywords(job.description or "")
+        shown = f"{description} ({job.id})" if self.log_job_description else job.id
         self.log.info("Worker %s: %s: %s", self.name, queue.name, shown)
 
     def _end_without_job(self, error: Exception, job_id: str = "?") -> None:

@@ -51,6 +51,8 @@ def plan_list(cli: GlobalOptions) -> None:
 @click.argument("item", required=False)
 def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
+    from coordq.interfaces.masking import mask_item
+
     plan = _open(cli, name)
     if item is not None:
         if item not in plan:
@@ -60,12 +62,13 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
                 code="plan-item-not-found",
                 item=item,
             )
-        cli.print_fields(plan[item].to_dict(), views.item_fields)
+        cli.print_fields(mask_item(cli.client, plan[item].to_dict()), views.item_fields)
         return
     progress = plan.progress()
     if cli.json:
         facts = {"name": name, "digest": plan.digest(), "progress": progress}
-        print_json({**facts, "items": plan.to_dict()})
+        items = {key: mask_item(cli.client, fields) for key, fields in plan.to_dict().items()}
+        print_json({**facts, "items": items})
         return
     print_text(*views.progress_lines(name, progress), "")
     print_table(views.ITEM_COLUMNS, plan, empty="It has no items.")
@@ -76,14 +79,18 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
 @click.argument("item")
 def plan_history(cli: GlobalOptions, *, name: str, item: str) -> None:
     """List the changes of an item with their authors, oldest first."""
+    from coordq.interfaces.masking import mask_edits
+
     empty = "It has not changed since the plan's history was trimmed."
-    cli.print_table(_open(cli, name).history(item), views.CHANGE_COLUMNS, empty=empty)
+    cli.print_table(mask_edits(_open(cli, name).history(item)), views.CHANGE_COLUMNS, empty=empty)
 
 
 @plan_command.command("conflicts")
 @_plan_argument
 def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
     """List conflicts: what was kept, what was lost, and whose edits they were."""
-    conflicts = _open(cli, name).conflicts()
+    from coordq.interfaces.masking import mask_edits
+
+    conflicts = mask_edits(_open(cli, name).conflicts())
     empty = "There are no conflicts."
     cli.print_table(conflicts, views.CONFLICT_COLUMNS, empty=empty)

@@ -11,9 +11,10 @@ from coordq.base.wording import join_names, pluralize
 from coordq.engine import keys
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, finding
-from coordq.work.claims._sync.claim_next import active_claimants
+from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.explain.sentences import explain_unserved
+from coordq.work.schedules._sync.operations import with_declared_options
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -50,7 +51,7 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):
         kind = (task.queue, task.spec.route)
-        why = "" if kind in seen else _why_unserved(*kind, stats.workers, claimants)
+        why = "" if kind in seen else _why_unserved(client, *kind, stats.workers, claimants)
         if why:
             message = f"{task.name} cannot run, such as {task.id}: {why}"
             yield finding("tasks", "warn", message, task=task.name, queue=task.queue, id=task.id)
@@ -58,10 +59,11 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
 
 
 def _why_unserved(
-    queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
+    client: Client, queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
 ) -> str:
     is_claimed = queue == PLAN_ITEMS_QUEUE or any(
-        claimant.takes(queue, route) for claimant in claimants
+        claimant.takes(queue, route) and not is_left_to_workers(client.engine, claimant, route)
+        for claimant in claimants
     )
     return "" if is_claimed else explain_unserved(queue, route, workers)
 
@@ -109,8 +111,9 @@ def check_schedules(client: Client) -> Iterator[DoctorFinding]:
     for view in views:
         unserved = ""
         if view.state == "active":
-            spec = view.schedule.task_request(0, shard=0).template.spec
-            unserved = _why_unserved(spec.queue, spec.route, workers, claimants)
+            schedule = with_declared_options(client.engine, view).schedule
+            spec = schedule.task_request(0, shard=0).template.spec
+            unserved = _why_unserved(client, spec.queue, spec.route, workers, claimants)
         for problem in filter(None, (view.problem, view.warning, unserved)):
             problems.setdefault(problem, []).append(view.name)
     for problem, names in problems.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -19,20 +20,21 @@ Examples:
 
 @click.command("a2a", cls=CLICommand, epilog=_EXAMPLES)
 @option("--agent NAME", "Serve only this agent.", multiple=True)
-@option("--queue NAME", "The queue of the tasks that callers start.", default="default")
+@option("--queue NAME", "The queue of the tasks that declare none.", default="default")
 @http_options(8074)
 def a2a_command(
     cli: GlobalOptions, *, agent: tuple[str, ...], queue: str, host: str, port: int, **access: Any
 ) -> None:
     """Serve the registered agents with the A2A protocol.
 
-    Each agent is at /agents/NAME, and its tasks are its skills. Workers run them. The server keeps
+    Each agent is at /agents/NAME/, and its tasks are its skills. Workers run them. The server keeps
     nothing itself, so you can run several. It needs `pip install 'coordq[a2a]'`.
     """
     from coordq.connection import connect_async
     from coordq.interfaces.a2a import create_app  # says at once if the extra is missing
+    from coordq.interfaces.a2a.app import PUBLIC_PATHS
     from coordq.interfaces.http_server import listen, serve
-    from coordq.work.process.logs import set_last_resort
+    from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
     async def main() -> int:
@@ -40,11 +42,12 @@ def a2a_command(
         async with connecting as client:
             cli.extend_timeout(client.engine)
             app = create_app(client, access=None, agents=agent or None, queue=queue)
-            ready = f"A2A agents at {url}/agents/NAME"
-            await serve(app, listener, rules, lambda: cli.print({"url": url}, ready))
+            ready = f"A2A agents at {url}/agents/NAME/"
+            announce = partial(cli.print, {"url": url}, ready)
+            await serve(app, listener, rules, announce, public_paths=PUBLIC_PATHS)
         return 0
 
-    set_last_resort()
+    logs.configure("", form="text", level="info", everything=False, role="a2a")
     rules = access_rules(**access)
     listener, url = listen(host, port, rules)
     with listener:

@@ -34,10 +34,23 @@ Examples:
 @click.command("mcp", cls=CLICommand, epilog=_EXAMPLES)
 @option("--me NAME", "Over stdio: the agent's name, if it registers without one.", default="")
 @option("--read-only", "Offer only the tools that change nothing.", is_flag=True)
+@option(
+    "--allow-claim NAME",
+    "Let clients claim this task although workers declare it; * matches any text.",
+    multiple=True,
+)
 @option("--http", "Serve HTTP at /mcp for many clients, in place of stdio.", is_flag=True)
 @http_options(8073)
 def mcp_command(
-    cli: GlobalOptions, *, me: str, read_only: bool, http: bool, host: str, port: int, **access: Any
+    cli: GlobalOptions,
+    *,
+    me: str,
+    read_only: bool,
+    allow_claim: tuple[str, ...],
+    http: bool,
+    host: str,
+    port: int,
+    **access: Any,
 ) -> None:
     """Serve tasks, messages, plans and memory as tools to MCP clients.
 
@@ -56,6 +69,7 @@ def mcp_command(
     except ImportError as missing:
         raise missing_extra("The MCP server needs the package mcp 2", "mcp") from missing
     from coordq.connection import connect_async
+    from coordq.work.claims.model import check_patterns
     from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
@@ -65,7 +79,7 @@ def mcp_command(
         return client
 
     logs.set_last_resort()
-    server = ToolServer(connect, read_only=read_only)
+    server = ToolServer(connect, read_only=read_only, claimable=check_patterns(allow_claim))
     if not http:
         agent = check_name("agent", me) if me else ""
         run_main(_run(server, partial(_serve_stdio, server, agent)))

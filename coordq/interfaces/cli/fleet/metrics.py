@@ -11,6 +11,7 @@ import click
 from coordq.base import features
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.http_options import path_prefix_option
 from coordq.interfaces.cli.views.table import print_text
 
 _EXAMPLES: Final = """\b
@@ -23,8 +24,11 @@ Examples:
 @click.command("metrics", cls=CLICommand, epilog=_EXAMPLES)
 @option("--host", "Address to listen on.", default="127.0.0.1")
 @option("--port", "Port; 0: any free port.", type=click.IntRange(0, 65535), default=8072)
+@path_prefix_option
 @option("--once", "Print the metrics and exit.", is_flag=True)
-def metrics_command(cli: GlobalOptions, *, host: str, port: int, once: bool) -> None:
+def metrics_command(
+    cli: GlobalOptions, *, host: str, port: int, path_prefix: str, once: bool
+) -> None:
     """Serve the metrics of the fleet for Prometheus.
 
     Use it if no supervisor runs: the leading supervisor serves the same at /metrics on its
@@ -37,16 +41,16 @@ def metrics_command(cli: GlobalOptions, *, host: str, port: int, once: bool) -> 
         from coordq.interfaces.metrics.collector import render
     render([])  # says at once if the extra is missing
     set_last_resort()
-    run_main(_serve(cli, host, None if once else port))
+    run_main(_serve(cli, host, None if once else port, path_prefix))
 
 
-async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
+async def _serve(cli: GlobalOptions, host: str, port: int | None, path_prefix: str) -> int:
     """Serves the metrics until a signal comes, or prints them once if `port` is None."""
     from coordq.engine.async_engine import open_async_engine
     from coordq.interfaces.metrics.exporter import MetricsExporter
     from coordq.work.process.health_server import HealthServer
 
-    server = HealthServer()
+    server = HealthServer(path_prefix)
     if port is not None:
         port = await server.open(host, port)
     opening = server.connect(
@@ -62,7 +66,7 @@ async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopping.set)
         server.attach(lambda: {"healthy": True, "ready": None}, engine, "metrics")
-        url = f"http://{host}:{port}/metrics"
+        url = f"http://{host}:{port}{path_prefix}/metrics"
         cli.print({"url": url}, f"metrics at {url}")
         await stopping.wait()
         await server.close()

@@ -50,6 +50,7 @@ STYLES: Final = {
     "skipped": "yellow",
     "waiting": "dim",
     "unblocked": "cyan",
+    "declared": "cyan",
     "suspended": "yellow",
     "resumed": "cyan",
     "approved": "green",
@@ -126,6 +127,7 @@ def _suspended(event: Event) -> str:
 
 _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "ready": lambda event: "enqueued, and ready" if event.version == 1 else "due: ready",
+    "declared": lambda event: _with_detail(event, "got its declared options"),
     "scheduled": lambda _: "enqueued for later",
     "running": lambda event: f"runs on {event.detail or 'a worker'}",
     "succeeded": lambda event: _with_detail(event, "done"),

@@ -27,6 +27,7 @@ from coordq.interfaces.cli.views.tasks import (
     summary_line,
     worker_columns,
 )
+from coordq.interfaces.masking import mask_tasks
 from coordq.interfaces.rq_jobs import name_jobs, stats_with_jobs
 from coordq.interfaces.text_format import format_number
 
@@ -57,7 +58,7 @@ class TerminalDashboard:
         dead = (
             self._client.dead_letters.list(limit=DEAD_LETTERS_SHOWN) if stats.dead_letters else []
         )
-        dead = name_jobs(self._client, dead)
+        dead = mask_tasks(self._client, name_jobs(self._client, dead))
         self._measure(stats)
         headlines = replica_warnings(self._client) + fleet_lines(fleet)
         parts: list[RenderableType] = [

@@ -118,6 +118,7 @@ def task_fields(task: Task) -> Fields:
         "requires": " ".join(word for word in (spec.role, *spec.capabilities) if word),
         "time limits": ", ".join(f"{kind} {format_duration(ms)}" for kind, ms in limits if ms),
         "headers": json_text(headers) if headers else "",
+        "options": "enqueued before any worker had declared it" if task.was_undeclared else "",
         "schedule": _schedule(spec),
         "parent": spec.parent,
         "progress": progress_line(task.progress),

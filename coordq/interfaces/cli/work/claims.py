@@ -44,7 +44,8 @@ def claim_command(
     names. Prints the token for `coordq task beat` and `coordq task finish`; with --json also id,
     name, args, attempt and fence. The exit code is 3 when there is no such task.
 
-    With --role or --capability, a task that requires nothing is taken only by its NAME.
+    With --role or --capability, a task that requires nothing is taken only by its NAME. So is a
+    task that workers declare. One that a worker has begun is never taken.
     """
     task = cli.client.tasks.claim(capabilities=capability, queues=queue, **options)
     if task is None:
@@ -52,7 +53,10 @@ def claim_command(
             "No task is ready for this agent. Use --wait; if tasks are queued, give the --role, "
             "--capability and --queue that they need."
         )
-    cli.print(task.to_json(), task.token)
+    facts = task.to_json()
+    if predecessor := task.predecessor():
+        facts["predecessor"] = predecessor
+    cli.print(facts, task.token)
 
 
 @click.command("beat", cls=CLICommand)

@@ -42,7 +42,8 @@ def dashboard_command(
     rules = access_rules(**access)
     listener, url = listen(host, port, rules)
     token = "" if rules.tokens else secrets.token_urlsafe(24)
-    tokens = rules.tokens or {token: Caller(user_name(), can_write=True)}
+    tokens = rules.tokens or {token: Caller(user_name(), can_write=True, can_approve=True)}
+    not_from_file = [key for key, caller in tokens.items() if key == token or caller.is_shared]
     link = f"{url}/?token={token}" if token else f"{url}/"
 
     async def main() -> int:
@@ -52,6 +53,6 @@ def dashboard_command(
 
     logs.configure("", form="text", level="info", everything=False, role="dashboard")
     with listener:
-        login = TokenLogin(tokens, listener.getsockname()[1])
+        login = TokenLogin(tokens, listener.getsockname()[1], link_tokens=not_from_file)
         app = login.wrap(create_app(cli.client, authorize=login.authorize, read_only=read_only))
         run_main(main())

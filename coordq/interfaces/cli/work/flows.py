@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base.wording import pluralize
+from coordq.errors import InvalidArguments
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_flow_waits
 from coordq.interfaces.cli.param_types import DURATION, PAIR
 from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
+from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.views.flows import (
     FLOW_COLUMNS,
     NODE_COLUMNS,
@@ -29,6 +31,7 @@ from coordq.interfaces.cli.views.table import (
     print_text,
 )
 from coordq.interfaces.text_format import value_text
+from coordq.work.tasks.builtin_names import EXPAND
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
@@ -76,11 +79,37 @@ def flow_run(
 ) -> None:
     """Run the flow in a JSON or YAML file, and print its id or its results."""
     flow = _read(file, set)
+    _check_tasks(cli, flow)
     handle = cli.client.flows.run(flow, **options)
     if wait or wait_timeout is not None:
         _print_results(cli, handle.id, wait_timeout)
     else:
         cli.print({"id": handle.id}, handle.id)
+
+
+def _check_tasks(cli: GlobalOptions, flow: Flow) -> None:
+    """Compares the tasks of a flow with the catalog. Raises InvalidArguments."""
+    from coordq.work.tasks.result_refs import split_inputs
+    from coordq.work.tasks.spec import read_spec
+
+    names = set()
+    for node in flow.compile().nodes:
+        spec = node.template.spec
+        args, inputs = split_inputs(node.args)
+        deferred = list(inputs)
+        if spec.name == EXPAND:  # see work/flows/dynamic_map.py
+            spec = read_spec(args["spec"].encode())
+            deferred = [*args["inputs"], args["into"] or "*"]
+            args = args["args"]
+        try:
+            cli.client.catalog.check_arguments(
+                spec.name, args, deferred=deferred, headers=spec.headers
+            )
+        except InvalidArguments as error:
+            message = f"flow {flow.name!r}, node {node.key!r}: {error.message}"
+            raise InvalidArguments(message, **error.facts) from None
+        names.add(spec.name)
+    note_unknown_names(cli, names)
 
 
 @flow_command.command("check")

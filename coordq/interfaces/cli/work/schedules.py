@@ -14,6 +14,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
 from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_names import complete_task_name, note_unknown_names
 from coordq.interfaces.cli.task_options import (
     apply_quorum,
     arguments_options,
@@ -66,7 +67,7 @@ def schedule_command(_cli: GlobalOptions) -> None:
 
 @schedule_command.command("add", epilog=_EXAMPLES)
 @click.argument("name")
-@click.argument("task")
+@click.argument("task", shell_complete=complete_task_name)
 @arguments_options
 @option("--every", "Interval, counted from --start or from now.", type=DURATION)
 @option("--cron EXPRESSION", "Minute, hour, day, month and weekday; or @daily.")
@@ -102,19 +103,21 @@ def schedule_add(
     options = to_options(chosen)
     arguments, options = read_arguments(pairs, args, options)
     task, options = apply_quorum(task, options)
+    cli.client.catalog.check_arguments(task, arguments, headers=options.get("headers"))
+    note_unknown_names(cli, [task])
     with printing_warnings(cli):
         view = cli.client.schedules.add(
             name, task, arguments, paused=paused, replace=replace, **options
         )
     next_runs = cli.client.schedules.next_runs(name, 1)
     text = f"schedule {name} is {view.change}; {_next_run(view, next_runs)}"
-    cli.print({**view.to_json(), "change": view.change}, text)
+    cli.print({**_masked(cli, view).to_json(), "change": view.change}, text)
 
 
 @schedule_command.command("list")
 def schedule_list(cli: GlobalOptions) -> None:
     """List all schedules."""
-    views = cli.client.schedules.list()
+    views = [_masked(cli, view) for view in cli.client.schedules.list()]
     cli.print_table(views, SCHEDULE_COLUMNS, empty="There are no schedules.")
     _print_warnings(cli, *views)
 
@@ -123,7 +126,7 @@ def schedule_list(cli: GlobalOptions) -> None:
 @click.argument("name")
 def schedule_show(cli: GlobalOptions, *, name: str) -> None:
     """Show a schedule with its next and its last runs."""
-    view = cli.client.schedules.get(name)
+    view = _masked(cli, cli.client.schedules.get(name))
     next_runs = cli.client.schedules.next_runs(name, NEXT_RUNS_SHOWN)
     if cli.json:
         print_json({**view.to_json(), "next_runs": [time.isoformat() for time in next_runs]})
@@ -139,14 +142,14 @@ def schedule_show(cli: GlobalOptions, *, name: str) -> None:
 @click.argument("name")
 def schedule_pause(cli: GlobalOptions, *, name: str) -> None:
     """Stop enqueueing until the schedule is resumed."""
-    cli.print(cli.client.schedules.pause(name), f"schedule {name} is paused")
+    cli.print(_masked(cli, cli.client.schedules.pause(name)), f"schedule {name} is paused")
 
 
 @schedule_command.command("resume")
 @click.argument("name")
 def schedule_resume(cli: GlobalOptions, *, name: str) -> None:
     """Resume a paused schedule; runs missed during the pause are skipped."""
-    view = cli.client.schedules.resume(name)
+    view = _masked(cli, cli.client.schedules.resume(name))
     next_runs = cli.client.schedules.next_runs(name, 1)
     cli.print(view, f"schedule {name} is resumed; {_next_run(view, next_runs)}")
     _print_warnings(cli, view)
@@ -166,6 +169,12 @@ def schedule_delete(cli: GlobalOptions, *, name: str) -> None:
     """Delete a schedule; the tasks that it has enqueued stay."""
     cli.client.schedules.delete(name)
     cli.print({"name": name, "deleted": True}, f"schedule {name} is deleted")
+
+
+def _masked(cli: GlobalOptions, view: ScheduleView) -> ScheduleView:
+    from coordq.interfaces.masking import mask_schedule  # not needed for --help
+
+    return mask_schedule(cli.client, view)
 
 
 def _print_warnings(cli: GlobalOptions, *views: ScheduleView) -> None:

@@ -5,6 +5,7 @@ from typing import Final
 from coordq.interfaces.dashboard.pages import (
     agents,
     approvals,
+    catalog,
     dead_letters,
     flows,
     overview,
@@ -23,6 +24,7 @@ _MODULES: Final = (
     approvals,
     dead_letters,
     schedules,
+    catalog,
     workers,
     agents,
     plans,

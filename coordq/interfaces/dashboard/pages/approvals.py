@@ -29,4 +29,4 @@ def _answer(visit: Visit) -> str:
 
 
 PAGES: Final = (Page("/approvals", "Approvals", "approvals.html", _approvals),)
-ACTIONS: Final = {"answer-approval": Action(_answer)}
+ACTIONS: Final = {"answer-approval": Action(_answer, is_approval=True)}

@@ -10,6 +10,7 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.durations import parse_duration
 from coordq.errors import InvalidOption
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Context, Params, Visit
+from coordq.interfaces.masking import mask_tasks
 from coordq.work.tasks.listing.model import TaskPage
 
 SCANNED_MAX: Final = 10_000
@@ -35,7 +36,7 @@ def paging(visit: Visit) -> dict[str, Any]:
 def task_list(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
     """Returns a page of tasks and the link to the next, as the macro `cursor_pager` takes them."""
     following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
-    return {"tasks": page, "scanned": page.scanned, "next": following}
+    return {"tasks": mask_tasks(visit.client, page), "scanned": page.scanned, "next": following}
 
 
 def fixed_times(filters: dict[str, Any]) -> dict[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
+from coordq.interfaces.masking import mask_edits
 
 VOTERS_S: Final = 1.5
 """For how long the voters of the consensus store are waited for."""
@@ -47,7 +48,7 @@ def _board(visit: Visit) -> Context:
             name: visit.slice([item for column, item in items if column == name], name)
             for name in COLUMNS
         },
-        "conflicts": visit.slice(plan.conflicts()[::-1], "conflicts"),
+        "conflicts": visit.slice(mask_edits(plan.conflicts())[::-1], "conflicts"),
     }
 
 

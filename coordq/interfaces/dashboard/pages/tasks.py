@@ -19,6 +19,7 @@ from coordq.interfaces.dashboard.pages.filters import (
     task_list,
     until_now,
 )
+from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.model import TaskState
 
@@ -78,20 +79,21 @@ def _task(visit: Visit) -> Context:
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
     is_waiting = not task.state.ended and task.state != "running"
-    timeline = _timeline(visit, task)
+    mask = TaskMask(client, task)
+    timeline = _timeline(visit, task, mask)
     # Of a failed task with steps, the reason tells whether a plain retry would help.
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
     needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
     return {
-        "task": task,
+        "task": mask.task(),
         "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
         "budgets": client.tasks.budgets(task.id),
-        "log": client.tasks.logs(task.id),
+        "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
 
 
-def _timeline(visit: Visit, task: Task) -> Context:
+def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
     """Reads all steps and a page of the spawned tasks, in the order in which they began."""
     tasks = visit.client.tasks
     rows = [
@@ -102,7 +104,7 @@ def _timeline(visit: Visit, task: Task) -> Context:
             cost=step.cost,
             step=step,
         )
-        for step in tasks.steps(task.id, load_blobs=False)
+        for step in mask.steps(tasks.steps(task.id, load_blobs=False))
     ]
     children = visit.slice(list(tasks.children(task.id).items()), "children")
     rows += [_child(visit, key, child_id) for key, child_id in children.rows]
@@ -136,8 +138,9 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
 def _task_as_json(visit: Visit) -> Context:
     tasks = visit.client.tasks
     task_id = visit.params["id"]
-    task = tasks.get(task_id, load_blobs=False).to_json()
-    return task | {"steps": tasks.steps(task_id, load_blobs=False), "log": tasks.logs(task_id)}
+    mask = TaskMask(visit.client, tasks.get(task_id, load_blobs=False))
+    steps = mask.steps(tasks.steps(task_id, load_blobs=False))
+    return mask.task().to_json() | {"steps": steps, "log": mask.value(tasks.logs(task_id))}
 
 
 def _output(visit: Visit) -> Context:

@@ -15,11 +15,13 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims._sync.claim_next import claim_next, from_token, run_renewal
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.model import (
+    PLAN_ITEM_KEPT_S,
     PLAN_ITEMS_QUEUE,
     HeldClaim,
     check_lease,
@@ -38,7 +40,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
-from coordq.work.tasks.progress import Progress, make_progress, read_progress
+from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
@@ -118,6 +120,10 @@ class ClaimedTask(APIBase):
         self.beat()
         if not self._engine.run(append_output(self.claim.key, progress=report.to_json())):
             raise claim_lost(self.id)
+        if self.claim.queue == PLAN_ITEMS_QUEUE:
+            shard = shard_of(self.id)
+            key = keys.progress(keys.root(self._namespace, shard), self.id)
+            self._engine.execute(shard, "PEXPIRE", key, PLAN_ITEM_KEPT_S * 1000)
         return self.memory._for_blockers(report.blockers) if report.blockers else []  # noqa: SLF001
 
     def blocked(self, *blockers: str) -> list[MemoryEntry]:
@@ -125,6 +131,31 @@ class ClaimedTask(APIBase):
         details = self._engine.run(get_task(self.id))
         last = read_progress(details.task.progress) or Progress(0)
         return self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
+
+    def predecessor(self) -> dict[str, Any]:
+        """Returns what earlier claims of the task have left. Call it before you report progress.
+
+        Returns:
+            Those of these keys that are known, so none for the first claim. `agent` has lost or
+            released the task, and `ended` says which. `note`, `done`, `total` and `blockers` are
+            from the last report of progress.
+        """
+        shard = shard_of(self.id)
+        root = keys.root(self._namespace, shard)
+        holder, reason = self._engine.execute(
+            shard, "HMGET", keys.put_backs(root, self.id), "holder", "reason"
+        )
+        report = self._engine.execute(shard, "GET", keys.progress(root, self.id))
+        last = parse_progress(report) or Progress(0)
+        facts = {
+            "agent": holder and holder.decode(errors="replace"),
+            "ended": reason and reason.decode(errors="replace"),
+            "note": last.message,
+            "done": last.done,
+            "total": last.total,
+            "blockers": list(last.blockers),
+        }
+        return {name: value for name, value in facts.items() if value}
 
     def finish(self, result: Any = None, *, cost: float | None = None) -> None:
         """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.

@@ -12,9 +12,10 @@ import logging
 import math
 import random
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -25,6 +26,7 @@ from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
+from coordq.base.names import NAME
 from coordq.base.untrusted_data import READ_ERRORS, read_each
 from coordq.engine import agent_keys, keys
 from coordq.engine.call import Call, blocking
@@ -57,15 +59,17 @@ from coordq.work.claims.calls import (
     routes_of,
 )
 from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_result
+from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.large_results import store_result
 from coordq.work.flows.resolve_inputs import resolve
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.builtin_names import SYNTHESIZE
+from coordq.work.tasks.builtin_names import RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
     Claim,
     ClaimRequest,
     ClaimResult,
+    can_serve,
     claim,
     join_routes,
     read_route,
@@ -73,6 +77,7 @@ from coordq.work.tasks.calls.claim import (
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.model import unrecognized_record
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
@@ -120,7 +125,8 @@ def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: fl
     """Blocks for up to `block_s` on the markers by which Redis announces new ready tasks."""
     root = keys.root(engine.namespace, shard)
     known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
-    routes = filter(claimant.serves, (*claimant.names, *FLOW_NODES, *map(read_route, known)))
+    candidates = (*claimant.names, *FLOW_NODES, *map(read_route, known))
+    routes = _served(engine, claimant, candidates, MARKERS_MAX)
     markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
     words = ("BZPOPMIN", *islice(markers, MARKERS_MAX), blocking(block_s))
     with waiting():
@@ -157,19 +163,37 @@ def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, 
         index = keys.ready_index(keys.root(engine.namespace, shard), queue)
         start = len(first_page)
         has_more = len(first_page) == ROUTES_PAGE // len(ready.routes)  # the queues share a page
-        routes = _first_served(claimant, first_page)
+        routes = _served(engine, claimant, first_page, ROUTES_MAX)
         while has_more and not routes:
             lists = engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
             start += len(lists)
             has_more = len(lists) == ROUTES_PAGE
-            routes = _first_served(claimant, routes_of(lists))
+            routes = _served(engine, claimant, routes_of(lists), ROUTES_MAX)
         queues_and_routes += [(queue, route) for route in routes]
     return queues_and_routes
 
 
-def _first_served(claimant: Claimant, routes: list[str]) -> list[str]:
-    served = filter(claimant.serves, routes)
-    return list(islice(served, ROUTES_MAX))
+def _served(engine: Engine, claimant: Claimant, routes: Iterable[str], limit: int) -> list[str]:
+    """Returns the first routes that fit the claimant, and that it need not leave to workers."""
+    served = []
+    for route in filter(claimant.serves, routes):
+        if not is_left_to_workers(engine, claimant, route):
+            served.append(route)
+        if len(served) == limit:
+            break
+    return served
+
+
+def is_left_to_workers(engine: Engine, claimant: Claimant, route: str) -> bool:
+    """Returns whether a declared handler can run a route, and the claimant may not replace it."""
+    name = route.partition("@")[0]
+    is_allowed = any(fnmatchcase(name, pattern) for pattern in claimant.allow_declared)
+    if is_allowed or name in FLOW_NODES or not NAME.match(name):
+        return False
+    return name == RQ_JOB or any(
+        can_serve(route, [name], declaration.role, declaration.capabilities)
+        for declaration in CatalogCache(engine).declarations(name)
+    )
 
 
 def _maintain_shard(engine: Engine, shard: int, ready: ReadyRoutes) -> None:
@@ -243,7 +267,7 @@ def _run_flow_node(engine: Engine, node: Claim) -> Any:
     if node.name == SYNTHESIZE:
         return run_synthesis(read_json(node.args))
     expansion = expand(node.id, read_json(node.args))
-    nodes = blobs.store_flow_args(engine, expansion.nodes)
+    nodes = prepare_nodes(engine, expansion.nodes)
     for call in add_tasks(node.spec.flow, nodes, expansion.edges, added_by=node.key):
         engine.run(call)
     return expansion.result

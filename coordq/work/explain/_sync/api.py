@@ -11,7 +11,7 @@ from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
-from coordq.work.claims._sync.claim_next import active_claimants
+from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import explain_step_retries, explain_suspended, explain_waiting
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
@@ -50,7 +50,9 @@ def explain_task(engine: Engine, task_id: str) -> str:
         shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
     )
     is_ready = details.task.state is TaskState.READY
-    claimants = active_claimants(engine) if is_ready else set()
+    active = active_claimants(engine) if is_ready and not details.is_begun else set()
+    route = details.task.spec.route
+    claimants = [one for one in active if not is_left_to_workers(engine, one, route)]
     advice = read_advice(engine, task_id) if details.task.state.ended else ""
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)

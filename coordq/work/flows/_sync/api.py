@@ -26,6 +26,7 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.flows import calls
+from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
 from coordq.work.flows.status import calls as status_calls
@@ -130,7 +131,7 @@ class FlowsAPI(APIBase):
         """
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
-            compiled = replace(compiled, nodes=blobs.store_flow_args(self._engine, compiled.nodes))
+            compiled = replace(compiled, nodes=prepare_nodes(self._engine, compiled.nodes))
             for call in calls.stage_pages(compiled, force=force):
                 self._engine.run(call)
             note([compiled])
@@ -293,7 +294,7 @@ class FlowsAPI(APIBase):
             node if node.parents or node.is_fallback else replace(node, parents=roots)
             for node in compiled.nodes
         ]
-        for call in calls.add_tasks(flow_id, blobs.store_flow_args(self._engine, nodes)):
+        for call in calls.add_tasks(flow_id, prepare_nodes(self._engine, nodes)):
             self._engine.run(call)
         return {node.key: node.id for node in nodes}
 

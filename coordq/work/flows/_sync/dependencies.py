@@ -18,10 +18,11 @@ from coordq.work.flows.model import Edge
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, id_conflict_error
 from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.shards._sync.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
-from coordq.work.tasks.task_builder import Item, TaskBuilder, split_item
+from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items
 
 OPTION: Final = "depends_on"
 _INCOMPATIBLE: Final = {
@@ -35,10 +36,11 @@ def enqueue_after(
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
     parents = _ids(options[OPTION])
-    checked = [
-        _checked(builder, name, args, {**options, OPTION: parents, **own})
-        for name, args, own in map(split_item, items)
-    ]
+    catalog = CatalogCache(engine)
+    checked = []
+    for name, args, own in split_items(items):
+        resolved = catalog.resolve(name, {**options, OPTION: parents, **own})
+        checked.append(_checked(builder, name, args, resolved))
     calls = [_call(blobs.store_args(engine, request), parents, delay) for request, delay in checked]
     shards = {call.shard for call in calls}
     for parent in parents:

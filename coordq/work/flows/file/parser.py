@@ -77,7 +77,7 @@ def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
     """Parses the text of the flow file at `path`, as `read_file` does."""
-    return _FlowFileParser(path, {}).parse(_load(text, path, parameters or {}))
+    return _FlowFileParser(path, {}).parse(load_data(text, path, parameters or {}))
 
 
 def parse_standalone(
@@ -90,11 +90,11 @@ def parse_standalone(
         options: For its nodes, unless it has its own.
     """
     path = Path(source)
-    data = _load(content, path, {}) if isinstance(content, str) else content
+    data = load_data(content, path, {}) if isinstance(content, str) else content
     return _FlowFileParser(path, options or {}).parse(data)
 
 
-def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+def load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
     """Parses the text of a file, and fills in its parameters."""
     check_size(len(text), path)
     data = read_data(text, path)

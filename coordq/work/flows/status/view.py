@@ -48,7 +48,7 @@ class EdgeView(JSONFields):
 class NodeView(JSONFields):
     """A node of a flow, with the state of its task."""
 
-    JSON_HIDDEN: ClassVar = ("result",)
+    JSON_HIDDEN: ClassVar = ("result", "tenant")
 
     id: str
     key: str
@@ -73,6 +73,7 @@ class NodeView(JSONFields):
     """For a callback itself: success or failure."""
     estimate_ms: int = 0
     """Its option `estimate`; 0: none."""
+    tenant: str | None = None
 
     @property
     def ended(self) -> bool:
@@ -281,6 +282,7 @@ def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None)
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, OPTION.FALLBACK),
             estimate_ms=read_ms(_spec_option(spec, OPTION.ESTIMATE) or 0),
+            tenant=_spec_option(spec, OPTION.TENANT),
             is_callback=f" {OPTION.CALLBACK}=".encode() in spec,
             callback_on=_CALLBACK_ON.get(_spec_option(spec, OPTION.CALLBACK) or "", ""),
         )

@@ -14,15 +14,17 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
-from coordq.errors import QueueFull
+from coordq.errors import InvalidInput, QueueFull
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules._sync import operations
 from coordq.work.schedules._sync.operations import read_existing, with_warnings
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule
+from coordq.work.schedules.model import Schedule
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.shards._sync.api import find_room
 from coordq.work.tasks.shards.calls import full_error
 from coordq.work.tasks.shards.placement import shard_of_schedule
@@ -63,7 +65,7 @@ class SchedulesAPI(APIBase):
         Logs a warning if no supervisor runs to fire it.
 
         Args:
-            task: A name, or a task function, which checks `args` and brings its queue and options.
+            task: A name, or a task function, which checks `args`. Its declared options apply.
             paused: It waits for `resume`.
             replace: Whether it replaces another schedule of this name, whose history and due runs
                 it keeps. By default only one of the same task.
@@ -74,7 +76,8 @@ class SchedulesAPI(APIBase):
                 or as text such as "5m".
             cron (str): Five cron fields, instead of `every`.
             tz (str | ZoneInfo): Time zone of cron. By default UTC.
-            overlap (str): skip, queue or cancel-oldest, when the last task has not ended.
+            overlap (str): skip, queue or cancel-oldest, when the last task has not ended. It is
+                required for a task that declares `unique`, whose place it takes.
             missed (str): skip, one or all, of the runs that no supervisor was there for. With all
                 they run one after the other, unless overlap is queue.
             start (datetime): When the schedule begins.
@@ -88,10 +91,27 @@ class SchedulesAPI(APIBase):
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         schedule = build_schedule(name, task, args, options)
+        if "overlap" not in options:
+            self._refuse_unique_key(task, schedule)
         view = operations.add(self._engine, schedule, paused=paused, may_replace=replace)
         if view.warning:
             _log.warning("schedule %s: %s", name, view.warning)
         return view
+
+    def _refuse_unique_key(self, task: str | TaskFunction[..., Any], schedule: Schedule) -> None:
+        """Runs are stored on their schedule's shard, so they cannot hold a unique key."""
+        if isinstance(task, str):
+            declared = CatalogCache(self._engine).resolve(task, schedule.options)
+        else:
+            declared = task.handler.declared_options
+        if declared.get("unique") is not None:
+            raise InvalidInput(
+                f"Task {schedule.task!r} declares unique=, but the runs of a schedule hold no "
+                'unique key. To keep them from overlapping instead, pass overlap="skip", or '
+                "--overlap skip on the command line.",
+                code="invalid-schedule",
+                field="unique",
+            )
 
     def list(self) -> builtins.list[ScheduleView]:
         """Returns all schedules, by name."""
@@ -142,6 +162,7 @@ class SchedulesAPI(APIBase):
         shard = shard_of_schedule(check_name("schedule", name), self._shards)
         while True:
             _, view = read_existing(self._engine, name)
+            view = operations.with_declared_options(self._engine, view)
             try:
                 done = self._engine.run(calls.run_schedule(view, shard=shard))
             except QueueFull as error:

@@ -13,7 +13,8 @@ from coordq.errors import Conflict, InvalidInput, NotFound, UnrecognizedData
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.changes import anchor_of, change_call, still_due
-from coordq.work.schedules.model import Schedule
+from coordq.work.schedules.model import Schedule, inherited_options
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 OVERDUE_MS: Final = 10_000
@@ -34,6 +35,15 @@ def get(engine: Engine, name: str) -> ScheduleView:
     page, _ = read_existing(engine, name)
     (view,) = with_warnings(engine, page)
     return view
+
+
+def with_declared_options(engine: Engine, view: ScheduleView) -> ScheduleView:
+    """Returns a schedule with the options that its task declares now, to enqueue a run."""
+    schedule = view.schedule
+    if schedule.declared_by:  # its worker has stored them
+        return view
+    options = CatalogCache(engine).resolve(schedule.task, schedule.options)
+    return replace(view, schedule=replace(schedule, options=inherited_options(options)))
 
 
 def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:

@@ -22,6 +22,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.engine import keys
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
+from coordq.work.tasks.calls.claim import WORKERS_ONLY
 from coordq.work.tasks.spec import NORMAL
 
 Suspect = tuple[str, str]
@@ -197,8 +198,11 @@ def _add_queued(
     queue = start["queue"].decode(errors="replace")
     route = start["name"].decode(errors="replace")
     options = _options(start)
-    if OPTION.REQUIREMENT in options:
-        route += f"@{options[OPTION.REQUIREMENT]}"
+    requirement = options.get(OPTION.REQUIREMENT, "")
+    if FLAG.LEFT_TO_WORKERS.encode() in (start["flags"] or b""):
+        requirement += WORKERS_ONLY
+    if requirement:
+        route += f"@{requirement}"
         if f"{queue} {route}" not in routes:
             expected.suspects.append(("task", task_id))
     if state == STATE.SCHEDULED:

@@ -129,9 +129,10 @@ def resolve_approval(
                 return
             case b"other":
                 meant = f"the request {request!r}" if request else repr(key)
+                hint = " A request is the `id` of an approval." if request else ""
                 raise Conflict(
                     f"Task {task_id} waits for the approval {reply[1].decode()!r} now, not for "
-                    f"{meant}: read it again with `coordq task approvals`.",
+                    f"{meant}: read it again with `coordq task approvals`.{hint}",
                     id=task_id,
                     key=reply[1].decode(),
                 )
@@ -168,7 +169,13 @@ class SignalResult:
 
 
 def send_signal(
-    shard: int, name: str, value: Any = None, *, ttl: float | timedelta = 0, nonce: str
+    shard: int,
+    name: str,
+    value: Any = None,
+    *,
+    ttl: float | timedelta = 0,
+    nonce: str,
+    nonce_s: int = 60,
 ) -> Call[SignalResult]:
     """Sends a signal to up to 40 tasks of a shard that wait for it.
 
@@ -180,6 +187,7 @@ def send_signal(
         value: What the tasks receive.
         ttl: For how many seconds tasks that wait later receive it too.
         nonce: The same for all pages and shards of one signal.
+        nonce_s: For how many seconds a call with this nonce counts as a repeat.
 
     Raises:
         InvalidInput: If the name, value or ttl is invalid.
@@ -188,7 +196,7 @@ def send_signal(
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds, 0, KEEP_MAX_S):
         raise InvalidInput(f"ttl={ttl!r}: a signal is kept for 0 to {KEEP_MAX_S:,} seconds.")
-    args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce)
+    args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce, nonce_s)
 
     def read(reply: Any) -> SignalResult:
         if reply[0] == b"full":
@@ -201,6 +209,21 @@ def send_signal(
         return SignalResult(woken, more == 1)
 
     return Call("tasks/send_signal", shard, args, read)
+
+
+def signal_task(task_id: str, name: str, value: Any, *, nonce: str, keep_s: int) -> Call[bool]:
+    """Sends a signal to one task. The reply is False if its handler does not wait for it.
+
+    A call with the same `nonce` has no further effect for `keep_s` seconds.
+    """
+    args: NamedArguments = {
+        "id": task_id,
+        "nonce": nonce,
+        "signal": check_name("signal", name),
+        "value": dump_value(value),
+        "keep_ms": keep_s * 1000,
+    }
+    return named_call("tasks/signal_task", shard_of(task_id), args, bool)
 
 
 def dump_value(value: Any) -> bytes:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 LEASE_MS: Final = 10_000
 FIRST_CLAIM_VERSION: Final = 2
 """The version of a task that was ready when it was enqueued, and is claimed for the first time."""
+WORKERS_ONLY: Final = "+:worker"
+"""Ends the route of tasks that a worker has begun, once an outside agent has passed over them."""
 
 
 @dataclass(slots=True, unsafe_hash=True)  # not frozen, because that is slow to create
@@ -57,6 +59,12 @@ class Claim:
     """What its journal says, once that was read."""
     stop_reason: str = field(default="", compare=False)
     """If this run is only for the task's clean-up steps, why: cancelled or deadline."""
+    secret_names: frozenset[str] = field(default=frozenset(), compare=False)
+    """The fields that its handler declares as secrets."""
+    secret_defaults: dict[str, Any] | None = field(default=None, compare=False, repr=False)
+    """The secrets among its handler's defaults, which `args` does not have."""
+    secrets: list[str] | None = field(default=None, compare=False, repr=False)
+    """What `secret_arguments.secrets_of` has found in its arguments."""
 
     @property
     def name(self) -> str:
@@ -120,7 +128,7 @@ def join_routes(routes: Iterable[str]) -> str:
 
 def can_serve(route: str, names: Collection[str], role: str, capabilities: Collection[str]) -> bool:
     """Whether an agent with these task names, role and capabilities may run tasks of `route`."""
-    name, _, requirement = route.partition("@")
+    name, _, requirement = route.removesuffix(WORKERS_ONLY).partition("@")
     if name not in names:
         return False
     required_role, *required = requirement.split("+")
@@ -231,6 +239,14 @@ def claim_one(
                     f"See `coordq queue limit show {slot}`.",
                     id=task_id,
                     limit=slot,
+                    state="ready",
+                    version=version,
+                )
+            case b"begun":
+                raise Conflict(
+                    f"A worker has begun task {task_id}, so only a worker can continue it. Start "
+                    "one, or cancel the task.",
+                    id=task_id,
                     state="ready",
                     version=version,
                 )

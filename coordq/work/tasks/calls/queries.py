@@ -13,6 +13,7 @@ from coordq.engine.codes import FLAG
 from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, read_limit_wait
 from coordq.work.tasks.model import (
+    StatusWord,
     Task,
     read_task,
     task_not_found,
@@ -78,6 +79,8 @@ class TaskDetails:
     """How often in a row it was claimed and put back without using an attempt."""
     put_back_reason: str = ""
     """Why that happened the last time."""
+    is_begun: bool = False
+    """Whether a worker has had it, so that no agent outside workers gets it."""
 
 
 def check_task_id(task_id: object) -> str:
@@ -112,6 +115,8 @@ def get_task(task_id: str) -> Call[TaskDetails]:
         )
         queue = read_queue(task.queue, fields, -1)
         put_backs, put_back_reason = put_back or (0, b"")
+        status_words = record.partition(b"\n")[0].split(b" ")
+        flags = b"".join(status_words[StatusWord.FLAGS :])  # a new record has none
         return TaskDetails(
             task,
             queue,
@@ -123,6 +128,7 @@ def get_task(task_id: str) -> Call[TaskDetails]:
             retention=_retention_status(retention),
             put_backs=put_backs,
             put_back_reason=put_back_reason.decode(errors="replace"),
+            is_begun=FLAG.BEGUN_BY_WORKER.encode() in flags,
         )
 
     return Call("tasks/get_task", shard_of(task_id), (task_id,), read)

@@ -29,6 +29,10 @@ EVENTS = {
     "lease-expired": "A task was taken from a worker that had stopped renewing its lease.",
     "requeued": "Somebody retried a task by hand.",
     "replaced": "A waiting task got the arguments of a later one with the same unique key.",
+    "declared": (
+        "A task that was enqueued before its declaration got its declared options. The detail names"
+        " those that came too late, such as a unique key."
+    ),
     "stale-outcome": "An outcome was refused, because its worker no longer held the task.",
     "worker-stalled": "The event loop of a worker is blocked.",
     "waiting": "A task was enqueued, and waits for the tasks that it depends on.",

@@ -53,6 +53,7 @@ from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import start_child
 from coordq.work.worker.example_command import example_command
 from coordq.work.worker.executor.builtin_tasks import builtin
+from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
@@ -65,6 +66,7 @@ from coordq.work.worker.executor.containment.working_directory import working_di
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.isolated_process import Isolation
+from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.rerouter import Rerouter, code_version
@@ -263,12 +265,28 @@ class ChildMain:
             lease_ms=settings.lease_ms,
             chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
             children=settings.processes,
+            options_applied=self._add_late_options().applied,
             on_start=self._on_start,
             on_failure=self._on_failure,
         )
         await self._add_listeners(executor)
         self._add_consumers(agents, shared)
         await self._add_rerouter()
+        await self._publish_tasks()
+
+    async def _publish_tasks(self) -> None:
+        worker_name, _, _child = self._name.rpartition("/")
+        publisher = CatalogPublisher(self._engine, worker_name, self._agents)
+        await publisher.publish()
+        self._background.keep_running(publisher.renew)
+
+    def _add_late_options(self) -> LateOptions:
+        late_options = LateOptions(self._engine, self._agents)
+        if late_options.names:
+            self._executor.late_options = late_options
+        for shard in range(self._engine.shards):
+            self._background.keep_running(partial(late_options.maintain, shard))
+        return late_options
 
     async def _add_rerouter(self) -> None:
         rerouter = Rerouter(self._engine, self._code_version)

@@ -43,6 +43,7 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
 from coordq.work.tasks.options import to_seconds
@@ -173,7 +174,8 @@ class ContextBackend:
             await self._engine.run(as_spawn(call, claim.key, child, task_id, **journaled))
             return task_id
         name, args, options = _task_without_flow(child)
-        options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
+        resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
+        options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
         delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
         request = self._task_builder.build(name, args, options, near=claim.id)
         if not child.after:
@@ -272,8 +274,9 @@ class ContextBackend:
     ) -> None:
         """Add compiled nodes and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
+        from coordq.work.flows.declared_options import prepare_nodes
 
-        nodes = await blobs.store_flow_args(self._engine, nodes)
+        nodes = await prepare_nodes(self._engine, nodes)
         try:
             for call in add_tasks(claim.spec.flow, nodes, edges, added_by=claim.key):
                 await self._engine.run(call)

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.middleware import AttemptError, Hooks
     from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.worker.executor.late_options import LateOptions
     from coordq.work.worker.executor.rerouter import Rerouter
 
 UNKNOWN_SNOOZE_S: Final = 5.0
@@ -103,7 +104,7 @@ def current_context() -> Context | None:
 class _ExecutionMode:
     """How a handler is run, determined once."""
 
-    __slots__ = ("caps", "handler", "is_simple", "wants_context")
+    __slots__ = ("handler", "is_simple", "wants_context")
 
     def __init__(self, handler: Handler) -> None:
         handler.prepare()
@@ -117,23 +118,6 @@ class _ExecutionMode:
             and not handler.validate_by
         )
         """Whether the handler can be awaited directly, with nothing around it."""
-        self.caps = [name for name in ("budget", "limits") if getattr(handler.options, name, None)]
-        """The options of the decorator that protect from costs, and that only producers apply."""
-
-    def warn_of_missing_caps(self, claim: Claim) -> None:
-        """Warns once if a task lacks one of `caps`."""
-        if not self.caps:
-            return
-        missing = [name for name in self.caps if getattr(claim.spec, name) in (None, ())]
-        if missing:
-            self.caps = []
-            _log.warning(
-                "task %s (%s) runs without the %s of its decorator. If it was enqueued, spawned or "
-                "scheduled by name, pass these options there as well",
-                claim.id,
-                claim.name,
-                " and ".join(missing),
-            )
 
 
 class Executor:
@@ -174,6 +158,8 @@ class Executor:
         """Decides about tasks whose arguments do not fit; None: they are dead letters."""
         self.reroute_message: Callable[[Any], Awaitable[TaskOutcome | None]] | None = None
         """The same for messages; it returns None if no other version may read one."""
+        self.late_options: LateOptions | None = None
+        """Gives back the tasks that lack their declared options; None: they run as they are."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -293,11 +279,13 @@ class Executor:
             return run(claim)
         return tracing.tracer.process(claim, self.handlers[claim.name].agent.name, run)
 
-    async def _run(self, claim: Claim) -> TaskOutcome | None:
+    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
+        if self.late_options is not None and self.late_options.are_missing(claim):
+            return await self.late_options.give_back(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set((claim,))
         try:
@@ -359,7 +347,10 @@ class Executor:
     async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
         """Runs the handler. The path of a simple handler does nothing that it does not need."""
         handler = mode.handler
-        mode.warn_of_missing_caps(run.claim)
+        signature = handler.signature
+        if (signature.secret_names or signature.secret_defaults) and not handler.handles_messages:
+            run.claim.secret_names = signature.secret_names
+            run.claim.secret_defaults = signature.secret_defaults
         try:
             arguments = _bind(handler, run.claim)
         except InvalidArguments as error:
@@ -661,6 +652,7 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
     # Not made at import: an application's dictConfig disables the loggers that exist by then.
     logger = logging.getLogger(FAILURE_LOGGER)
     logger.addFilter(logs.add_trace_fields)
+    logger.addFilter(logs.mask_record)
     logger.log(
         level,
         "%s %s (%s) failed %s, %s: %s%s",

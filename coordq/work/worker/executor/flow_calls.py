@@ -11,16 +11,16 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption
 from coordq.work.flows.calls import add_dependent_task, add_tasks
+from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import TaskRequest
 
 
 async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
     """Returns the call that adds a child to the claim's flow. Raises InvalidInput."""
-    nodes = await blobs.store_flow_args(engine, [_flow_node(claim, child, task_id)])
+    nodes = await prepare_nodes(engine, [_flow_node(claim, child, task_id)])
     (call,) = add_tasks(claim.spec.flow, nodes)
     return call
 

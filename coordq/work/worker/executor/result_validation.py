@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
 from coordq.work.handlers import run_control
+from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
@@ -45,7 +46,8 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     """
     key = f"{TASK}-{hashlib.sha256(body).hexdigest()[:16]}"
     question = {"task": ctx.name, "args": read_json(claim.args), "result": read_json(body)}
-    task_id = await ctx.spawn(TASK, question, key=key, role=role)
+    options = with_header({"role": role}, claim.secret_names)  # the question has the arguments
+    task_id = await ctx.spawn(TASK, question, key=key, **options)
     is_accepted, note = _read_answer(await ctx.wait_for(task_id, key=key))
     if is_accepted:
         return

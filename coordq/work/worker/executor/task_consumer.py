@@ -83,6 +83,8 @@ class TaskConsumerContext:
     """Called after tasks were started."""
     on_failure: Callable[[BaseException], None]
     """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
+    options_applied: Sequence[asyncio.Event]
+    """For each shard: set once its ready tasks have their declared options."""
     waiting_shards: set[int] = field(default_factory=set)
     """The shards whose claim loops wait for a free slot."""
     next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -183,13 +185,16 @@ class TaskConsumer:
         )
 
     def _may_claim(self) -> bool:
-        """Returns False while draining, or while this worker may be cut off from the shard."""
+        """Returns False while starting or draining, or while the shard may be out of reach."""
+        if not self._context.options_applied[self.shard].is_set():
+            return False
         return self._open and consumer_rules.is_lease_fresh(
             unconfirmed_s=self._context.claim_table.unconfirmed_s(self.shard),
             lease_ms=self._context.lease_ms,
         )
 
     async def _claim_loop(self, connection: DedicatedConnection) -> None:
+        await self._context.options_applied[self.shard].wait()
         while self._open:
             self._context.waiting_shards.add(self.shard)
             async with self._context.next_in_line:

@@ -161,7 +161,7 @@ async def test_the_async_client_has_the_same_operations(client: Client, url: str
         assert (await queues.pause("default")).paused
         assert not (await queues.resume("default")).paused
         seen = await tasks.get(dead)
-        held = await tasks.claim(dead, expected_version=seen.version, me="me")
+        held = await tasks.claim(dead, expected_version=seen.version, me="w/0")
         assert (await tasks.cancel(held.id)).requested
         assert await queues.purge("default") == 0
         assert [queue.name for queue in await queues.list()] == ["default"]

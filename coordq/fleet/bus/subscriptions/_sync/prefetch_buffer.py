@@ -110,6 +110,11 @@ class PrefetchBuffer:
                 entry.undo()
             raise
 
+    def give_back(self, messages: Sequence[PrefetchedMessage]) -> None:
+        """Gives back messages that nobody has looked at, so that their delivery does not count."""
+        self.messages.extend(messages)
+        self.settle(self.drain())
+
     def extend_visibility(self, entry: EntryAck) -> bool:
         """Keeps an entry for another visibility timeout. False: another consumer has it."""
         call = extend_visibility(entry.shard, self.consumer, [entry.received])

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
+from coordq.base.masking import mask_keywords
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
@@ -75,7 +76,7 @@ def read_job(engine: Engine, job_id: str) -> RQJob | None:
         id=job_id,
         function=_function_in_data(raw.get("data", b""))
         or function_in_description(text["description"]),
-        description=text["description"],
+        description=mask_keywords(text["description"]),
         queue=text["origin"],
         status=text["status"],
         created_ms=read_time(raw["created_at"]),

@@ -24,13 +24,16 @@ from coordq.base.wording import pluralize
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.task_options import apply_quorum, from_file
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.work.tasks.task_builder import Item, TaskBuilder
+    from coordq.work.tasks.catalog._sync.api import CatalogAPI
+    from coordq.work.tasks.catalog._sync.cache import CatalogCache
+    from coordq.work.tasks.task_builder import TaskBuilder
 
 BATCH_SIZE: Final = 500
 SHOWN_MAX: Final = 20
@@ -44,6 +47,7 @@ class CheckedFile:
     """How many lines are valid, and the numbers and errors of the others."""
 
     valid: int = 0
+    names: set[str] = field(default_factory=set)
     invalid: list[tuple[int, str]] = field(default_factory=list)
 
     def errors(self) -> list[dict[str, Any]]:
@@ -58,8 +62,10 @@ class LineParser:
     name: str | None
     options: dict[str, Any]
     builder: TaskBuilder
+    declared: CatalogCache
+    catalog: CatalogAPI
 
-    def parse(self, line: bytes) -> Item:
+    def parse(self, line: bytes) -> tuple[str, Any, dict[str, Any]]:
         """Returns the task in a line. Raises InvalidInput or click.BadParameter."""
         try:
             value = read_json(line)
@@ -69,8 +75,14 @@ class LineParser:
             raise InvalidArguments("it is not a JSON object")
         name, args, options = self._parts(value)
         name, options = apply_quorum(name, options)
-        self.builder.build(name, args, options)
         return name, args, options
+
+    def check(self, line: bytes) -> str:
+        """Checks a line, and returns its task's name. Raises InvalidInput or click.BadParameter."""
+        name, args, options = self.parse(line)
+        self.builder.build(name, args, self.declared.resolve(name, options))
+        self.catalog.check_arguments(name, args)
+        return name
 
     def _parts(self, value: dict[str, Any]) -> tuple[str, Any, dict[str, Any]]:
         if self.name is not None:
@@ -95,15 +107,20 @@ def enqueue_file(
     Raises InvalidInput, before enqueueing anything, when a line is invalid and `skip_invalid` is
     not set. Prints how many lines were enqueued before it raises an error of the client.
     """
+    from coordq.work.tasks.catalog._sync.cache import CatalogCache
     from coordq.work.tasks.task_builder import TaskBuilder
 
     with _open(path) as file:
         client = cli.client
-        parser = LineParser(name, options, TaskBuilder(client.engine.shards))
+        builder = TaskBuilder(client.engine.shards)
+        declared = CatalogCache(client.engine)
+        parser = LineParser(name, options, builder, declared, client.catalog)
         example, common = apply_quorum(name or "any", options)
-        parser.builder.build(example, {}, common)  # raises errors of common options once
+        # This raises the errors of the common options once, instead of for each line.
+        builder.build(example, {}, declared.resolve(example, common))
         checked = _check(file, parser)
         _report_invalid(checked, cli=cli, skip_invalid=skip_invalid)
+        note_unknown_names(cli, checked.names)
         file.seek(0)
         start = monotonic()
         created = _send(client, file, parser, checked)
@@ -134,8 +151,8 @@ def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
     checked = CheckedFile()
     for number, line in _numbered(file):
         try:
-            parser.parse(line)
-        except (CoordqError, click.BadParameter) as error:
+            checked.names.add(parser.check(line))
+        except (InvalidInput, click.BadParameter) as error:
             message = error.message if isinstance(error, click.BadParameter) else str(error)
             checked.invalid.append((number, message))
         else:

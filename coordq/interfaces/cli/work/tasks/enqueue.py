@@ -12,6 +12,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_names import complete_task_name, note_unknown_names
 from coordq.interfaces.cli.task_options import (
     arguments_options,
     enqueue_options,
@@ -29,7 +30,7 @@ Examples:
 
 
 @click.command("enqueue", cls=CLICommand, epilog=_EXAMPLES)
-@click.argument("name", required=False)
+@click.argument("name", required=False, shell_complete=complete_task_name)
 @arguments_options
 @option("--wait", "Wait for the result and print it.", is_flag=True)
 @option("--wait-timeout", "Give up waiting after this time.", type=DURATION)
@@ -58,6 +59,8 @@ def enqueue_command(
     NAME is the name of the task. KEY=VALUE is an argument, whose type the handler's hint decides.
     Without a hint, JSON such as 3, true or [1] is parsed, but 1.10, 0.50 and 1e3 stay text.
     KEY:=VALUE must be JSON, as in amount:=0.50. KEY=@FILE reads the value from a file.
+
+    The task gets the options of its decorator, unless you give others here.
     """
     options = to_options(chosen)
     if file is not None:
@@ -91,8 +94,11 @@ def enqueue_command(
 def _enqueue(
     cli: GlobalOptions, name: str, args: Any, options: dict[str, Any]
 ) -> coordq.TaskHandle[Any]:
-    api = cli.client.verdicts if "quorum" in options else cli.client.tasks
-    return api.enqueue(name, args, **options)
+    if "quorum" in options:
+        return cli.client.verdicts.enqueue(name, args, **options)
+    cli.client.catalog.check_arguments(name, args, headers=options.get("headers"))
+    note_unknown_names(cli, [name])
+    return cli.client.tasks.enqueue(name, args, **options)
 
 
 def _print_server(cli: GlobalOptions) -> None:

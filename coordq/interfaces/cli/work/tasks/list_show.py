@@ -105,8 +105,10 @@ def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
 
 def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[str, Any]) -> None:
     """Print a page of tasks, and on stderr how to get the next one."""
+    from coordq.interfaces.masking import mask_tasks
+
     page = find(**options)
-    cli.print_table(page, TASK_COLUMNS, empty="There are no tasks.")
+    cli.print_table(mask_tasks(cli.client, page), TASK_COLUMNS, empty="There are no tasks.")
     if page.cursor:
         # A cursor needs the same filters, and `--since 2h` would be another time in the next call.
         times = [f"--{key} {value} " for key, value in options.items() if isinstance(value, float)]
@@ -119,9 +121,10 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Show everything about a task.
 
-    ID may also be that of one of RQ's jobs.
+    ID may also be that of one of RQ's jobs. Secret arguments are masked, also with --json.
     """
     from coordq.interfaces.cli.rq.jobs import show_job
+    from coordq.interfaces.masking import TaskMask
     from coordq.interfaces.rq_jobs import find_rq_job, is_job
 
     try:
@@ -131,7 +134,9 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         show_job(cli, find_rq_job(cli.client, task_id, error))
         return
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
-    steps = cli.client.tasks.steps(task_id, load_blobs=False)
+    mask = TaskMask(cli.client, task)
+    task = mask.task()
+    steps = mask.steps(cli.client.tasks.steps(task_id, load_blobs=False))
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" else []

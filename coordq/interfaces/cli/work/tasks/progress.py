@@ -36,13 +36,16 @@ def progress_command(
 
     IDs are of flows or tasks; without any, all running ones are shown. Press q to end.
     """
+    from coordq.interfaces.masking import mask_tasks
+
     if cli.json:
         flows, tasks = _find(cli.client, ids)
-        print_json({"flows": flows, "tasks": tasks})
+        print_json({"flows": flows, "tasks": mask_tasks(cli.client, tasks)})
         return
 
     def bars() -> list[Bar]:
         flows, tasks = _find(cli.client, ids)
+        tasks = mask_tasks(cli.client, tasks)
         return [bar for flow in flows for bar in flow_bars(flow)] + task_bars(tasks)
 
     if on_terminal() and not once:

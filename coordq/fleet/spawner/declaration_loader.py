@@ -1,4 +1,4 @@
-"""Stores the declared schedules of a group that has no worker to do so.
+"""Stores the tasks and schedules of a group that has no worker to do so.
 
 The targets are imported in a short-lived process, because the spawner runs no code of the user's.
 """
@@ -17,7 +17,7 @@ from coordq.work.process.main_process import awaited_pids
 _log = logging.getLogger("coordq.spawner")
 
 
-async def store_declared_schedules(spec: LaunchSpec) -> None:
+async def store_declarations(spec: LaunchSpec) -> None:
     """Runs that process, for `spec.start_s` at most. Logs why if it fails."""
     _, *targets = spec.command_tail  # it begins with "--"
     process = await asyncio.create_subprocess_exec(
@@ -41,4 +41,4 @@ async def store_declared_schedules(spec: LaunchSpec) -> None:
         awaited_pids.discard(process.pid)
     if process.returncode:
         last_line = stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        _log.error("%s: declared schedules are not stored: %s", spec.group, last_line)
+        _log.error("%s: its tasks and schedules are not stored: %s", spec.group, last_line)

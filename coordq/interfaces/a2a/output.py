@@ -1,0 +1,127 @@
+"""Sends what a task passes to `ctx.emit` as updates of one artifact, between its other events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, Final
+
+from a2a import types as a2a
+from a2a.server.events import Event
+
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.client import AsyncClient
+from coordq.errors import NotFound
+from coordq.interfaces.a2a import model
+from coordq.work.tasks.model import Task
+from coordq.work.tasks.output.model import OUTPUT_MAX, OutputItem
+
+SETTLE_S: Final = 0.25
+"""Before a question, how long the output has to be silent to count as sent."""
+_CHUNK_OVERHEAD: Final = 100
+_ENDED: Final = (
+    a2a.TaskState.TASK_STATE_COMPLETED,
+    a2a.TaskState.TASK_STATE_FAILED,
+    a2a.TaskState.TASK_STATE_CANCELED,
+)
+
+
+class _OutputArtifact:
+    """What a caller has got so far. A2A cannot withdraw parts, but only replace all of them."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._chunks: deque[tuple[str, int, a2a.Part]] = deque()
+        """The step and the index of each part."""
+        self._size = 0
+        self._was_sent = False
+
+    def apply(self, item: OutputItem) -> Event | None:
+        """Returns the update for an item of the output, if it needs one."""
+        if item.kind == "chunk":
+            part = model.to_part(item.chunk)
+            self._remember(item.step, item.index, part)
+            return self.update([part])
+        if not self._was_sent:
+            return None
+        if item.kind == "end":
+            return self.update([], last_chunk=True)
+        earlier = self._chunks
+        self._chunks = deque()
+        self._size = 0
+        for step, index, part in earlier:
+            if step != item.step or index < item.index:
+                self._remember(step, index, part)
+        return self.update([part for _, _, part in self._chunks], replaces=True)
+
+    def update(self, parts: list[a2a.Part], *, replaces: bool = False, **fields: Any) -> Event:
+        """Returns the event that adds parts, or replaces all with them."""
+        append = self._was_sent and not replaces
+        self._was_sent = True
+        parts = parts or [a2a.Part(text="")]  # an artifact needs at least one
+        return a2a.TaskArtifactUpdateEvent(
+            task_id=self._task.id,
+            context_id=self._task.spec.headers.get(model.CONTEXT_ID, self._task.id),
+            artifact=a2a.Artifact(artifact_id="output", name="output", parts=parts),
+            append=append,
+            **fields,
+        )
+
+    def _remember(self, step: str, index: int, part: a2a.Part) -> None:
+        self._chunks.append((step, index, part))
+        self._size += part.ByteSize() + _CHUNK_OVERHEAD
+        while self._size > OUTPUT_MAX:  # Redis forgets the oldest chunks too
+            _, _, oldest = self._chunks.popleft()
+            self._size -= oldest.ByteSize() + _CHUNK_OVERHEAD
+
+
+async def _output_events(client: AsyncClient, task: Task) -> AsyncGenerator[Event]:
+    artifact = _OutputArtifact(task)
+    try:
+        async for item in client.tasks.stream(task.id):
+            if event := artifact.apply(item):
+                yield event
+    except NotFound as error:  # the caller can still get the result
+        yield artifact.update([], last_chunk=True, metadata={"error": error.code})
+
+
+def _read_next(events: AsyncIterator[Event]) -> asyncio.Future[Event | None]:
+    async def read() -> Event | None:
+        return await anext(events, None)
+
+    return BackgroundTasks.start_awaited(read())
+
+
+async def with_output(
+    client: AsyncClient, task: Task, updates: AsyncIterator[Event]
+) -> AsyncGenerator[Event]:
+    """Yields the updates of a task that the caller may see, and its output from the beginning."""
+    output = _output_events(client, task)
+    next_chunk = _read_next(output)
+    next_update = _read_next(updates)
+    try:
+        while True:
+            await asyncio.wait((next_chunk, next_update), return_when=asyncio.FIRST_COMPLETED)
+            if not next_chunk.done():
+                await asyncio.wait((next_chunk,), timeout=_wait_before(next_update.result()))
+            if next_chunk.done() and (chunk := next_chunk.result()):
+                yield chunk
+                next_chunk = _read_next(output)
+            elif update := await next_update:
+                yield update
+                next_update = _read_next(updates)
+            else:
+                return
+    finally:
+        await cancel_and_wait(next_chunk, next_update)
+
+
+def _wait_before(update: Event | None) -> float | None:
+    """Returns how long an update waits for output. Clients stop reading at an end or a question."""
+    if isinstance(update, a2a.TaskArtifactUpdateEvent):  # the result
+        return None
+    state = update.status.state if isinstance(update, a2a.TaskStatusUpdateEvent) else None
+    if state in _ENDED:
+        return None
+    return SETTLE_S if state == a2a.TaskState.TASK_STATE_INPUT_REQUIRED else 0

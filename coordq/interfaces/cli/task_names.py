@@ -1,0 +1,38 @@
+"""Completes and checks the names of tasks in commands, with the catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import click
+
+from coordq.errors import CoordqError
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.work.tasks.builtin_names import RESERVED
+
+COMPLETION_TIMEOUT_S: Final = 0.5
+NOTES_MAX: Final = 10
+
+
+def complete_task_name(ctx: click.Context, _param: click.Parameter, prefix: str) -> list[str]:
+    """Returns the names for the shell's completion, or none if Redis does not answer soon."""
+    cli = ctx.ensure_object(GlobalOptions)
+    cli.redis_timeout = COMPLETION_TIMEOUT_S
+    try:
+        with cli.connect() as client:
+            return [name for name in client.catalog.names() if name.startswith(prefix)]
+    except CoordqError:
+        return []
+
+
+def note_unknown_names(cli: GlobalOptions, names: Iterable[str]) -> None:
+    """Warns about names that are not in the catalog, unless no worker has declared anything yet."""
+    from coordq.work.tasks.catalog.model import unknown_task
+
+    catalog = cli.client.catalog
+    own_names = sorted(name for name in set(names) if not name.startswith(RESERVED))
+    unknown = [name for name in own_names if catalog.find(name) is None]
+    if unknown and (known := catalog.names()):
+        for name in unknown[:NOTES_MAX]:
+            cli.print_note(f"coordq: {unknown_task(name, known).message}")

@@ -1,0 +1,78 @@
+"""`coordq catalog`: the tasks that workers have declared."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.task_names import complete_task_name
+from coordq.interfaces.cli.views.table import print_block, print_fields, print_json
+from coordq.interfaces.text_format import json_text
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.catalog.model import TaskDefinition
+
+_EMPTY: Final = "The catalog has no such tasks. A worker adds its tasks when it starts."
+_name_argument = click.argument("name", shell_complete=complete_task_name)
+
+
+@click.group("catalog", cls=CLIGroup, invoke_without_command=True)
+def catalog_command(cli: GlobalOptions) -> None:
+    """List the tasks that workers have declared, with their signatures."""
+    if click.get_current_context().invoked_subcommand is None:
+        _print_list(cli, None)
+
+
+@catalog_command.command("list")
+@option("--agent NAME", "Only the tasks of this agent.")
+def catalog_list(cli: GlobalOptions, *, agent: str | None) -> None:
+    """List all tasks, with their signatures and options."""
+    _print_list(cli, agent)
+
+
+def _print_list(cli: GlobalOptions, agent: str | None) -> None:
+    definitions = cli.client.catalog.list(agent=agent)
+    lines = []
+    for definition in definitions:  # not as a table, which would cut the signatures
+        lines.append(definition.signature)
+        if definition.description:
+            lines.append(f"    {definition.description.splitlines()[0]}")
+        facts = ", ".join(f"{name}: {value}" for name, value in _facts(definition))
+        lines.append(f"    {facts}")
+    cli.print(definitions, *lines or [_EMPTY])
+
+
+def _facts(definition: TaskDefinition) -> list[tuple[str, str]]:
+    agent = definition.agent if definition.is_live else f"{definition.agent} (no workers)"
+    options = [
+        (name, value if isinstance(value, str) else json_text(value))
+        for name, value in definition.shown_options.items()
+    ]
+    return [("agent", agent), *options]
+
+
+@catalog_command.command("show")
+@_name_argument
+@option("--agent NAME", "The agent that is meant, if several have such a task.")
+def catalog_show(cli: GlobalOptions, *, name: str, agent: str | None) -> None:
+    """Show the description, options and JSON Schemas of a task."""
+    definition = cli.client.catalog.get(name, agent=agent)
+    if cli.json:
+        print_json(definition)
+        return
+    print_fields([("task", definition.signature), *_facts(definition)])
+    if definition.description:
+        print_block("description", definition.description)
+    print_block("arguments", json_text(definition.arguments_schema, indent=2))
+    print_block("result", json_text(definition.result_schema, indent=2))
+
+
+@catalog_command.command("delete")
+@_name_argument
+def catalog_delete(cli: GlobalOptions, *, name: str) -> None:
+    """Remove a task that your code no longer has. Enqueued tasks stay."""
+    cli.client.catalog.delete(name)
+    cli.print({"deleted": name}, f"removed {name} from the catalog")

@@ -1,0 +1,135 @@
+"""Enqueues one task, or sends one signal, for all requests with the same `Idempotency-Key`.
+
+An id contains its time and its shard, so it cannot be computed from the key. Instead, the first
+request stores a new id under the key, and all requests enqueue with the id that is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from coordq.base.content_hash import digest
+from coordq.base.ids import is_id, new_id
+from coordq.engine.call import Call
+from coordq.errors import InvalidInput, NotFound, Refused, TaskNotFound
+from coordq.interfaces.http.model import EnqueueBody, SignalBody
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.tokens import Caller
+from coordq.work.tasks.calls.approvals_and_signals import send_signal
+from coordq.work.tasks.options import DEFAULTS, make_template, merge_options, options_from_json
+from coordq.work.tasks.shards.placement import shard_of_task
+
+KEEP_S: Final = 86_400
+"""For how long a key is remembered. An id that was enqueued is recognized for at least as long."""
+
+
+class KeyReservation(NamedTuple):
+    """What is stored under a key. lua/http/reserve_task.lua explains the fields."""
+
+    request: str
+    task_id: str
+    kind: str = "new"
+
+
+_NO_RESERVATION: Final = KeyReservation("", "", "read")
+"""Reserving this only reads a key, and it is the reply for one that is not known."""
+
+
+def key_of_caller(caller: Caller, key: str) -> str:
+    """Returns a digest of a key that no other caller can produce."""
+    return digest(caller.name, caller.tenant, key)
+
+
+def reserve_task(key: str, wanted: KeyReservation, shards: int) -> Call[KeyReservation]:
+    """Stores a reservation under a key from `key_of_caller`. The reply is the one that counts."""
+
+    def read(reply: bytes | None) -> KeyReservation:
+        if reply is None:
+            return _NO_RESERVATION
+        request, task_id, kind = reply.decode().split(" ")
+        if not is_id(task_id):
+            raise ValueError("the record of this Idempotency-Key names no task")
+        return KeyReservation(request, task_id, kind)
+
+    return Call("http/reserve_task", int(key, 16) % shards, (key, *wanted, KEEP_S * 1000), read)
+
+
+async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given_key: str) -> str:
+    """Enqueues a task unless an earlier request with this key has, and returns its id.
+
+    Raises:
+        InvalidInput: The key was used for another request (id-conflict).
+        CoordqError: Any error of `CallerPolicy.enqueue`.
+    """
+    engine = policy.client.engine
+    key = key_of_caller(policy.caller, given_key)
+    request = digest(name, body.args, body.options)
+    policy.require("write")
+    try:
+        # A request that is not valid must not use up its key, so it is checked first.
+        options = await policy.prepare(name, body.args, body.options)
+        shard = await _choose_shard(policy, name, options)
+    except (InvalidInput, NotFound, Refused):
+        # It may have passed earlier: before a deploy, or before its own task filled the queue.
+        earlier = await engine.run(reserve_task(key, _NO_RESERVATION, engine.shards))
+        is_repeat = earlier.request == request
+        if is_repeat and policy.caller.has_task(name) and await _was_enqueued(policy, earlier):
+            return earlier.task_id
+        raise
+
+    wanted = KeyReservation(request, new_id(shard))
+    reserved = await engine.run(reserve_task(key, wanted, engine.shards))
+    if reserved.request != wanted.request:
+        raise InvalidInput(
+            "This Idempotency-Key was used for another task or another body, so nothing was "
+            "enqueued. Repeat the first request unchanged, or use a new key.",
+            code="id-conflict",
+        )
+    is_repeat = reserved != wanted
+    if is_repeat and await _was_enqueued(policy, reserved):
+        return reserved.task_id
+    options["id"] = reserved.task_id
+    handle = await policy.client.tasks.enqueue(name, body.args, **options)
+    if handle.created and options.get("result_ttl", 0) >= KEEP_S:
+        return handle.id
+    # A repeat may find no task under the reserved id, so the key has to say what happened.
+    final = KeyReservation(request, handle.id, "final")
+    return (await engine.run(reserve_task(key, final, engine.shards))).task_id
+
+
+async def signal_once(policy: CallerPolicy, name: str, body: SignalBody, given_key: str) -> int:
+    """Sends a signal to all tasks that wait for it, and returns how many this request woke.
+
+    A repeat reaches only the tasks that the first request would have reached, had it completed.
+    """
+    engine = policy.client.engine
+    nonce = digest(key_of_caller(policy.caller, given_key), body.value, body.ttl)
+    woken = 0
+    for shard in range(engine.shards):
+        page = send_signal(shard, name, body.value, ttl=body.ttl, nonce=nonce, nonce_s=KEEP_S)
+        has_more = True
+        while has_more:
+            reply = await engine.run(page)
+            woken += reply.woken
+            has_more = reply.more
+    return woken
+
+
+async def _was_enqueued(policy: CallerPolicy, reservation: KeyReservation) -> bool:
+    if reservation.kind == "final":
+        return True
+    try:
+        await policy.get_task(reservation.task_id)
+    except TaskNotFound:
+        return False
+    return True
+
+
+async def _choose_shard(policy: CallerPolicy, name: str, options: Mapping[str, Any]) -> int:
+    """Returns the shard that the client would choose. Raises InvalidOption."""
+    definition = await policy.client.catalog.find(name, options)
+    effective = merge_options(options_from_json(definition.options) if definition else {}, options)
+    effective.pop("depends_on", None)
+    spec = make_template(name, DEFAULTS.merge(**effective)).spec
+    return shard_of_task(spec, policy.client.engine.shards)

@@ -1,0 +1,72 @@
+"""Answers errors with problem details (RFC 9457) that carry coordq's error codes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from http import HTTPStatus
+from math import ceil
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from coordq import errors
+from coordq.base.json_fields import plain
+from coordq.interfaces.policy.reporting import public_error
+
+PROBLEM_TYPE: Final = "application/problem+json"
+RETRY_AFTER_S: Final = 1
+
+_STATUS: Final[Mapping[str | type[Exception], int]] = {
+    "permission-denied": 403,
+    "id-conflict": 409,
+    errors.QueueFull: 429,
+    errors.PayloadTooLarge: 413,
+    errors.InvalidArguments: 422,
+    errors.InvalidOption: 422,
+    errors.InvalidSetting: 500,
+    errors.InvalidInput: 400,
+    errors.NotFound: 404,
+    errors.ReadOnly: 503,
+    errors.RedisFull: 503,
+    errors.ClientClosed: 503,
+    ConnectionError: 503,
+    errors.Refused: 409,
+}
+"""By code or class. The first entry that fits counts."""
+_TITLES: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
+"""Python has these phrases of RFC 9110 only since 3.13."""
+_SHOWN_FACTS: Final = ("id", "parameter", "option", "scope")
+
+
+def to_json(value: Any) -> str:
+    """Returns JSON on one line. It is ASCII, since callers can send text that is not Unicode."""
+    return json.dumps(plain(value), separators=(",", ":"))
+
+
+def problem_response(
+    status: int, code: str, message: str, headers: Mapping[str, str] | None = None, **facts: Any
+) -> Response:
+    """Returns the answer for an error."""
+    title = _TITLES.get(status) or HTTPStatus(status).phrase
+    body = {"type": "about:blank", "title": title, "status": status, "code": code}
+    body |= {"detail": message, **facts}
+    return Response(to_json(body) + "\n", status, headers, PROBLEM_TYPE)
+
+
+def response_for(error: Exception) -> Response:
+    """Returns the answer for an exception, with only what the policy lets a caller hear."""
+    public = public_error(error)
+    status = next((status for kind, status in _STATUS.items() if errors.is_error(error, kind)), 500)
+    facts = error.facts if isinstance(error, errors.CoordqError) else {}
+    headers = {}
+    if status in {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}:
+        retry_after_s = facts.get("retry_after", RETRY_AFTER_S)
+        if retry_after_s is None:  # the task does not even fit into the empty queue
+            status = 413
+        else:
+            headers["Retry-After"] = str(ceil(retry_after_s))
+    shown = {name: facts[name] for name in _SHOWN_FACTS if facts.get(name)}
+    if public.error_id:
+        shown = {"error_id": public.error_id}
+    return problem_response(status, public.code, public.message, headers, **shown)

@@ -1,0 +1,141 @@
+"""Makes the copies of tasks, schedules and plan items that commands and pages show.
+
+The copies are only for showing. Actions pass ids to the client, so nothing masked is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from coordq.base.masking import MASK, mask_fields, mask_keywords, mask_texts, secret_texts
+from coordq.base.names import NAME
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.errors import InvalidInput
+from coordq.integrations.rq.model import job_id_of
+from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.secret_arguments import names_in_headers
+from coordq.work.tasks.spec import read_spec
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.interfaces.policy.flow_tasks import FlowEntry
+    from coordq.work.schedules.calls import ScheduleView
+    from coordq.work.tasks.catalog.model import TaskDefinition
+    from coordq.work.tasks.journal.model import StepRecord
+    from coordq.work.tasks.model import Task
+
+
+def _declared_secret_names(definition: TaskDefinition | None) -> frozenset[str]:
+    """Returns the fields that a task of the catalog declares as secrets."""
+    return names_in_headers(definition.options.get("headers") if definition else None)
+
+
+def _names_in_catalog(client: Client, task_name: Any) -> frozenset[str]:
+    try:
+        return _declared_secret_names(client.catalog.find(task_name))
+    except InvalidInput:  # such as the name of a damaged record
+        return frozenset()
+
+
+class TaskMask:
+    """Masks the secret arguments of one task, also where its outcome and its steps repeat them."""
+
+    def __init__(self, client: Client, task: Task) -> None:
+        self._task = task
+        spec = task.spec
+        if task.name == EXPAND:  # it holds the arguments that the tasks of a map share
+            with suppress(*READ_ERRORS):
+                spec = read_spec((task.args or {})["spec"].encode())
+        self._names = names_in_headers(spec.headers)
+        if task.args:  # it may have been enqueued before a worker declared its secrets
+            self._names |= _names_in_catalog(client, spec.name)
+        self._secrets = secret_texts(task.args, self._names)
+
+    def task(self) -> Task:
+        """Returns the masked task."""
+        task = self._task
+        args = self.value(mask_fields(task.args, self._names))
+        if job_id_of(task) and "description" in args:
+            args["description"] = mask_keywords(str(args["description"]))
+        return replace(
+            task,
+            args=args,
+            result=self.value(task.result),
+            error=self.value(task.error),
+            progress=self.value(task.progress),
+        )
+
+    def steps(self, steps: list[StepRecord]) -> list[StepRecord]:
+        """Returns its steps, masked."""
+        return [
+            replace(step, result=self.value(step.result), errors=self.value(step.errors))
+            for step in steps
+        ]
+
+    def value(self, value: Any) -> Any:
+        """Returns a text or JSON value without its secrets."""
+        return mask_texts(value, self._secrets)
+
+
+def mask_tasks(client: Client, tasks: list[Task]) -> list[Task]:
+    """Returns tasks as a list shows them."""
+    return [TaskMask(client, task).task() for task in tasks]
+
+
+def mask_schedule(client: Client, view: ScheduleView) -> ScheduleView:
+    """Returns a schedule with masked arguments."""
+    schedule = view.schedule
+    if not schedule.args:
+        return view
+    names = names_in_headers(schedule.options.get("headers"))
+    names |= _names_in_catalog(client, schedule.task)
+    return replace(view, schedule=replace(schedule, args=mask_fields(schedule.args, names)))
+
+
+class ItemMask:
+    """Masks the arguments of a plan's item: those of its task, and of the tasks in its flow."""
+
+    def __init__(self, item: Mapping[str, Any]) -> None:
+        self._item = item
+        self._entries: list[FlowEntry] = []
+        if isinstance(item.get("flow"), str | dict):
+            from coordq.interfaces.policy.flow_tasks import find_entries
+            from coordq.interfaces.policy.flows import flow_data
+
+            with suppress(InvalidInput):  # its author has to see it to correct it
+                self._entries = find_entries(flow_data(item["flow"]))
+        names = [item.get("task"), *(entry.name for entry in self._entries)]
+        self.task_names = {name for name in names if isinstance(name, str) and NAME.match(name)}
+        """The tasks whose definitions `fields` needs."""
+
+    def fields(self, definitions: Iterable[TaskDefinition | None]) -> dict[str, Any]:
+        """Returns the masked fields of the item."""
+        names = {name for task in definitions for name in _declared_secret_names(task)}
+        shown = dict(self._item)
+        if shown.get("args"):
+            shown["args"] = mask_fields(shown["args"], names)
+        arguments = [args for entry in self._entries for args in entry.arguments()]
+        if secrets := secret_texts(arguments, names):
+            shown["flow"] = mask_texts(shown["flow"], secrets)  # it may be the text of a file
+        return shown
+
+
+def mask_item(client: Client, item: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a plan's item, with masked arguments."""
+    mask = ItemMask(item)
+    return mask.fields(map(client.catalog.find, mask.task_names))
+
+
+def mask_edits(edits: list[Any]) -> list[Any]:
+    """Returns the changes or conflicts of a plan, without the values of any arguments.
+
+    The item may have had another task at that time, so it is not known which were secret.
+    """
+    masked = []
+    for edit in edits:
+        sides = ("value", "kept", "lost") if edit.field in {"args", "flow"} else ()
+        masked.append(replace(edit, **{side: MASK for side in sides if getattr(edit, side, None)}))
+    return masked

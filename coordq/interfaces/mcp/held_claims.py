@@ -1,0 +1,78 @@
+"""Helps an agent that has lost track of its claims, as after a restart or with a new context."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from coordq.errors import CoordqError, StaleClaim
+from coordq.interfaces.mcp.answer_size import cut_to
+from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.tool import Answer
+from coordq.work.claims.calls import list_external_claims
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.model import Task, TaskState, task_not_found
+
+UNFINISHED_SHOWN: Final = 20
+ARGS_BYTES: Final = 1000
+
+
+async def unfinished_claims(ctx: ToolContext, agent: str) -> list[Answer]:
+    """Describes the claims that an agent holds, with their tokens.
+
+    Over stdio, they are renewed from now on. Over HTTP, only `task_progress` renews them.
+    """
+    engine = ctx.client.engine
+    claim_keys = []
+    for shard in range(engine.shards):
+        holders = await engine.run(list_external_claims(shard))
+        claim_keys += [key.decode() for key, holder in holders.items() if holder == agent]
+    kept = ctx.session.claims.values() if ctx.session else ()
+    known_tokens = {task.claim.key: task.token for task in kept}
+    unfinished = []
+    for key in sorted(claim_keys)[:UNFINISHED_SHOWN]:
+        task_id, fence = key.split("|")
+        token = known_tokens.get(key, f"{task_id}.{fence}.{round(ctx.lease_s * 1000)}")
+        with suppress(CoordqError):  # a damaged task must not prevent other claims
+            task = await _get_task(ctx, task_id)
+            if key not in known_tokens:
+                await _adopt_claim(ctx, agent, token)
+            args = cut_to(task.args, ARGS_BYTES)
+            unfinished.append({"token": token, "name": task.name, "args": args})
+    return unfinished
+
+
+async def _adopt_claim(ctx: ToolContext, agent: str, token: str) -> None:
+    """Keeps the claim of a server that was killed, which would expire while the agent works."""
+    if ctx.session and ctx.session.is_online(agent):
+        task = await ctx.client.tasks.claimed(token, me=agent)
+        await task.beat()  # little of its lease may be left
+        ctx.session.keep_claim(task, ctx.lease_s)
+
+
+async def explain_lost_claim(ctx: ToolContext, token: str, error: StaleClaim) -> StaleClaim:
+    """Returns the error for a lost claim. If the task is free, the agent's work is not in vain."""
+    try:
+        task = await _get_task(ctx, token.partition(".")[0])
+    except CoordqError:
+        return error
+    if task.state is not TaskState.READY:
+        return error
+    if task.queue == PLAN_ITEMS_QUEUE and task.args:
+        arguments = f"plan={task.args.get('plan')!r} and item={task.args.get('item')!r}"
+    else:
+        arguments = f"queues=[{task.queue!r}], and check that you get this id"
+    return StaleClaim(
+        f"Your claim of task {task.id} has ended, as it does when this server restarts, but nobody "
+        f"else has the task now. To keep your work, call task_claim with {arguments}. Then repeat "
+        "this call with the new token.",
+        id=task.id,
+    )
+
+
+async def _get_task(ctx: ToolContext, task_id: str) -> Task:
+    """Returns a task that the caller may see. Whoever may claim sees the items of all plans."""
+    task = await ctx.client.tasks.get(task_id, load_blobs=False)
+    if task.queue != PLAN_ITEMS_QUEUE and not ctx.policy.may_see(task):
+        raise task_not_found(task_id)
+    return task

@@ -1,0 +1,85 @@
+"""How much of an agent's mail goes into one answer, and how much is still unread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.engine import keys
+from coordq.errors import CoordqError, NotFound
+from coordq.fleet.bus import keys as bus_keys
+from coordq.fleet.bus.channel import shard_of_channel
+from coordq.interfaces.mcp.answer_size import CONTENT_MAX, encode, part_of
+from coordq.interfaces.mcp.tool import Answer, without_empty
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.fleet.bus.delivery import AsyncDelivery
+
+BROADCASTS: Final = "*"
+COUNTED_MAX: Final = 100
+COUNT_TIMEOUT_S: Final = 5.0
+
+
+def fill_answer(deliveries: Sequence[AsyncDelivery], cursor: str) -> tuple[Answer, int]:
+    """Returns an answer with the first messages that fit, and how many of them it completes.
+
+    A message that does not fit by itself comes in parts, and stays unread until its last one.
+    """
+    messages: list[Answer] = []
+    room = CONTENT_MAX - len(encode({"messages": []}))
+    for delivery in deliveries:
+        message = _envelope(delivery) | {"body": delivery.body}
+        room -= len(encode(message)) + len(",")
+        if room < 0:
+            break
+        messages.append(message)
+    if messages or not deliveries:
+        return {"messages": messages}, len(messages)
+
+    first = deliveries[0]
+    message_id, _, number = cursor.rpartition("/")
+    is_continued = message_id == first.message.id and number.isdecimal()
+    piece = part_of(first.body, int(number) if is_continued else 1)
+    answer: Answer = {"messages": [_envelope(first) | piece]}
+    if piece["part"] == piece["parts"]:
+        return answer, 1
+    answer["cursor"] = f"{first.message.id}/{piece['part'] + 1}"
+    answer["note"] = (
+        "This message is long, and stays unread until you have its last part. Call message_read "
+        f"with this cursor, or skip to the end with {first.message.id}/{piece['parts']}."
+    )
+    return answer, 0
+
+
+def _envelope(delivery: AsyncDelivery) -> Answer:
+    message = delivery.message
+    return without_empty(sender=message.sender, kind=message.kind, channel=delivery.topic)
+
+
+async def count_unread(client: AsyncClient, agent: str) -> int:
+    """Returns how many messages an agent has not acknowledged.
+
+    New broadcasts of one priority count as one, since counting them would mean reading them. After
+    an error it returns 0, because the answer to which the number is added must not be lost.
+    """
+    with suppress(CoordqError, TimeoutError):
+        async with asyncio.timeout(COUNT_TIMEOUT_S):
+            return await _count_unread(client, agent)
+    return 0
+
+
+async def _count_unread(client: AsyncClient, agent: str) -> int:
+    mailbox = f"@{agent}"  # the name of both its channel and its group
+    count = 0
+    with suppress(NotFound):
+        count = (await client.bus.channel(mailbox)).entries
+    shard = shard_of_channel(BROADCASTS, client.engine.shards)
+    root = keys.root(client.engine.namespace, shard)
+    for key in (bus_keys.unread_index(root, mailbox), bus_keys.in_flight(root, mailbox)):
+        # A member begins with one character for the priority, and then the channel.
+        members = await client.engine.execute(shard, "ZRANGE", key, 0, COUNTED_MAX)
+        count += sum(member[1:].startswith(BROADCASTS.encode()) for member in members)
+    return count

@@ -1,0 +1,107 @@
+"""Keeps two clients from acting as one agent: a name belongs to the client that has used it first.
+
+Redis stores the owner of each name for as long as the agent counts as online:
+
+    stdio <pid> <machine> <nonce>   one process of `coordq mcp`
+    token                           whoever has the token with that name
+    shared [<nonce>]                some HTTP client with a shared token, or with none
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from uuid import uuid4
+
+from coordq.base.content_hash import digest
+from coordq.base.names import check_name
+from coordq.engine import keys
+from coordq.engine.agent_keys import agent_owner
+from coordq.errors import Refused
+from coordq.fleet.agents.calls import reserve_name
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+TOKEN_OWNER: Final = "token"  # noqa: S105 - a kind of owner
+SHARED_OWNER: Final = "shared"
+
+
+def new_stdio_owner() -> str:
+    """Returns the owner for the client of this process."""
+    return f"stdio {os.getpid()} {_machine()} {uuid4().hex}"
+
+
+def new_shared_owner() -> str:
+    """Returns the owner for one registration by a client that looks like all others."""
+    return f"{SHARED_OWNER} {uuid4().hex}"
+
+
+async def reserve(
+    client: AsyncClient, name: str, owner: str, ttl_s: float, *, resume: bool = False
+) -> bool:
+    """Reserves a name, or renews that. Returns whether it had no owner.
+
+    Args:
+        resume: Whether the client says that it has registered this name before.
+
+    Raises:
+        Refused: Another client uses the name (`name-in-use`).
+    """
+    replaces = ""
+    while True:
+        previous = await client.engine.run(reserve_name(name, owner, ttl_s, replaces=replaces))
+        if previous in {"", owner, replaces}:
+            return not previous
+        if not _may_replace(owner, previous, resume=resume):
+            raise name_in_use(name, can_resume=_may_replace(owner, previous, resume=True))
+        replaces = previous
+
+
+async def is_taken(client: AsyncClient, name: str, owner: str) -> bool:
+    """Returns whether a name belongs to a worker's agent or to another client. Writes nothing."""
+    key = agent_owner(keys.root(client.namespace, 0), check_name("agent", name))
+    if stored := await client.engine.execute(0, "GET", key):
+        previous = stored.decode(errors="replace")
+        return previous != owner and not _may_replace(owner, previous, resume=owner == SHARED_OWNER)
+    return bool(await client.catalog.list(agent=name))
+
+
+def name_in_use(name: str, *, can_resume: bool) -> Refused:
+    """Returns the error for a name that another agent has."""
+    text = f"An agent that is online has the name {name!r}. Register with another name."
+    if can_resume:
+        text += " Only if you are that agent, call agent_register with resume=true."
+    return Refused(text, code="name-in-use", name=name)
+
+
+def _may_replace(owner: str, previous: str, *, resume: bool) -> bool:
+    match previous.split():
+        case ["stdio", pid, machine, _] if pid.isdecimal():
+            # A client that has killed and restarted its server need not wait for the name.
+            return machine == _machine() and not _is_running(int(pid))
+        case ["token"]:
+            return False
+    return resume or owner == TOKEN_OWNER
+
+
+def _machine() -> str:
+    """Identifies where a pid is valid. Containers can share a host name, but not their pids."""
+    facts = [socket.gethostname()]
+    with suppress(OSError):  # only Linux has these
+        facts.append(str(Path("/proc/self/ns/pid").readlink()))
+        facts.append(Path("/proc/sys/kernel/random/boot_id").read_text())
+    return digest(*facts)
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, OverflowError):
+        return False
+    except PermissionError:  # it belongs to another user
+        pass
+    return True

@@ -1,0 +1,284 @@
+"""`CallerPolicy`: the tasks of a namespace, as one caller may use them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.base.names import check_name
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidOption, NotFound, TaskNotFound
+from coordq.fleet.agents.directory import EXTERNAL, AgentView
+from coordq.interfaces.policy.nesting import check_nesting
+from coordq.interfaces.policy.options import check_options, for_enqueue
+from coordq.interfaces.policy.routing import check_choice, fits, other_runners, read_routing
+from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.builtin_names import RQ_JOB, check_not_reserved
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.model import Task, task_not_found
+from coordq.work.tasks.options import DEFAULTS, TaskOptions
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.shards.api import read_backlog
+from coordq.work.tasks.shards.calls import full_error
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.work.tasks.api import AsyncTaskHandle
+    from coordq.work.tasks.calls.cancel import Cancellation
+    from coordq.work.tasks.catalog.model import TaskDefinition
+
+SHELL: Final = "shell"
+"""The role of every shell agent, and the default name of its task."""
+DEPENDENCIES_MAX: Final = 1000
+
+
+@dataclass(slots=True)
+class CallerPolicy:
+    """What one caller may do. A server makes one for each request.
+
+    What is forbidden raises Refused (permission-denied). A task that the caller may not see raises
+    TaskNotFound, exactly like one that does not exist.
+    """
+
+    client: AsyncClient
+    caller: Caller
+    serves_outside_agents: bool = False
+    """Whether tasks may be for agents outside workers, which are not in the catalog."""
+    named_agents: Collection[str] = ()
+    """The agents that the operator has named for this server. They may be shell agents."""
+
+    # A flow may need these for thousands of tasks, so a request reads them only once.
+    _declared: list[TaskDefinition] | None = field(default=None, init=False)
+    _agents: list[AgentView] | None = field(default=None, init=False)
+
+    def require(self, scope: TokenScope) -> None:
+        """Refuses a caller that lacks a scope."""
+        if not self.caller.has_scope(scope):
+            raise permission_denied(
+                f"This token lacks the scope {scope}. Ask who runs this server.", scope=scope
+            )
+
+    # -- the catalog ---------------------------------------------------------------------------
+
+    async def definitions(self, agent: str | None = None) -> list[TaskDefinition]:
+        """Returns the declared tasks that the caller may use, of all agents or of one."""
+        declared = await self.client.catalog.list(agent=agent)
+        return [task for task in declared if self.may_use(task.name, task.role, task.agent)]
+
+    def may_use(self, name: str, role: str = "", agent: str = "") -> bool:
+        """Returns whether the caller may start a task, which an agent with this role runs."""
+        if SHELL in {name, role} and agent not in self.named_agents:
+            return name in (self.caller.tasks or ())
+        return self.caller.has_task(name)
+
+    def may_see_agent(self, agent: AgentView) -> bool:
+        """Returns whether the caller may use any task of an agent."""
+        return any(
+            self.may_use(name, agent.role, agent.name) for name in agent.tasks or {agent.name}
+        )
+
+    # -- starting tasks ------------------------------------------------------------------------
+
+    async def enqueue(
+        self,
+        name: str,
+        args: Mapping[str, Any],
+        options: Mapping[str, Any] | None = None,
+        **server_options: Any,
+    ) -> AsyncTaskHandle[Any]:
+        """Enqueues a task for the caller. Arguments and errors are those of `prepare`."""
+        prepared = await self.prepare(name, args, options, **server_options)
+        return await self.client.tasks.enqueue(name, args, **prepared)
+
+    async def prepare(
+        self,
+        name: str,
+        args: Mapping[str, Any],
+        options: Mapping[str, Any] | None = None,
+        **server_options: Any,
+    ) -> dict[str, Any]:
+        """Checks a call without storing anything, and returns the options to enqueue it with.
+
+        Args:
+            options: What the caller asks for.
+            server_options: What the server adds, which is not checked. An `id` that is derived from
+                a caller's key must also depend on the caller's name and tenant.
+
+        Raises:
+            Refused: The scope, the task or an option is not allowed.
+            NotFound: The name is unknown (unknown-task), or a task in `depends_on` is.
+            InvalidInput: The arguments do not fit the task, or an option is not valid.
+        """
+        options = options or {}
+        definition = await self.check_task(name, options, **server_options)
+        declared = definition.options if definition else {}
+        check_nesting(args)
+        await self.client.catalog.check_arguments(name, args)
+        if "depends_on" in options:
+            await self._check_dependencies(options["depends_on"])
+            queue = {**declared, **options, **server_options}.get("queue", DEFAULTS.queue)
+            await self.check_room(queue, tasks=1, size=len(dump_args(name, args, VALUE_MAX)))
+        return for_enqueue(self.caller, {**options, **server_options}, declared)
+
+    async def check_task(
+        self, name: str, options: Mapping[str, Any], /, **server_options: Any
+    ) -> TaskDefinition | None:
+        """Checks the name and options of a task. Returns None if it is for an outside agent."""
+        self.require("write")
+        check_not_reserved(check_name("task", name))
+        all_options = {**options, **server_options}
+        routing = read_routing(all_options)
+        definition = await self.find_allowed(name, all_options)
+        if definition is None and not await self._is_for_outside_agent(name, routing):
+            message = f"No worker has declared a task {name!r}{await self._suggest(name) or '.'}"
+            if self.serves_outside_agents:
+                message += " If it is for an outside agent, require its role or a capability."
+            raise NotFound(message, code="unknown-task")
+        check_options(self.caller, name, options, definition.options if definition else None)
+        await self.check_requirements(options, definition)
+        return definition
+
+    async def check_requirements(
+        self, options: Mapping[str, Any], definition: TaskDefinition | None = None
+    ) -> None:
+        """Refuses the role and capabilities that a restricted caller has made up.
+
+        Each combination gets a list in Redis, and thousands of them slow down everybody's claims.
+        """
+        if not self.caller.is_restricted:
+            return
+        routing = read_routing(options)
+        if not (routing.role or routing.capabilities) or (definition and fits(definition, routing)):
+            return
+        if not any(fits(agent, routing) for agent in await self._all_agents()):
+            raise permission_denied(
+                "This token may require only a role and capabilities that some agent has.",
+                option="role" if routing.role else "capabilities",
+            )
+
+    async def _all_agents(self) -> list[AgentView]:
+        if self._agents is None:
+            self._agents = await self.client.agents.list()
+        return self._agents
+
+    async def find_allowed(self, name: str, options: Mapping[str, Any]) -> TaskDefinition | None:
+        """Returns the definition that counts for a call, if any. Refuses a forbidden name."""
+        definition = await self.client.catalog.find(name, options)
+        roles = [options.get("role"), *options.get("capabilities", ())]
+        if definition:
+            roles = [definition.role, options.get("role")]
+        agent = definition.agent if definition else ""
+        declarations = await AsyncCatalogCache(self.client.engine).declarations(name)
+        runners = [(SHELL if SHELL in roles else "", agent)]
+        runners += [(other.role, other.agent) for other in other_runners(declarations, options)]
+        # The answer is the same whether or not a task with this name exists.
+        if not all(self.may_use(name, *runner) for runner in runners):
+            raise permission_denied(
+                f"This caller may not use the task {name!r:.80}{await self._suggest(name) or '.'} "
+                "To allow it, list its name after tasks= in the token file."
+            )
+        check_choice(name, declarations, options)
+        return definition
+
+    async def _is_for_outside_agent(self, name: str, routing: TaskOptions) -> bool:
+        """Tells work for agents that declare nothing, such as coding agents, from a wrong name."""
+        if not self.serves_outside_agents or name == RQ_JOB:  # workers run it without declaring it
+            return False
+        if self._declared is None:
+            self._declared = await self.client.catalog.list()
+        has_requirement = bool(routing.role or routing.capabilities)
+        # Nobody knows which agent will take such a task, so a stranger may not leave one waiting.
+        may_wait = not self.caller.is_restricted or name in (self.caller.tasks or ())
+        if may_wait and not any(fits(task, routing) for task in self._declared):
+            return True
+        outside = [agent for agent in await self._all_agents() if agent.state == EXTERNAL]
+        if any(name in (agent.tasks or {agent.name}) for agent in outside):
+            return True
+        return has_requirement and any(
+            not agent.tasks and fits(agent, routing) for agent in outside
+        )
+
+    def claimable_names(self, registered: Collection[str]) -> Collection[str]:
+        """Returns the `names` for the claims of an agent that has registered these tasks."""
+        if not self.caller.is_restricted:
+            return registered
+        listed = [name for name in self.caller.tasks or () if "*" not in name]
+        names = [name for name in registered or listed if self.caller.has_task(name)]
+        if not names:  # a claim without names would take any task
+            raise permission_denied(
+                "This token may claim only the tasks that it lists. Register with some of them."
+            )
+        return names
+
+    async def check_room(self, queue: str, *, tasks: int, size: int) -> None:
+        """Raises QueueFull, which Redis does not do for flows and tasks with `depends_on`."""
+        backlog = await read_backlog(self.client.engine, queue)
+        if not backlog.has_room(tasks, size):
+            raise full_error(backlog, queue)
+
+    async def _suggest(self, name: str) -> str:
+        others = [task.name for task in await self.definitions() if task.name != name]
+        return did_you_mean(name[:200], others)
+
+    async def _check_dependencies(self, depends_on: object) -> None:
+        ids = [depends_on] if isinstance(depends_on, str) else depends_on
+        if not isinstance(ids, list | tuple) or len(ids) > DEPENDENCIES_MAX:
+            raise InvalidOption(
+                f"depends_on takes a list of at most {DEPENDENCIES_MAX:,} ids.", option="depends_on"
+            )
+        if self.caller.is_restricted:
+            for task_id in ids:
+                await self.get_task(str(task_id))
+
+    # -- existing tasks ------------------------------------------------------------------------
+
+    def may_see(self, task: Task) -> bool:
+        """Returns whether a task is of the caller's tenant, and among its tasks."""
+        # The item of a plan has no name that a token could list.
+        is_item_of_plan = task.queue == PLAN_ITEMS_QUEUE
+        is_listed = is_item_of_plan or self.caller.has_task(task.name)
+        return is_listed and self.caller.tenant in {None, task.spec.tenant}
+
+    async def get_task(self, task_id: str) -> Task:
+        """Returns a task that the caller may see, without its values in the blob store.
+
+        Call it before waiting for a task or streaming its output.
+        """
+        if is_id(task_id) and shard_of(task_id) < self.client.engine.shards:
+            with suppress(TaskNotFound):  # both cases must have the same message
+                task = await self.client.tasks.get(task_id, load_blobs=False)
+                if self.may_see(task):
+                    return task
+        raise task_not_found(task_id[:200])
+
+    async def cancel(self, task_id: str, reason: str = "") -> Cancellation:
+        """Cancels a task that the caller may see."""
+        self.require("write")
+        await self.get_task(task_id)
+        reason = reason or f"cancelled by {self.caller.name}"
+        return await self.client.tasks.cancel(task_id, reason=reason)
+
+    async def answer_approval(self, task_id: str, *, approved: bool, **answer: Any) -> None:
+        """Approves or rejects in the caller's name. `answer` is as for `client.tasks.approve`."""
+        self.require("approve")
+        await self.get_task(task_id)
+        send = self.client.tasks.approve if approved else self.client.tasks.reject
+        await send(task_id, by=self.caller.name, **answer)
+
+    async def check_signal(self, name: str, task_id: str | None = None) -> None:
+        """Checks that the caller may send a signal to one task, or to all that wait for it."""
+        self.require("write")
+        if name.startswith("a2a."):
+            raise permission_denied(f"Only the A2A caller of a task can send it {name!r:.80}.")
+        if task_id is not None:
+            await self.get_task(task_id)
+        elif self.caller.is_restricted:
+            raise permission_denied(
+                "This token is limited to a tenant or to some tasks, so it cannot send a signal "
+                "to all tasks that wait for it."
+            )

@@ -1,0 +1,84 @@
+"""Applies the policy to the memory: which scopes a caller reads, writes and deletes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from coordq.base.ids import is_id
+from coordq.coordination.memory.stores.model import ANY_TEAM
+from coordq.coordination.memory.validation import GLOBAL, check_forgettable_id, check_scope
+from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVENT_TAG
+from coordq.errors import InvalidOption, NotFound
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.tokens import Caller, permission_denied
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory.api import AsyncMemoryAPI
+
+
+def hidden_tags(caller: Caller) -> frozenset[str]:
+    """Returns the tags of the entries that a caller may not read, even in its own scopes.
+
+    What the memory's rules record has exceptions, and the arguments and results of any task.
+    """
+    return frozenset({TASK_EVENT_TAG, REFINED_TAG} if caller.is_restricted else ())
+
+
+@dataclass(frozen=True, slots=True)
+class CallerMemory:
+    """A tenant's caller has that tenant's scope. Others have `global`, the teams' and their own."""
+
+    policy: CallerPolicy
+    agent: str
+    """The name of the calling agent; "" if it has none."""
+
+    @property
+    def api(self) -> AsyncMemoryAPI:
+        """The memory with the agent as its author. Each call needs a scope from this class."""
+        return self.policy.client.memory.using(me=self.agent or None)
+
+    def scope(self, wanted: str = "") -> str:
+        """Returns the full name of a scope, by default the one to write to. Raises Refused."""
+        if wanted == "agent" and not self.agent:
+            raise InvalidOption("The scope 'agent' needs your name as `agent`.", option="scope")
+        own = self._own_scopes()
+        full_names = {scope.partition(":")[0]: scope for scope in own}
+        scope = full_names.get(wanted, wanted) or own[0]
+        if self._has(scope):
+            return check_scope(scope)
+        if scope not in {"agent", "tenant"}:
+            check_scope(scope)  # a typo gets the better message
+        raise permission_denied(
+            f"The scope {wanted!r:.80} is not yours. Use {' or '.join(own)}.", option="scope"
+        )
+
+    def search_scopes(self, wanted: str = "") -> list[str]:
+        """Returns the scopes for a search. `*` stands for all that the caller may read."""
+        if wanted not in {"", "*"}:
+            return [self.scope(wanted)]
+        with_teams = wanted == "*" and self._has(ANY_TEAM)
+        return [*self._own_scopes(), ANY_TEAM] if with_teams else self._own_scopes()
+
+    async def forget(self, entry_id: str) -> bool:
+        """Deletes an entry, or what is remembered of a task. Another's entry counts as missing."""
+        self.policy.require("write")
+        try:
+            if not is_id(check_forgettable_id(entry_id)):
+                entry = await self.api.get(entry_id)
+                if not self._has(entry.scope):
+                    return False
+            elif self.policy.caller.is_restricted:
+                await self.policy.get_task(entry_id)
+        except NotFound:
+            return False
+        return await self.api.forget(entry_id)
+
+    def _own_scopes(self) -> list[str]:
+        if tenant := self.policy.caller.tenant:
+            return [f"tenant:{tenant}"]
+        return [GLOBAL, f"agent:{self.agent}"] if self.agent else [GLOBAL]
+
+    def _has(self, scope: str) -> bool:
+        is_open_team = scope.startswith("team:") and not self.policy.caller.tenant
+        return is_open_team or scope in self._own_scopes()

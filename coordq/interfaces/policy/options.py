@@ -1,0 +1,127 @@
+"""The options that a caller may give a task. An option that is not listed here is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from coordq.base.json_fields import plain
+from coordq.base.number_validation import is_number
+from coordq.interfaces.policy.routing import SPENDING_OPTIONS
+from coordq.interfaces.policy.tokens import Caller, permission_denied
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.options import DEFAULTS, NAMES
+from coordq.work.tasks.spec import MAX_ATTEMPTS
+
+RESULT_TTL_S: Final = 86_400
+"""A caller may ask for a result much later than a program beside the queue would."""
+RESERVED_HEADERS: Final = ("a2a-", "coordq-")
+"""Handlers and workers trust the headers that begin like this."""
+
+_FREE: Final = frozenset({"priority", "delay", "at", "expires", "estimate", "depends_on"})
+_FREE_UNLESS_DECLARED: Final = frozenset({"queue", "role", "capabilities", "backoff"})
+_DEDUPLICATION: Final = frozenset({"unique", "unique_for", "on_duplicate"})
+_REPLACING: Final = ("replace", "debounce", "keep-last")
+_CEILINGS: Final[Mapping[str, float]] = {
+    "budget": float("inf"),
+    "timeout": float("inf"),
+    "total_timeout": float("inf"),
+    "max_attempts": MAX_ATTEMPTS,
+    "result_ttl": RESULT_TTL_S,
+}
+"""What a caller may only lower, with the ceiling for a task that declares none."""
+
+
+def check_options(
+    caller: Caller, name: str, options: Mapping[str, Any], declared: Mapping[str, Any] | None
+) -> None:
+    """Raises Refused (permission-denied) for an option that gives a task more than it declares.
+
+    Args:
+        declared: The task's own options, or None if no worker has declared the task.
+    """
+    may_choose_queue = not (caller.tenant if declared is None else caller.is_restricted)
+    for option, value in options.items():
+        if option not in NAMES and option not in _FREE:
+            DEFAULTS.merge(**{option: value})  # raises the error that suggests another name
+        if option == "tenant":
+            problem = "" if value == caller.tenant else "the token decides the tenant"
+        elif (option, value) == ("queue", PLAN_ITEMS_QUEUE):
+            problem = "that queue is only for the items of plans"
+        elif option == "queue" and not may_choose_queue:
+            is_own = value == (declared or {}).get(option, DEFAULTS.queue)
+            problem = "" if is_own else "another queue would have other limits"
+        elif option in SPENDING_OPTIONS and declared is None:
+            problem = "it would override what a worker declares later"
+        else:
+            problem = _problem(option, value, declared or {})
+        if problem:
+            raise permission_denied(
+                f"A caller cannot set the option {option!r} of task {name!r:.80} like this: "
+                f"{problem}. Leave the option out.",
+                option=option,
+            )
+
+
+def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
+    """Says why a value is refused. Returns "" if it is allowed."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if option in _FREE or (option, value) == ("on_full", "reject"):
+        return ""
+    own_value = declared.get(option, getattr(DEFAULTS, option))
+    if option != "backoff" and plain(value) == plain(own_value):
+        return ""
+    if option in _CEILINGS:
+        return _ceiling_problem(option, value, declared.get(option))
+    if option == "headers":
+        return _headers_problem(value, declared.get(option) or {})
+    if option in _FREE_UNLESS_DECLARED | _DEDUPLICATION:
+        deciding = "unique" if option in _DEDUPLICATION else option
+        return f"the task declares its own {deciding!r}" if declared.get(deciding) else ""
+    return "only the task's own declaration decides it"
+
+
+def _ceiling_problem(option: str, value: object, declared: float | None) -> str:
+    zero_is_unlimited = option.endswith("timeout")
+    if declared is None or (zero_is_unlimited and declared == 0):
+        declared = _CEILINGS[option]
+    if is_number(value, 0, declared) and not (zero_is_unlimited and value == 0):
+        return ""
+    return f"it must be a positive number of at most {declared:g}"
+
+
+def _headers_problem(headers: Any, declared: Mapping[str, str]) -> str:
+    DEFAULTS.merge(headers=headers)  # checks their form
+    if declared and headers is None:
+        return "the task declares headers"
+    for header, text in (headers or {}).items():
+        if header.lower().startswith(RESERVED_HEADERS) or declared.get(header, text) != text:
+            return f"the header {header!r:.60} is set by the server or by the task"
+    return ""
+
+
+def for_enqueue(
+    caller: Caller, options: Mapping[str, Any], declared: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns the options with all that the policy adds for a task outside a flow."""
+    completed = dict(options)
+    completed.pop("tenant", None)  # an explicit None would remove a declared tenant
+    if caller.tenant:
+        completed["tenant"] = caller.tenant
+    effective = {**declared, **options}
+    if effective.get("on_full", "wait") == "wait":  # a server does not hold requests for room
+        completed["on_full"] = "reject"
+    if effective.get("result_ttl") is None:
+        completed["result_ttl"] = RESULT_TTL_S
+    key = effective.get("unique")
+    if key and isinstance(key, str):
+        if "\0" in key:  # it would pose as the key of a tenant
+            raise permission_denied("A unique key cannot contain a NUL character.", option="unique")
+        if caller.tenant:  # or it would get, block or replace the task of another tenant
+            completed["unique"] = f"{caller.tenant}\0{key}"
+        elif effective.get("on_duplicate") in _REPLACING and not declared.get("unique"):
+            # Its arguments must not get into a task with another's budget, tenant and headers.
+            completed["unique"] = f"\0{caller.name}\0{key}"
+    return completed

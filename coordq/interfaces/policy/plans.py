@@ -1,0 +1,88 @@
+"""Applies the policy to the items of plans.
+
+An item is checked when a caller starts it, and also when a caller edits it, because a program with
+access to Redis may start it later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.runs.item_tasks import options_of
+from coordq.errors import InvalidInput, PayloadTooLarge
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.flow_tasks import EXPANDED_BYTES_MAX, find_entries
+from coordq.interfaces.policy.flows import QueueDemand, check_flow, flow_data
+from coordq.interfaces.policy.options import check_options
+from coordq.interfaces.policy.tokens import permission_denied
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S
+
+_RUN_FIELDS: Final = ("task", "flow", "args", "options", "role", "capabilities")
+"""The fields that decide what an item runs."""
+
+
+class ItemChecker:
+    """Checks the edits or the starts of one request, whose flows share one bound on their size."""
+
+    def __init__(self, policy: CallerPolicy) -> None:
+        self._policy = policy
+        self._expanded_bytes = 0
+
+    async def check_edit(
+        self, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
+    ) -> None:
+        """Checks the items as they would be after `plan.update(items)`."""
+        for name, fields in items.items():
+            before = plan[name].to_dict() if name in plan else {}
+            if fields and fields.get("run") not in (None, before.get("run")):
+                raise permission_denied(
+                    f"Item {name!r:.80} gets its `run` when it is started or claimed. Leave it out."
+                )
+            if before:
+                await self._check_is_own(before)
+            if fields and not fields.keys().isdisjoint(_RUN_FIELDS):
+                after = {**before, **fields}
+                draft = PlanView(Replica(me="draft", peer=1, now_ms=lambda: 0))
+                draft.update({name: {field: after.get(field) for field in _RUN_FIELDS}})
+                await self._check(draft[name].to_dict())
+
+    async def check_start(self, item: Mapping[str, Any]) -> dict[str, Any]:
+        """Checks an item, given as `to_dict()`, and returns the options for `plan.start`."""
+        options, demand = await self._check(item)
+        if "result_ttl" in options and "result_ttl" not in options_of(item):  # only a default
+            options["result_ttl"] = PLAN_ITEM_KEPT_S
+        if not item["run"]:  # otherwise nothing is enqueued
+            await demand.check_room(self._policy)
+        return options
+
+    async def _check_is_own(self, item: Mapping[str, Any]) -> None:
+        """Refuses an item with a forbidden task: a new `status` or `after` could make that run."""
+        names = {item["task"]} if isinstance(item["task"], str) else set()
+        if isinstance(item["flow"], str | dict):
+            with suppress(InvalidInput):  # it cannot run, and a caller may correct it
+                entries = find_entries(flow_data(item["flow"]))
+                names |= {entry.name for entry in entries if entry.name}
+        for name in names:
+            await self._policy.find_allowed(name, {})
+
+    async def _check(self, item: Mapping[str, Any]) -> tuple[dict[str, Any], QueueDemand]:
+        options = options_of(item)
+        prepared: dict[str, Any] = {}
+        demand = QueueDemand()
+        if item["task"] is not None:
+            prepared = await self._policy.prepare(str(item["task"]), item["args"], options)
+        if isinstance(item["flow"], str | dict):
+            _, demand = await check_flow(self._policy, item["flow"], options)
+        elif item["task"] is None:  # somebody else may add the task
+            check_options(self._policy.caller, item["id"], options, None)
+        self._expanded_bytes += demand.expanded_bytes
+        if self._expanded_bytes > EXPANDED_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"The flows of these items expand to more than the {EXPANDED_BYTES_MAX:,} bytes "
+                "that a request may make. Send fewer items at once."
+            )
+        return prepared, demand

@@ -1,0 +1,59 @@
+"""Finds out which agents can get a task, when several declare its name.
+
+One declaration gives the task its options. But each agent that has the required role and
+capabilities may run it, since a worker can serve any queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.interfaces.policy.tokens import permission_denied
+from coordq.work.tasks.catalog.declared_options import Declaration, choose
+from coordq.work.tasks.options import DEFAULTS, TaskOptions
+
+if TYPE_CHECKING:
+    from coordq.fleet.agents.directory import AgentView
+    from coordq.work.tasks.catalog.model import TaskDefinition
+
+SPENDING_OPTIONS: Final = ("budget", "limits", "cost")
+_ROUTING: Final = frozenset({"queue", "role", "capabilities"})
+
+
+def read_routing(options: Mapping[str, Any]) -> TaskOptions:
+    """Returns the queue, role and capabilities among some options. Raises InvalidInput."""
+    return DEFAULTS.merge(**{name: options[name] for name in options.keys() & _ROUTING})
+
+
+def fits(agent: AgentView | TaskDefinition | Declaration, routing: TaskOptions) -> bool:
+    """Returns whether an agent has the role and the capabilities that a call requires."""
+    return routing.role in {"", agent.role} and set(routing.capabilities) <= set(agent.capabilities)
+
+
+def other_runners(
+    declarations: Sequence[Declaration], options: Mapping[str, Any]
+) -> list[Declaration]:
+    """Returns the declarations of the agents that can run a call, besides the chosen agent."""
+    if len(declarations) <= 1:
+        return []
+    chosen = choose(declarations, options)
+    routing = read_routing({**chosen.options, **options})
+    return [other for other in declarations if other.agent != chosen.agent and fits(other, routing)]
+
+
+def check_choice(
+    name: str, declarations: Sequence[Declaration], options: Mapping[str, Any]
+) -> None:
+    """Refuses a call that picks one agent's options, and could run on a stricter agent."""
+    for other in other_runners(declarations, options):
+        chosen = choose(declarations, options)
+        if chosen is declarations[0]:  # as for every call by this name
+            return
+        for option in SPENDING_OPTIONS:
+            if option in other.options and other.options[option] != chosen.options.get(option):
+                raise permission_denied(
+                    f"Several agents could run this call of {name!r}, and one would do so without "
+                    f"its {option!r}. Require a role or a capability that only one of them has.",
+                    option=option,
+                )

@@ -1,0 +1,131 @@
+"""Who a caller is and what it was given, and the file in which operators write that."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import KW_ONLY, dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final, Literal, get_args
+
+from coordq.base.names import check_name
+from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
+
+MIN_TOKEN_LENGTH: Final = 16
+TokenScope = Literal["read", "write", "approve"]
+
+_FILE_FORMAT: Final = (
+    "Write one caller on each line: a name, scopes such as read, write or write,approve, and a "
+    f"token of its own with at least {MIN_TOKEN_LENGTH} characters, such as the output of "
+    "`openssl rand -hex 24`. After that, you can add tenant=NAME and tasks=NAME,NAME."
+)
+
+
+def permission_denied(message: str, **facts: str) -> Refused:
+    """Returns the error for something that a caller may not do."""
+    return Refused(message, **{"code": "permission-denied", **facts})
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The owner of a bearer token. Every caller has the scope `read`.
+
+    Raises:
+        InvalidInput: The tenant is not a valid name, or `tasks` is a single string.
+    """
+
+    name: str
+    can_write: bool
+    """The scope `write`: whether it may start, change and cancel work."""
+    is_shared: bool = False
+    """Whether several agents use it, so that `name` is not that of an agent."""
+    _: KW_ONLY
+    can_approve: bool = False
+    """The scope `approve`: whether it may approve and reject what a task asks a person."""
+    tenant: str | None = None
+    """The tenant of all that it starts. It sees only the tasks and memory of this tenant."""
+    tasks: Collection[str] | None = None
+    """The names of the tasks that it may use, in which `*` matches any text. None allows all.
+
+    The task of a shell agent is allowed only if it is listed by its full name."""
+
+    def __post_init__(self) -> None:
+        if self.tenant is not None:
+            check_name("tenant", self.tenant)
+        if isinstance(self.tasks, str):
+            raise InvalidOption(f"tasks={self.tasks!r}: give a list of names.", option="tasks")
+        if self.tasks is not None:
+            object.__setattr__(self, "tasks", tuple(self.tasks))  # keeps the caller hashable
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether there can be tasks that it must not see."""
+        has_all_tasks = self.tasks is None or "*" in self.tasks
+        return self.tenant is not None or not has_all_tasks
+
+    def has_task(self, name: str) -> bool:
+        """Returns whether `tasks` includes a name."""
+        return self.tasks is None or any(fnmatchcase(name, pattern) for pattern in self.tasks)
+
+    def has_scope(self, scope: TokenScope) -> bool:
+        """Returns whether it has a scope."""
+        return {"read": True, "write": self.can_write, "approve": self.can_approve}[scope]
+
+
+LOCAL_CALLER: Final = Caller("local", can_write=True, is_shared=True, can_approve=True)
+"""The caller of every request to a server without tokens."""
+
+
+def read_tokens(path: Path) -> dict[str, Caller]:
+    """Reads lines of `NAME SCOPES TOKEN [tenant=NAME] [tasks=NAMES]`. Returns callers by token.
+
+    Raises:
+        InvalidSetting: The file is unreadable, has no token, or has an invalid line.
+    """
+    try:
+        lines = path.read_text().splitlines()
+    except (OSError, UnicodeError) as error:
+        raise InvalidSetting(f"The token file {path} cannot be read: {error}.") from None
+    callers: dict[str, Caller] = {}
+    for number, line in enumerate(lines, 1):
+        words = line.split()
+        if not words or words[0].startswith("#"):
+            continue
+        try:
+            token, caller = _read_line(words, taken=callers)
+        except ValueError as problem:
+            raise InvalidSetting(
+                f"Line {number} of {path} is invalid. {problem} {_FILE_FORMAT}"
+            ) from None
+        callers[token] = caller
+    if not callers:
+        raise InvalidSetting(f"The token file {path} has no token. {_FILE_FORMAT}")
+    return callers
+
+
+def _read_line(words: list[str], taken: Collection[str]) -> tuple[str, Caller]:
+    """Returns a token and its owner. Its ValueError quotes no word, since any may be the token."""
+    name, scope_list, token = [*words, "", ""][:3]
+    scopes = set(scope_list.split(","))
+    if not scopes <= set(get_args(TokenScope)):
+        raise ValueError("Its second word is not a list of scopes.")
+    if len(token) < MIN_TOKEN_LENGTH or token.startswith(("tenant=", "tasks=")):
+        raise ValueError("Its third word is not a token.")
+    if token in taken:
+        raise ValueError("An earlier line has the same token.")
+    limits: dict[str, str] = {}
+    for word in words[3:]:
+        key, _, value = word.partition("=")
+        if key not in {"tenant", "tasks"} or key in limits or not value:
+            raise ValueError("A word after the token is unknown, repeated or has no value.")
+        limits[key] = value
+    try:
+        return token, Caller(
+            name,
+            can_write="write" in scopes,
+            can_approve="approve" in scopes,
+            tenant=limits.get("tenant"),
+            tasks=limits["tasks"].split(",") if "tasks" in limits else None,
+        )
+    except InvalidInput:
+        raise ValueError("Its tenant is not a valid name.") from None

@@ -1,0 +1,86 @@
+"""Gives the nodes of a flow that have only the name of their task the options that it declares.
+
+A flow is built without a client. So such nodes are marked as undeclared until they are sent.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+from coordq.base.json_fields import read_json
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidFlow
+from coordq.work.flows.model import CompiledNode
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
+from coordq.work.tasks.options import TaskTemplate, to_seconds
+from coordq.work.tasks.spec import TaskSpec, read_spec, write_spec
+
+
+async def prepare_nodes(
+    engine: AsyncEngine, nodes: Sequence[CompiledNode]
+) -> tuple[CompiledNode, ...]:
+    """Returns nodes as they are sent: with declared options, and with large arguments stored.
+
+    Raises:
+        InvalidFlow: A task declares a unique key.
+        CoordqError: Any error of `blobs.store_flow_args`.
+    """
+    catalog = AsyncCatalogCache(engine)
+    prepared = list(nodes)
+    by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
+    for index, node in enumerate(nodes):
+        if node.template.spec.name == EXPAND:
+            prepared[index] = await _follow_mapped_task(catalog, node)
+        elif node.template.spec.given_options is not None:
+            line = node.template.spec_line
+            if line not in by_spec_line:
+                spec, delay_ms = await _declared(catalog, node.key, node.template.spec)
+                by_spec_line[line] = _with_spec(node.template, spec), delay_ms
+            template, delay_ms = by_spec_line[line]
+            if template.spec.given_options is None:
+                prepared[index] = replace(
+                    node, template=template, delay_ms=delay_ms or node.delay_ms
+                )
+    return await blobs.store_flow_args(engine, prepared)
+
+
+async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) -> CompiledNode:
+    """Moves the node of a map over a result to the queue of its task, where workers are."""
+    mapped = read_spec(read_json(node.args)["spec"].encode())
+    if mapped.given_options is None:
+        return node
+    mapped, _ = await _declared(catalog, node.key, mapped)
+    spec = replace(
+        node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=mapped.tenant
+    )
+    if mapped.given_options is not None:  # the scripts move it when the task is declared
+        spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
+    return replace(node, template=_with_spec(node.template, spec))
+
+
+async def _declared(catalog: AsyncCatalogCache, key: str, spec: TaskSpec) -> tuple[TaskSpec, int]:
+    """Returns a marked spec with the declared options, and the declared delay in milliseconds."""
+    declarations = await catalog.declarations(spec.name)
+    if not declarations:
+        return spec, 0
+    declared = choose(declarations, routing_of(spec)).options
+    if declared.get("unique") is not None:
+        raise InvalidFlow(
+            f"node {key!r}: task {spec.name!r} declares unique=, which cannot be used in a flow. "
+            "Enqueue it from a task of the flow instead.",
+            node=key,
+            option="unique",
+        )
+    delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
+    return with_declared_options(spec, declared), math.ceil(to_seconds("delay", delay) * 1000)
+
+
+def _with_spec(template: TaskTemplate, spec: TaskSpec) -> TaskTemplate:
+    return replace(template, spec=spec, spec_line=write_spec(spec))

@@ -1,0 +1,1 @@
+"""The catalog: what workers have declared about their tasks."""

@@ -1,0 +1,190 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.catalog`: the tasks that workers have declared."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine._sync.scan import scan_pairs
+from coordq.engine.durability import skip_replica_wait
+from coordq.engine.sync_engine import Engine
+from coordq.errors import InvalidArguments, Refused
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.catalog import calls
+from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
+from coordq.work.tasks.catalog.model import (
+    TaskDefinition,
+    make_definition,
+    read_schemas,
+    unknown_task,
+)
+from coordq.work.tasks.catalog.validation import ArgumentValidator
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.secret_arguments import names_in_headers
+
+SCHEMAS_CACHED: Final = 2048
+
+
+class CatalogAPI(APIBase):
+    """The descriptions, schemas and options of the tasks that workers have declared.
+
+    A task stays in the catalog when its workers stop. The methods that take a name may use what
+    the client has read in the last two seconds.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self._root = keys.root(engine.namespace, 0)
+        self._cache = CatalogCache(engine)
+        # By name and version. The content of a version never changes.
+        self._schemas: dict[tuple[str, str], dict[str, Any]] = {}
+        self._validators: dict[tuple[str, str], ArgumentValidator] = {}
+
+    def names(self) -> builtins.list[str]:
+        """Returns the names of all tasks, sorted."""
+        with skip_replica_wait():
+            return sorted(scan_pairs(self._engine, 0, "HSCAN", keys.catalog(self._root)))
+
+    def list(self, *, agent: str | None = None) -> builtins.list[TaskDefinition]:
+        """Returns the current definition of each task, or of each task of one agent, by name."""
+        names = self.names()
+        replies = self._engine.run_many([get_declarations(name) for name in names])
+        definitions = []
+        for name, declarations in zip(names, replies, strict=True):
+            if of_agent := _of_agent(declarations, agent):
+                definitions.append(self._definition(name, of_agent[0]))
+        return definitions
+
+    def get(self, name: str, *, agent: str | None = None) -> TaskDefinition:
+        """Returns the current definition of a task.
+
+        Args:
+            name: The task's name.
+            agent: The agent whose task is meant, if several have one of this name.
+
+        Raises:
+            NotFound: No worker has declared the task (`unknown-task`).
+        """
+        definition = self.find(name, agent=agent)
+        if definition is None:
+            raise unknown_task(name, self.names())
+        return definition
+
+    def find(
+        self, name: str, options: Mapping[str, Any] | None = None, *, agent: str | None = None
+    ) -> TaskDefinition | None:
+        """Returns the definition that an enqueue with these options would use, or None."""
+        declarations = _of_agent(self._cache.declarations(name), agent)
+        if not declarations:
+            return None
+        return self._definition(name, choose(declarations, options or {}))
+
+    def check_arguments(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None,
+        *,
+        deferred: Collection[str] = (),
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        """Checks arguments against the type hints of a task. An unknown name accepts all.
+
+        Validators that are Python functions run only in the worker.
+
+        Args:
+            name: The task's name.
+            args: The arguments, as `client.tasks.enqueue` takes them.
+            deferred: Parameters that get their values later, as the inputs in a flow do. "*"
+                stands for all that are missing.
+            headers: The task's headers, in which the command line and flow files say which
+                numbers may also be strings.
+
+        Raises:
+            InvalidArguments: Neither the current version of the task nor another one that a
+                worker runs accepts the arguments.
+        """
+        text = dump_args(name, args, VALUE_MAX)
+        if self._find_error(name, text, deferred, headers) is None:
+            return
+        self._cache.forget(name)  # a worker with a new version may have started just now
+        if error := self._find_error(name, text, deferred, headers):
+            raise error
+
+    def _find_error(
+        self, name: str, args: bytes, deferred: Collection[str], headers: Mapping[str, str] | None
+    ) -> InvalidArguments | None:
+        first_error = None
+        agents_seen = set()
+        for declaration in self._cache.declarations(name):
+            is_superseded = declaration.agent in agents_seen and not declaration.is_live
+            agents_seen.add(declaration.agent)
+            if is_superseded:
+                continue
+            validator = self._validator(name, declaration)
+            error = validator.find_error(args, deferred, headers)
+            if error is None:
+                return None
+            first_error = first_error or error
+        return first_error
+
+    def delete(self, name: str) -> None:
+        """Removes a task that your code no longer has. Tasks that were enqueued stay.
+
+        Raises:
+            NotFound: No worker has declared the task (`unknown-task`).
+            Refused: A running worker declares it (`task-in-use`).
+        """
+        self._cache.forget(name)
+        self.get(name)
+        declarations = self._cache.declarations(name)
+        self._cache.forget(name)
+        for declaration in declarations:  # live versions come first
+            (call,) = calls.remove_tasks(declaration.version, [name])
+            if not self._engine.run(call):
+                raise Refused(
+                    f"A worker of agent {declaration.agent!r} still runs task {name!r}. Remove "
+                    "the task from its code, or stop it first.",
+                    code="task-in-use",
+                    name=name,
+                )
+        for shard in range(self._engine.shards):
+            root = keys.root(self._engine.namespace, shard)
+            self._engine.execute(shard, "DEL", keys.declaration(root, name))
+
+    def _definition(self, name: str, declaration: Declaration) -> TaskDefinition:
+        schemas = self._read_schemas(name, declaration.version)
+        return make_definition(name, declaration, schemas)
+
+    def _validator(self, name: str, declaration: Declaration) -> ArgumentValidator:
+        version = declaration.version
+        validator = self._validators.get((name, version))
+        if validator is None:
+            schemas = self._read_schemas(name, version)
+            secret_names = names_in_headers(declaration.options.get("headers"))
+            validator = ArgumentValidator(name, schemas["validator"], secret_names)
+            if (name, version) in self._schemas:
+                self._validators[name, version] = validator
+        return validator
+
+    def _read_schemas(self, name: str, version: str) -> dict[str, Any]:
+        if cached := self._schemas.get((name, version)):
+            return cached
+        key = keys.catalog_schemas(self._root, version)
+        with skip_replica_wait():
+            text = self._engine.execute(0, "HGET", key, name)
+        schemas = read_schemas(text)
+        if len(self._schemas) >= SCHEMAS_CACHED:
+            self._schemas.clear()
+            self._validators.clear()
+        if text is not None:  # otherwise the version was removed just now, and may come back
+            self._schemas[name, version] = schemas
+        return schemas
+
+
+def _of_agent(declarations: list[Declaration], agent: str | None) -> list[Declaration]:
+    return [declaration for declaration in declarations if agent in (None, declaration.agent)]

@@ -1,0 +1,95 @@
+"""Keeps the declarations of tasks for a moment, so that most enqueues need no further request."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from coordq.base.clock import monotonic
+from coordq.base.names import check_name
+from coordq.engine.async_concurrency import AsyncSingleFlight
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.deadline import Deadline
+from coordq.errors import RedisUnreachable
+from coordq.work.tasks.catalog.declared_options import Declaration, get_declarations, resolve
+from coordq.work.tasks.options import is_by_name
+
+FRESH_S: Final = 2.0
+MISSING_FRESH_S: Final = 0.5
+"""How long a client believes that nobody has declared a name."""
+REFRESH_TIMEOUT_S: Final = 1.0
+"""How long the tasks of other shards wait for shard 0, if an older entry can stand in."""
+NAMES_MAX: Final = 10_000
+
+
+class _CachedName(NamedTuple):
+    declarations: list[Declaration]
+    default_options: Mapping[str, Any]
+    """What `resolve` returns for a call without options."""
+    fresh_until: float
+
+
+_entries: Final[WeakKeyDictionary[AsyncEngine, dict[str, _CachedName]]] = WeakKeyDictionary()
+
+
+class AsyncCatalogCache:
+    """The cached declarations of a namespace. All instances for one engine share their entries."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._entries = _entries.setdefault(engine, {})
+        self._requests = AsyncSingleFlight()
+
+    async def resolve(self, name: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Returns the options of a call together with those that its task declares."""
+        entry = self._entries.get(name) if type(name) is str else None
+        if entry is None or entry.fresh_until < monotonic():
+            if not is_by_name(name):
+                return options
+            entry = await self._get(name)
+        return resolve(entry.declarations, options) if options else entry.default_options
+
+    async def declarations(self, name: str) -> list[Declaration]:
+        """Returns the versions of a task, in the order of `get_declarations`."""
+        return (await self._get(name)).declarations
+
+    async def wait_for_requests(self) -> None:
+        """Waits until the calls that are reading the catalog have continued."""
+        await self._requests.wait()
+
+    def forget(self, name: str) -> None:
+        """Makes the next call for this name ask Redis."""
+        self._entries.pop(name, None)
+
+    async def _get(self, name: str) -> _CachedName:
+        entry = self._entries.get(check_name("task", name))
+        if entry is not None and entry.fresh_until >= monotonic():
+            return entry
+        return await self._requests.run(name, partial(self._read, name, entry))
+
+    async def _read(self, name: str, old: _CachedName | None) -> _CachedName:
+        fallback = old if self._engine.shards > 1 else None
+        deadline = Deadline(REFRESH_TIMEOUT_S) if fallback else None
+        try:
+            declarations = await self._engine.run(get_declarations(name), deadline)
+            fresh_s = FRESH_S if declarations else MISSING_FRESH_S
+        except RedisUnreachable:
+            if fallback is None:
+                raise
+            declarations = fallback.declarations
+            fresh_s = FRESH_S
+        if len(self._entries) >= NAMES_MAX:
+            self._entries.clear()
+        entry = _CachedName(declarations, resolve(declarations, {}), monotonic() + fresh_s)
+        self._entries[name] = entry
+        return entry
+
+
+def clear_caches() -> None:
+    """Makes all clients of this process read the catalog again."""
+    for entries in list(_entries.values()):
+        entries.clear()

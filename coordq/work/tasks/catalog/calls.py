@@ -1,0 +1,50 @@
+"""The calls that change the catalog. lua/catalog/lib/versions.lua explains its keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any, NamedTuple
+
+from coordq.engine.call import SMALL_PAGE, Call, chunks
+
+
+class CatalogEntry(NamedTuple):
+    """A task as a worker publishes it. An enqueue reads only the small `declaration`."""
+
+    name: str
+    declaration: str
+    """JSON with `agent`, `role`, `capabilities`, `module` and `options`."""
+    schemas: str
+    """JSON with `description`, `signature`, `arguments_schema`, `result_schema` and `validator`."""
+
+
+class VersionState(NamedTuple):
+    """What the catalog has of an agent."""
+
+    stored_tasks: int
+    """How many tasks of the caller's version it has."""
+    stopped_versions: list[str]
+    """The agent's other versions that no worker runs."""
+
+
+def register_worker(version: str, agent: str, worker: str) -> Call[VersionState]:
+    """Records that a worker runs a version of an agent."""
+
+    def read(reply: Any) -> VersionState:
+        stored_tasks, stopped = reply
+        return VersionState(stored_tasks, [other.decode(errors="replace") for other in stopped])
+
+    return Call("catalog/register_worker", 0, (version, agent, worker), read)
+
+
+def add_tasks(version: str, entries: Iterable[CatalogEntry]) -> Iterator[Call[int]]:
+    """Stores the tasks of a version."""
+    for page in chunks(entries, SMALL_PAGE, lambda entry: len(entry.schemas)):
+        yield Call("catalog/add_tasks", 0, (version, *chain.from_iterable(page)), int)
+
+
+def remove_tasks(version: str, names: Iterable[str]) -> Iterator[Call[bool]]:
+    """Removes tasks of a version. A call returns False if a worker runs that version."""
+    for page in chunks(names, SMALL_PAGE):
+        yield Call("catalog/remove_tasks", 0, (version, *page), bool)

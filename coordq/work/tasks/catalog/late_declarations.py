@@ -1,0 +1,97 @@
+"""Declared options as each shard stores them, for tasks that were enqueued without them.
+
+`lua/catalog/lib/declared_spec.lua` describes the format.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+from coordq.engine.call import Call
+from coordq.engine.codes import OPTION
+from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.spec import requirement
+
+KEEP_MS: Final = 30 * 86_400_000
+"""When a declaration has expired, the next worker stores it again and repeats the sweep."""
+OPTIONS_BY_LETTER: Final = {
+    OPTION.PRIORITY: "priority",
+    OPTION.MAX_ATTEMPTS: "max_attempts",
+    OPTION.RESULT_TTL: "result_ttl",
+    OPTION.QUEUE_TIMEOUT: "expires",
+    OPTION.TOTAL_TIMEOUT: "total_timeout",
+    OPTION.RUN_TIMEOUT: "timeout",
+    OPTION.ESTIMATE: "estimate",
+    OPTION.BACKOFF: "backoff",
+    OPTION.HEADERS: "headers",
+    OPTION.TENANT: "tenant",
+    OPTION.LIMITS: "limits",
+    OPTION.COST: "cost",
+    OPTION.BUDGET: "budget",
+}
+TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
+"""The options that only work at the moment of enqueueing."""
+
+
+class ShardDeclaration(NamedTuple):
+    """The options that one agent declares for one task name."""
+
+    name: str
+    declarer: str
+    """The agent's name, role and capabilities."""
+    options_json: str
+
+    @property
+    def has_options(self) -> bool:
+        """Whether the task declares any option."""
+        return self.options_json != "{}"
+
+
+def make_declaration(
+    name: str,
+    declared: Mapping[str, Any],
+    *,
+    agent: str,
+    role: str = "",
+    capabilities: Iterable[str] = (),
+) -> ShardDeclaration:
+    """Encodes the options of a task. `role` and `capabilities` are those that its agent has."""
+    options = DEFAULTS.merge(**declared)
+    template = make_template(name, options.merge(unique=None, unique_for=0))
+    spec = template.spec
+    _queue, _name, *words = template.spec_line.split(" ")
+    values = dict(word.split("=", 1) for word in words)
+    # An option that is declared with its default value still overrides the default of a flow.
+    named = {option for option, value in declared.items() if value is not None}
+    routing = {
+        "queue": spec.queue,
+        "role": spec.role,
+        "capabilities": requirement("", spec.capabilities),
+    }
+    lists = {
+        "words": [
+            (option, letter, values.get(letter, ""))
+            for letter, option in OPTIONS_BY_LETTER.items()
+            if letter in values or option in named
+        ],
+        "too_late": [
+            option for option in TOO_LATE if getattr(options, option) != getattr(DEFAULTS, option)
+        ],
+    }
+    parts: dict[str, Any] = {option: value for option, value in routing.items() if option in named}
+    parts |= {key: items for key, items in lists.items() if items}
+    declarer = f"{agent} {requirement(role, tuple(capabilities))}"
+    return ShardDeclaration(name, declarer, json.dumps(parts))
+
+
+def declare(shard: int, declarations: Iterable[ShardDeclaration]) -> Call[bool]:
+    """Stores up to 40 declarations. The result says whether `sweep` has to follow."""
+    values = (value for declaration in declarations for value in declaration)
+    return Call("catalog/declare", shard, (KEEP_MS, *values), bool)
+
+
+def sweep(shard: int) -> Call[str]:
+    """Applies new declarations to a page of tasks. Returns what is left: ready, waiting or done."""
+    return Call("catalog/sweep", shard, (), bytes.decode)

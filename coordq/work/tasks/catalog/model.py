@@ -1,0 +1,96 @@
+"""The definition of a task, as the catalog returns it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from coordq.base.json_fields import JSONFields, plain, read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.wording import did_you_mean
+from coordq.errors import NotFound
+from coordq.work.tasks.catalog.declared_options import Declaration
+from coordq.work.tasks.options import options_to_json
+from coordq.work.tasks.secret_arguments import own_headers
+
+
+@dataclass(frozen=True, slots=True)
+class TaskDefinition(JSONFields):
+    """A task as a worker has declared it."""
+
+    name: str
+    agent: str
+    """The name of the agent that has the task."""
+    role: str
+    """The agent's role, or ""."""
+    capabilities: tuple[str, ...]
+    """The agent's capabilities."""
+    description: str
+    """The docstring of the task's function, or ""."""
+    signature: str
+    """The name, parameters and result, such as `fetch(url: str, depth: int = 1) -> Page`."""
+    arguments_schema: Mapping[str, Any]
+    """The JSON Schema of the object with the arguments."""
+    result_schema: Mapping[str, Any]
+    """The JSON Schema of the result."""
+    options: Mapping[str, Any]
+    """The options in the decorator, as JSON: times are seconds, and the backoff is a string."""
+    is_live: bool
+    """Whether a worker runs this version of the task now."""
+
+    @property
+    def shown_options(self) -> dict[str, Any]:
+        """`options` without the header that names the task's secrets, which coordq has added."""
+        shown = dict(self.options)
+        if headers := own_headers(shown.pop("headers", None)):
+            shown["headers"] = headers
+        return shown
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the fields as plain JSON, with `shown_options` as the options."""
+        return JSONFields.to_json(self) | {"options": plain(self.shown_options)}
+
+
+def read_schemas(text: bytes | None) -> dict[str, Any]:
+    """Reads `CatalogEntry.schemas`. What is missing or damaged is empty, and so allows anything."""
+    schemas: dict[str, Any] = {
+        "description": "",
+        "signature": "",
+        "arguments_schema": {"type": "object"},
+        "result_schema": {},
+        "validator": {"type": "any"},
+    }
+    with suppress(*READ_ERRORS):
+        stored = read_json(text or b"")
+        schemas |= {key: stored[key] for key in schemas if type(stored[key]) is type(schemas[key])}
+    return schemas
+
+
+def make_definition(
+    name: str, declaration: Declaration, schemas: Mapping[str, Any]
+) -> TaskDefinition:
+    """Joins the two parts of an entry."""
+    return TaskDefinition(
+        name=name,
+        agent=declaration.agent,
+        role=declaration.role,
+        capabilities=declaration.capabilities,
+        description=schemas["description"],
+        signature=schemas["signature"] or f"{name}(...)",
+        arguments_schema=schemas["arguments_schema"],
+        result_schema=schemas["result_schema"],
+        options=options_to_json(declaration.options),
+        is_live=declaration.is_live,
+    )
+
+
+def unknown_task(name: str, known: Iterable[str]) -> NotFound:
+    """Returns the error for a name that is not in the catalog."""
+    hint = did_you_mean(name, [other for other in known if other != name]) or "."
+    return NotFound(
+        f"No worker has declared a task {name!r}{hint} `coordq catalog list` lists the tasks.",
+        code="unknown-task",
+        name=name,
+    )

@@ -1,0 +1,199 @@
+"""Checks the arguments of a task in a process that does not have its code.
+
+The JSON Schema would be too strict for that: a worker reads "5" as an int, and takes a field by its
+name or its alias. So the catalog also has the worker's pydantic-core schema, without its classes
+and functions. The copy never refuses what the worker accepts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.errors import InvalidArguments
+from coordq.work.tasks.ambiguous_values import HEADER, with_other_readings
+from coordq.work.tasks.argument_errors import explain_problems, invalid_argument, no_such_parameter
+from coordq.work.tasks.secret_arguments import copied_mask_error
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails
+
+Schema = dict[str, Any]
+
+_ANY: Final[Schema] = {"type": "any"}
+_COPIED_TYPES: Final = frozenset(
+    {
+        *("none", "bool", "int", "float", "decimal", "str", "uuid", "url", "multi-host-url"),
+        *("date", "time", "datetime", "timedelta", "bytes"),
+        *("list", "tuple", "dict", "nullable", "union", "definitions", "definition-ref"),
+    }
+)
+"""The types of schemas whose rules are plain data."""
+_INNER_SCHEMAS: Final = (
+    "schema",
+    "items_schema",
+    "keys_schema",
+    "values_schema",
+    "choices",
+    "definitions",
+)
+"""The keys under which those have other schemas."""
+_FIRST_STEP: Final = {
+    "function-after": "schema",
+    "default": "schema",
+    "custom-error": "schema",
+    "json-or-python": "json_schema",
+    "lax-or-strict": "lax_schema",
+}
+"""The types that only wrap another schema, and the key of the one that sees the JSON first."""
+
+
+class ArgumentValidator:
+    """Checks arguments with a schema from `portable_schema`."""
+
+    def __init__(self, task: str, schema: Schema, secret_names: Collection[str] = ()) -> None:
+        from pydantic_core import SchemaError, SchemaValidator
+
+        self._task = task
+        self._secret_names = secret_names
+        try:
+            self._validator = SchemaValidator(schema)
+        except (SchemaError, *READ_ERRORS):  # from a newer pydantic, or damaged
+            schema = _ANY
+            self._validator = SchemaValidator(schema)
+        arguments = schema["schema"] if schema["type"] == "definitions" else schema
+        self._parameters = list(arguments.get("fields", ()))
+        self._forbids_others = arguments.get("extra_behavior") == "forbid"
+
+    def find_error(
+        self, args: bytes, deferred: Collection[str], headers: Mapping[str, str] | None
+    ) -> InvalidArguments | None:
+        """Returns what is wrong with arguments, if anything. See `catalog.check_arguments`."""
+        unknown = {*deferred} - {*self._parameters, "*"}
+        if unknown and self._forbids_others:
+            return invalid_argument(self._task, min(unknown), no_such_parameter(self._parameters))
+        problems = self._problems(args, deferred)
+        if problems and isinstance(headers, Mapping) and HEADER in headers:
+            with suppress(*READ_ERRORS):
+                args = with_other_readings(args, headers[HEADER], problems)
+                problems = self._problems(args, deferred)
+        if not problems:
+            return copied_mask_error(self._task, args, self._secret_names)
+        return explain_problems(self._task, self._parameters, problems, self._secret_names)
+
+    def _problems(self, args: bytes, deferred: Collection[str]) -> list[ErrorDetails]:
+        from pydantic_core import ValidationError
+
+        try:
+            self._validator.validate_json(args, by_name=True)
+        except ValidationError as error:
+            problems = error.errors(include_url=False, include_context=False)
+            return [problem for problem in problems if not _is_deferred(problem, deferred)]
+        return []
+
+
+def _is_deferred(problem: ErrorDetails, deferred: Collection[str]) -> bool:
+    if problem["type"] != "missing" or len(problem["loc"]) != 1:
+        return False
+    return "*" in deferred or problem["loc"][0] in deferred
+
+
+def portable_schema(schema: Mapping[str, Any]) -> Schema:
+    """Returns a pydantic-core schema as JSON. The parts that need Python code accept anything."""
+    copy = _copy(schema)
+    return {**copy, "ref": schema["ref"]} if "ref" in schema else copy
+
+
+def _copy(schema: Mapping[str, Any]) -> Schema:
+    if schema["type"] in ("set", "frozenset"):  # the copies of its items may not be hashable
+        schema = {"type": "list", "items_schema": schema.get("items_schema", _ANY)}
+    elif schema["type"] == "tagged-union":  # a function may compute its tag
+        schema = {"type": "union", "choices": list(schema["choices"].values())}
+    elif _wraps_url(schema):
+        schema = schema["schema"]
+    kind = schema["type"]
+    if kind in _COPIED_TYPES:
+        inner = {key: _copy_inner(schema[key]) for key in _INNER_SCHEMAS if key in schema}
+        return _plain_settings(schema) | inner
+    if kind in _FIRST_STEP and schema.get("on_error", "raise") == "raise":
+        return _copy(schema[_FIRST_STEP[kind]])
+    if kind in ("typed-dict", "model", "dataclass"):
+        return _copy_object(schema)
+    if kind in ("literal", "enum"):
+        return _copy_choices(schema)
+    return _ANY
+
+
+def _wraps_url(schema: Mapping[str, Any]) -> bool:
+    """Returns whether this is the wrapper by which pydantic gives a parsed URL its class."""
+    if schema["type"] != "function-wrap":
+        return False
+    return getattr(schema["function"]["function"], "__module__", "") == "pydantic.networks"
+
+
+def _copy_inner(inner: Any) -> Any:
+    if isinstance(inner, list):
+        return [_copy_inner(item) for item in inner]
+    if isinstance(inner, tuple):  # a choice of a union, with a label
+        return portable_schema(inner[0])
+    return portable_schema(inner)
+
+
+def _copy_object(schema: Mapping[str, Any]) -> Schema:
+    """Copies a TypedDict, model or dataclass as a typed dict."""
+    body = schema if schema["type"] == "typed-dict" else schema["schema"]
+    # A root model, a `before` validator or an `__init__` decides by itself what it takes.
+    if "fields" not in body or schema.get("custom_init"):
+        return _ANY
+    fields = body["fields"]
+    if isinstance(fields, list):
+        fields = {field["name"]: field for field in fields if field.get("init", True)}
+    copy = {
+        "type": "typed-dict",
+        "fields": {name: _copy_field(field) for name, field in fields.items()},
+        "config": _plain_settings(schema.get("config", {})),
+    }
+    if "extra_behavior" in body:
+        copy["extra_behavior"] = body["extra_behavior"]
+    if "extras_schema" in body:
+        copy["extras_schema"] = _copy(body["extras_schema"])
+    return copy
+
+
+def _copy_field(field: Mapping[str, Any]) -> Schema:
+    copy = {
+        "type": "typed-dict-field",
+        "schema": _copy(field["schema"]),
+        "required": field.get("required", True) and field["schema"]["type"] != "default",
+    }
+    if "validation_alias" in field:
+        copy["validation_alias"] = field["validation_alias"]
+    return copy
+
+
+def _copy_choices(schema: Mapping[str, Any]) -> Schema:
+    if schema["type"] == "literal":
+        values = schema["expected"]
+    elif "missing" in schema:
+        return _ANY  # such an enum converts other values
+    else:
+        values = [member.value for member in schema["members"]]
+    if not all(map(_is_plain, values)):
+        return _ANY
+    choices = {"type": "literal", "expected": values}
+    if schema.get("sub_type") in ("int", "float"):  # these also take a number in a string
+        return {"type": "chain", "steps": [{"type": schema["sub_type"]}, choices]}
+    return choices
+
+
+def _plain_settings(settings: Mapping[str, Any]) -> Schema:
+    return {key: value for key, value in settings.items() if _is_plain(value) and key != "ref"}
+
+
+def _is_plain(value: object) -> bool:
+    if type(value) is float:
+        return math.isfinite(value)
+    return value is None or type(value) in (str, int, bool)

@@ -1,0 +1,179 @@
+"""Sends arguments of the type `SecretStr`, and remembers which they are.
+
+Redis holds their real values, since the handler needs them. A header names them for whoever shows
+the task. It is among the options that a task declares, so every way to enqueue adds it.
+`base/masking.py` does the masking.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.blocking_waits import current_claims
+from coordq.base.json_fields import parse_object, read_json
+from coordq.base.masking import ALL_NAMES, MASK, find_secrets, may_have_secrets, secret_texts
+from coordq.errors import InvalidArguments
+from coordq.work.tasks.round_trip import is_secret
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.claim import Claim
+
+HEADER: Final = "coordq-secrets"
+"""The header that names the secret fields of a task, separated by commas."""
+_TYPES_WITH_FIELDS: Final = ("typed-dict", "model-fields", "dataclass-args")
+
+
+# -- which fields are secret ---------------------------------------------------------------------
+
+
+def names_in_headers(headers: Mapping[str, str] | None) -> frozenset[str]:
+    """Returns the names of the secret fields that a task was enqueued with."""
+    names = (headers or {}).get(HEADER)
+    return frozenset(names.split(",") if isinstance(names, str) else ())
+
+
+def own_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns the headers of a task without the one that names its secret fields."""
+    return {name: text for name, text in (headers or {}).items() if name != HEADER}
+
+
+def with_header(options: Mapping[str, Any], secret_names: Collection[str]) -> dict[str, Any]:
+    """Returns the options of a task, with the header that names these fields."""
+    headers = options.get("headers") or {}
+    if not secret_names or not isinstance(headers, Mapping):  # the check of the options says so
+        return dict(options)
+    names = names_in_headers(headers).union(secret_names)
+    return {**options, "headers": {**headers, HEADER: ",".join(sorted(names))}}
+
+
+def names_in_schema(core_schema: Any) -> frozenset[str]:
+    """Returns the names and aliases of the secret fields in a schema of pydantic-core."""
+    definitions = {schema["ref"]: schema for schema in core_schema.get("definitions", ())}
+    found: set[str] = set()
+    seen = set()
+    stack = [(core_schema, ALL_NAMES)]
+    while stack:
+        part, field = stack.pop()
+        if (id(part), field) in seen:  # a model may contain itself
+            continue
+        seen.add((id(part), field))
+        if isinstance(part, list | tuple):
+            stack += [(item, field) for item in part]
+        elif isinstance(part, dict):
+            stack += _inner_parts(part, field, definitions)
+        elif getattr(part, "__name__", "").startswith("_serialize_secret"):
+            found.add(field)  # their serializers are all that pydantic's secrets have in common
+    return frozenset(found)
+
+
+def _inner_parts(
+    schema: dict[str, Any], field: str, definitions: Mapping[str, Any]
+) -> Iterator[tuple[Any, str]]:
+    """Yields the parts of a schema, each with the name of the field that it describes."""
+    for key, part in schema.items():
+        if key == "schema_ref":
+            yield definitions.get(part), field
+        elif key == "choices" and isinstance(part, dict):  # its keys are the user's tags
+            yield list(part.values()), field
+        elif key == "fields" and schema.get("type") in _TYPES_WITH_FIELDS:
+            by_name = part if isinstance(part, dict) else {item["name"]: item for item in part}
+            for name, item in by_name.items():
+                for alias in _texts([name, item.get("validation_alias")]):
+                    yield item, alias
+        elif key not in {"definitions", "default", "metadata", "config"}:
+            yield part, field
+
+
+def _texts(aliases: Any) -> list[str]:
+    """Returns the names in an alias, which may be a path, or a choice of paths."""
+    if isinstance(aliases, list):
+        return [text for alias in aliases for text in _texts(alias)]
+    return [aliases] if isinstance(aliases, str) else []
+
+
+def secret_fields(values: Mapping[str, Any], secret_names: Collection[str]) -> dict[str, Any]:
+    """Returns the fields that are or contain secrets, with their real values."""
+    revealed, _ = reveal(dict(values), {})
+    return {
+        name: value for name, value in revealed.items() if secret_texts({name: value}, secret_names)
+    }
+
+
+# -- sending ---------------------------------------------------------------------------------------
+
+
+def reveal(args: Any, options: Mapping[str, Any]) -> tuple[Any, Mapping[str, Any]]:
+    """Returns the arguments of a call by name with the values of its secrets, and its options.
+
+    Without a secret, it returns the very objects that it was given.
+    """
+    secret_names: set[str] = set()
+    copies: dict[tuple[int, str], Any] = {}  # or parts that occur repeatedly would multiply
+
+    def revealed(value: Any, field: str) -> Any:
+        if is_secret(value):
+            secret_names.add(field)
+            return value.get_secret_value()
+        place = id(value), field
+        if place not in copies and isinstance(value, dict):
+            copies[place] = {name: revealed(item, str(name)) for name, item in value.items()}
+        elif place not in copies and isinstance(value, list | tuple):
+            copies[place] = [revealed(item, field) for item in value]
+        return copies.get(place, value)
+
+    try:
+        plain_args = revealed(args, ALL_NAMES)
+    except RecursionError:  # `dump_args` says what is wrong with them
+        return args, options
+    return (plain_args, with_header(options, secret_names)) if secret_names else (args, options)
+
+
+def unmask(written: Any, dumped: Any) -> Any:
+    """Puts the values of secrets into JSON in which pydantic has masked them.
+
+    Args:
+        written: What pydantic makes of a value in its JSON mode.
+        dumped: What it makes of it in its Python mode: the same shape, with the secrets in it.
+    """
+    if is_secret(dumped) and written == MASK:
+        return dumped.get_secret_value()
+    if isinstance(written, dict) and isinstance(dumped, Mapping) and len(written) == len(dumped):
+        return dict(zip(written, map(unmask, written.values(), dumped.values()), strict=True))
+    if isinstance(written, list) and isinstance(dumped, Collection) and len(written) == len(dumped):
+        return list(map(unmask, written, dumped))
+    return written
+
+
+def copied_mask_error(
+    task: str, args: bytes, secret_names: Collection[str]
+) -> InvalidArguments | None:
+    """Returns the error for arguments that were copied from a page or a list, if they were."""
+    if MASK.encode() not in args:
+        return None
+    for name, text in find_secrets(read_json(args), secret_names):
+        if text == MASK:
+            problem = "it is the mask that is shown in place of a secret: give the real value"
+            message = f"task {task!r}, argument {name!r:.80}: {problem}."
+            return InvalidArguments(message, task=task, parameter=name, problem=problem)
+    return None
+
+
+# -- in a worker -----------------------------------------------------------------------------------
+
+
+def secrets_of(claim: Claim) -> list[str]:
+    """Returns the texts to mask for a claim. They are looked for when its run logs or fails."""
+    if claim.secrets is None:
+        names = claim.secret_names | names_in_headers(claim.spec.headers)
+        args = parse_object(claim.args) if may_have_secrets(claim.args, names) else None
+        values = [args, claim.secret_defaults]
+        claim.secrets = secret_texts(values, names) if any(values) else []
+    return claim.secrets
+
+
+def current_secrets() -> list[str]:
+    """Returns the texts to mask for the running handler. Outside of a task there are none."""
+    # The claim of a listener's message has no arguments, and so no `secrets`.
+    task_claims = [claim for claim in current_claims.get() if hasattr(claim, "secrets")]
+    return [text for claim in task_claims for text in secrets_of(claim)]

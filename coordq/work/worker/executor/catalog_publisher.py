@@ -1,0 +1,114 @@
+"""Publishes the tasks of a worker's agents in the catalog, and removes those that they replace."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from coordq.base.content_hash import short_hash
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.durability import skip_replica_wait
+from coordq.engine.scan import scan_pairs
+from coordq.errors import CoordqError
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.catalog_entry import describe_handler, module_of
+from coordq.work.tasks.catalog import calls
+from coordq.work.tasks.catalog.declared_options import get_declarations
+
+RENEW_S: Final = 30
+"""How often a worker checks that the catalog still has its tasks, which a failover may lose."""
+RETRY_S: Final = 2
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class AgentVersion:
+    """What one agent declares."""
+
+    def __init__(self, agent: Agent) -> None:
+        self.agent = agent
+        self.entries = sorted(map(describe_handler, agent.handlers.values()))
+        self.digest = short_hash(repr(self.entries).encode())
+        self._modules = set(map(module_of, agent.handlers.values()))
+
+    def replaces(self, name: str, declaration: bytes) -> bool:
+        """Returns whether a task of an earlier version was changed or deleted in this one.
+
+        The task of a module that is not loaded here may belong to a group without workers.
+        """
+        try:
+            return name in self.agent.handlers or read_json(declaration)["module"] in self._modules
+        except READ_ERRORS:
+            return True
+
+
+class CatalogPublisher:
+    """Keeps the catalog current for the agents of one child process."""
+
+    def __init__(self, engine: AsyncEngine, worker: str, agents: Iterable[Agent]) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._versions = [AgentVersion(agent) for agent in agents if agent.handlers]
+        self._removed_names: set[str] = set()
+        self._has_failed = False
+
+    async def store(self) -> None:
+        """Stores what the catalog lacks."""
+        with skip_replica_wait():
+            for version in self._versions:
+                await self._publish(version)
+
+    async def publish(self) -> None:
+        """Calls `store`, but only logs an error, after which `renew` soon tries again."""
+        try:
+            await self.store()
+        except CoordqError as failure:
+            if not self._has_failed:
+                _log.warning("cannot publish the tasks in the catalog: %s", failure)
+            self._has_failed = True
+        else:
+            self._has_failed = False
+
+    async def renew(self) -> None:
+        """Repeats `publish`, for ever."""
+        while True:
+            # This is no part of `publish`, where a lost shard would hold up the start.
+            with suppress(CoordqError):
+                await self._remove_from_shards()
+            await asyncio.sleep(RETRY_S if self._has_failed else RENEW_S)
+            await self.publish()
+
+    async def _publish(self, version: AgentVersion) -> None:
+        register = calls.register_worker(version.digest, version.agent.name, self._worker)
+        state = await self._engine.run(register)
+        if state.stored_tasks != len(version.entries):
+            for call in calls.add_tasks(version.digest, version.entries):
+                await self._engine.run(call)
+        for stopped in state.stopped_versions:
+            await self._remove_replaced(stopped, version)
+
+    async def _remove_replaced(self, stopped: str, version: AgentVersion) -> None:
+        key = keys.catalog_tasks(keys.root(self._engine.namespace, 0), stopped)
+        tasks = await scan_pairs(self._engine, 0, "HSCAN", key)
+        replaced = [name for name, text in tasks.items() if version.replaces(name, text)]
+        self._removed_names.update(replaced)
+        for call in calls.remove_tasks(stopped, replaced):
+            await self._engine.run(call)
+
+    async def _remove_from_shards(self) -> None:
+        """Deletes what `late_options.py` has stored for the tasks that have left the catalog."""
+        for version in self._versions:
+            self._removed_names.difference_update(version.agent.handlers)
+        for name in self._removed_names:
+            if await self._engine.run(get_declarations(name)):
+                continue
+            for shard in range(self._engine.shards):
+                root = keys.root(self._engine.namespace, shard)
+                await self._engine.execute(shard, "DEL", keys.declaration(root, name))
+        self._removed_names.clear()

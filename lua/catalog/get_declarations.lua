@@ -1,0 +1,22 @@
+--[[
+catalog/get_declarations: reads all versions of a task, without their schemas.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  name      the task's name
+
+Returns  {{version, declaration, started_ms, is_live}, ...}
+         declaration  JSON with the agent and the options
+         is_live      1 if a worker runs the version, else 0
+]]
+--- @include catalog/lib/versions
+local found = {}
+for _, version in ipairs(catalog.versions_of(ARG.name)) do
+  found[#found + 1] = {
+    version,
+    redis.call('HGET', KEYS[1] .. 'catalog-tasks:' .. version, ARG.name) or '',
+    redis.call('ZSCORE', KEYS[1] .. 'catalog-versions', version) or '0',
+    catalog.is_live(version) and 1 or 0,
+  }
+end
+return found

@@ -1,0 +1,63 @@
+--[[
+catalog/lib/declare_task: gives a stored task the options that were declared after its creation.
+
+Call it through apply_declaration of tasks/lib/make_ready. The state and version of the task stay as
+they are. Declared timeouts begin now, so that a declaration never ends a task.
+]]
+--- @include catalog/lib/declared_spec
+--- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
+--- @include tasks/lib/routes
+local declarations_by_name = {}
+
+-- Adds a task to the counters of its queue, or with a `sign` of -1 removes it.
+local function count_in_queue(task, sign)
+  if task.state == STATE.WAITING then return change_counter(task.queue, 'waiting', sign) end
+  change_counter(task.queue, task.state == STATE.READY and 'ready' or 'scheduled', sign)
+  change_counter(task.queue, 'bytes', sign * task_bytes(task))
+end
+
+-- Starts the timeouts that are not running yet.
+local function start_timeouts(task)
+  local key = KEYS[1] .. 'due'
+  local total_ms = option(task, OPTION.TOTAL_TIMEOUT)
+  if total_ms then redis.call('ZADD', key, 'NX', now + total_ms, DUE.TOTAL_TIMEOUT .. task.id) end
+  local expires_ms = option(task, OPTION.QUEUE_TIMEOUT)
+  if not expires_ms or task.state == STATE.WAITING or task.attempt > 0 then return end
+  local ready_ms = math.max(now, tonumber(redis.call('ZSCORE', key, task.id) or 0))
+  redis.call('ZADD', key, 'NX', ready_ms + expires_ms, DUE.QUEUE_TIMEOUT .. task.id)
+end
+
+-- As apply_declaration of tasks/lib/make_ready, for a task that has OPTION.UNDECLARED.
+-- `name` is that of the task whose declaration it follows.
+local function declare_task(task, name, is_counted)
+  -- Stored steps and held slots belong to the options with which the task has begun.
+  if has_any_flag(task, FLAG.HAS_JOURNAL .. FLAG.HOLDS_SLOTS .. FLAG.CLEANS_UP) then
+    return false
+  end
+  local declarations = declarations_by_name[name] or read_declarations(name)
+  declarations_by_name[name] = declarations
+  local spec, detail = declared_spec(task.queue .. ' ' .. task.name .. task.options, declarations)
+  if not spec then return false end
+
+  if is_counted then count_in_queue(task, -1) end
+  local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
+  task.text = head .. string.sub(task.text, task.args_start)
+  task.args_start = #head + 1
+  task.queue, task.options = string.match(spec, '^([^ ]+) [^ ]+(.*)$')
+  remove_flag(task, FLAG.PAID_LIMITS) -- it has not paid the declared ones
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  if is_counted then count_in_queue(task, 1) end
+
+  redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
+  if option(task, OPTION.REQUIREMENT) or has_flag(task, FLAG.LEFT_TO_WORKERS) then
+    register_route(task.queue, route_of(ready_list_of(task)))
+  end
+  start_timeouts(task)
+  add_event(task.id, 'declared', task, detail)
+  return true
+end

@@ -1,0 +1,143 @@
+--[[
+catalog/lib/declared_spec: adds the declared options to a spec line that has OPTION.UNDECLARED.
+
+Clients take declared options from the catalog on shard 0. For the tasks whose client found nothing
+there, each shard has HASH declaration:<name>. A field is "<agent> <role>+<capability>+...", and its
+value is "<stored_ms> <JSON>". The JSON has what the task declares:
+
+  queue, role, capabilities  as in a spec line
+  words     a list of {name of the option, its letter, its value in a spec line or "" for the default}
+  too_late  the names of the options that only work at the moment of enqueueing
+
+coordq/work/tasks/catalog/late_declarations.py writes it.
+]]
+-- Whether `list`, whose items are joined by `separator`, has an item.
+local function has_item(list, separator, item)
+  return string.find(separator .. list .. separator, separator .. item .. separator, 1, true) ~= nil
+end
+
+local function get_word(options, letter)
+  return string.match(options, ' ' .. letter .. '=([^ ]*)')
+end
+
+-- Returns the options with another value for one of them. "" removes it.
+local function with_word(options, letter, value)
+  local others = string.gsub(options, ' ' .. letter .. '=[^ ]*', '')
+  return value == '' and others or others .. ' ' .. letter .. '=' .. value
+end
+
+-- Returns the role, and the capabilities with a "+" before each.
+local function split_requirement(requirement)
+  return string.match(requirement or '', '^([^+]*)(.*)$')
+end
+
+local function meets_requirement(abilities, requirement)
+  local own_role, own_capabilities = split_requirement(abilities)
+  local role, capabilities = split_requirement(requirement)
+  for capability in string.gmatch(capabilities, '[^+]+') do
+    if not has_item(own_capabilities, '+', capability) then return false end
+  end
+  return role == '' or role == own_role
+end
+
+-- Returns the declarations of a name, the latest first.
+local function read_declarations(name)
+  local fields = redis.pcall('HGETALL', KEYS[1] .. 'declaration:' .. name)
+  local declarations = {}
+  for i = 1, #fields, 2 do
+    local stored_ms, json = string.match(fields[i + 1], '^(%d+) ({.*)$')
+    local is_json, declaration = pcall(cjson.decode, json or '')
+    if is_json then
+      declaration.stored_ms = tonumber(stored_ms)
+      declaration.abilities = string.match(fields[i], '[^ ]*$')
+      declarations[#declarations + 1] = declaration
+    end
+  end
+  table.sort(declarations, function(a, b)
+    return a.stored_ms > b.stored_ms
+  end)
+  return declarations
+end
+
+-- Returns the latest declaration of an agent that may run a task, preferably for the given queue.
+local function choose_declaration(declarations, requirement, given_queue)
+  local latest
+  for _, declaration in ipairs(declarations) do
+    if meets_requirement(declaration.abilities, requirement) then
+      if (declaration.queue or 'default') == given_queue then return declaration end
+      latest = latest or declaration
+    end
+  end
+  return latest
+end
+
+-- Returns a declared value together with the headers, or the limit of a unique key, that a task has.
+local function merge_value(options, letter, declared)
+  local existing = get_word(options, letter)
+  local is_limit_of_key = letter == OPTION.LIMITS and get_word(options, OPTION.UNIQUE)
+  if not existing or not (is_limit_of_key or letter == OPTION.HEADERS) then return declared end
+  if declared == '' then return existing end
+  if is_limit_of_key then return declared .. ',' .. existing end
+  -- Both are percent-encoded JSON objects, so this replaces "}{" with a comma. Later keys win.
+  return string.sub(declared, 1, -4) .. '%2C' .. string.sub(existing, 4)
+end
+
+local function describe_too_late(declared, is_given)
+  local names = {}
+  for _, option_name in ipairs(declared.too_late or {}) do
+    if not is_given(option_name) then names[#names + 1] = option_name end
+  end
+  return #names > 0 and 'not applied: ' .. table.concat(names, ', ') or ''
+end
+
+-- Returns the part of a declaration that also holds for the node which maps its task over a result.
+local function part_for_map(declared)
+  local words = {}
+  for _, word in ipairs(declared.words or {}) do
+    if word[2] == OPTION.PRIORITY or word[2] == OPTION.TENANT then words[#words + 1] = word end
+  end
+  return { queue = declared.queue, words = words }
+end
+
+-- Returns what is declared for a task with these options, or nil.
+local function declaration_for(options, declarations, given_queue)
+  local mapped_route = get_word(options, OPTION.MAPPED_ROUTE)
+  if not mapped_route then
+    return choose_declaration(declarations, get_word(options, OPTION.REQUIREMENT), given_queue)
+  end
+  local mapped = choose_declaration(declarations, string.match(mapped_route, '@(.*)'), given_queue)
+  return mapped and part_for_map(mapped)
+end
+
+local function rewrite_spec(spec, declarations)
+  local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)$')
+  local given_names = get_word(options, OPTION.UNDECLARED)
+  local function is_given(option_name)
+    return has_item(given_names, ',', option_name)
+  end
+  local requirement = get_word(options, OPTION.REQUIREMENT)
+  local declared = declaration_for(options, declarations, is_given('queue') and queue)
+  if not declared then return nil end
+
+  local role, capabilities = split_requirement(requirement)
+  if not is_given('queue') then queue = declared.queue or queue end
+  if not is_given('role') then role = declared.role or role end
+  if not is_given('capabilities') then capabilities = declared.capabilities or capabilities end
+  options = with_word(options, OPTION.UNDECLARED, '')
+  options = with_word(options, OPTION.MAPPED_ROUTE, '')
+  options = with_word(options, OPTION.REQUIREMENT, role .. capabilities)
+  for _, word in ipairs(declared.words or {}) do
+    local option_name, letter, value = unpack(word)
+    if letter == OPTION.HEADERS or not is_given(option_name) then
+      options = with_word(options, letter, merge_value(options, letter, value))
+    end
+  end
+  return queue .. ' ' .. name .. options, describe_too_late(declared, is_given)
+end
+
+-- Returns the new spec line, and the detail of the event "declared"; nil if no declaration fits.
+local function declared_spec(spec, declarations)
+  -- A damaged declaration must not stop a script half-way, with the other tasks of its batch.
+  local is_readable, new_spec, detail = pcall(rewrite_spec, spec, declarations)
+  if is_readable then return new_spec, detail end
+end

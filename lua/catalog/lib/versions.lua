@@ -1,0 +1,59 @@
+--[[
+catalog/lib/versions: the keys of the catalog, which is on shard 0.
+
+A version is a digest of everything that one agent declares.
+
+HASH catalog                     task name -> its versions, separated by spaces, oldest first
+HASH catalog-tasks:<version>     task name -> JSON with its agent and options
+HASH catalog-schemas:<version>   task name -> JSON with its description and schemas
+SET  catalog-workers:<version>   the workers that have run it; some may have stopped
+SET  catalog-agent:<agent>       the versions of an agent
+ZSET catalog-versions            version -> when it last went from no workers to one, in ms
+]]
+local catalog = {}
+
+-- Returns the versions that declare a task.
+function catalog.versions_of(name)
+  local versions = {}
+  for version in string.gmatch(redis.call('HGET', KEYS[1] .. 'catalog', name) or '', '%x+') do
+    versions[#versions + 1] = version
+  end
+  return versions
+end
+
+-- Returns whether a registered worker runs a version.
+function catalog.is_live(version)
+  -- Nearly always, one of the first few is alive.
+  for _, sample_size in ipairs({ 5, 1000 }) do
+    local workers = redis.call('SRANDMEMBER', KEYS[1] .. 'catalog-workers:' .. version, sample_size)
+    for i, worker in ipairs(workers) do
+      workers[i] = KEYS[1] .. 'worker:' .. worker
+    end
+    if #workers > 0 and redis.call('EXISTS', unpack(workers)) > 0 then return true end
+    if #workers < sample_size then return false end
+  end
+  return false
+end
+
+-- Removes one version of a task. With its last task, the version itself is removed.
+function catalog.remove(version, name)
+  local tasks_key = KEYS[1] .. 'catalog-tasks:' .. version
+  local agent = string.match(redis.call('HGET', tasks_key, name) or '', '"agent":"([^"]*)"')
+  redis.call('HDEL', tasks_key, name)
+  redis.call('HDEL', KEYS[1] .. 'catalog-schemas:' .. version, name)
+  if redis.call('EXISTS', tasks_key) == 0 then
+    redis.call('UNLINK', KEYS[1] .. 'catalog-workers:' .. version)
+    redis.call('ZREM', KEYS[1] .. 'catalog-versions', version)
+    redis.call('SREM', KEYS[1] .. 'catalog-agent:' .. (agent or ''), version)
+  end
+
+  local others = {}
+  for _, other in ipairs(catalog.versions_of(name)) do
+    if other ~= version then others[#others + 1] = other end
+  end
+  if #others == 0 then
+    redis.call('HDEL', KEYS[1] .. 'catalog', name)
+  else
+    redis.call('HSET', KEYS[1] .. 'catalog', name, table.concat(others, ' '))
+  end
+end

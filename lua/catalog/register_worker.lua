@@ -1,0 +1,46 @@
+--[[
+catalog/register_worker: records that a worker runs a version of an agent.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  version   the digest of what the agent declares
+ARGV[2]  agent     its name
+ARGV[3]  worker    the worker's name
+
+Returns  {stored, {stopped version, ...}}
+         stored    how many tasks of this version the catalog has; see catalog/add_tasks
+         stopped   other versions of the agent, which no worker runs any more
+]]
+--- @include lib/clock
+--- @include catalog/lib/versions
+local SAMPLE_SIZE = 50
+local workers_key = KEYS[1] .. 'catalog-workers:' .. ARG.version
+local agent_key = KEYS[1] .. 'catalog-agent:' .. ARG.agent
+
+-- The restart of one old worker during a deploy must not make its version the newest.
+local is_new = not catalog.is_live(ARG.version)
+-- A deletion comes first, as Redis then allows the other writes at maxmemory.
+redis.call('SREM', workers_key, ARG.worker)
+for _, worker in ipairs(redis.call('SRANDMEMBER', workers_key, SAMPLE_SIZE)) do
+  if redis.call('EXISTS', KEYS[1] .. 'worker:' .. worker) == 0 then
+    redis.call('SREM', workers_key, worker)
+  end
+end
+redis.call('SADD', workers_key, ARG.worker)
+redis.call('SADD', agent_key, ARG.version)
+if is_new then
+  local versions_key = KEYS[1] .. 'catalog-versions'
+  -- It must be the newest even if the clock has gone back.
+  local newest_ms = tonumber(redis.call('ZRANGE', versions_key, -1, -1, 'WITHSCORES')[2]) or 0
+  redis.call('ZADD', versions_key, string.format('%.0f', math.max(now, newest_ms + 1)), ARG.version)
+end
+
+local stopped = {}
+for _, version in ipairs(redis.call('SRANDMEMBER', agent_key, SAMPLE_SIZE)) do
+  if version ~= ARG.version then
+    -- With --reload, a worker changes its version.
+    redis.call('SREM', KEYS[1] .. 'catalog-workers:' .. version, ARG.worker)
+    if not catalog.is_live(version) then stopped[#stopped + 1] = version end
+  end
+end
+return { redis.call('HLEN', KEYS[1] .. 'catalog-tasks:' .. ARG.version), stopped }

@@ -1,0 +1,186 @@
+--[[
+catalog/sweep: gives the tasks of newly declared names their options, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  "ready"    call it again before claiming, since ready tasks may be left
+         "waiting"  call it again, but only tasks that cannot start yet are left
+         "done"
+
+SET names-to-sweep has the names, and STRING sweep-position says how far the sweep has come. So
+workers that start together share the work, and any of them continues that of a dead one.
+
+It walks the indexes that exist anyway, so enqueueing pays for none. A task that it does not meet,
+such as a dead letter or a node of a staged flow, gets its options when it becomes ready.
+
+Ready tasks are taken from the end of their list, and put at the head of the new one. That keeps
+their order, and puts them before those that were enqueued after the declaration.
+]]
+--- @include lib/event
+--- @include lib/pages
+--- @include lib/work
+--- @include limits/lib/limit_state
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/ready_index
+local PAGE = 25
+local names_key = KEYS[1] .. 'names-to-sweep'
+local position_key = KEYS[1] .. 'sweep-position'
+if redis.call('EXISTS', names_key) == 0 then return 'done' end
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('PERSIST', KEYS[1] .. 'lease')
+
+local function load_entry(entry)
+  local task = load_record(string.sub(entry, 1, LENGTH.ID))
+  spend_work(1 + (task and #task.text or 0) / WORK.BYTES_PER_UNIT)
+  return task
+end
+
+local function declare(task)
+  local has_changed = apply_declaration(task, true)
+  if has_changed then spend_work(2 * WORK.PER_TRANSITION) end
+  return has_changed
+end
+
+-- Calls each_page(entries, index of the first) from the end of a LIST or ZSET to its beginning.
+-- `state.left` entries are still to be visited. Returns true if the call has to stop.
+local function walk_backwards(count_command, range_command, key, state, each_page)
+  state.left = math.min(state.left or math.huge, redis.call(count_command, key))
+  while state.left > 0 do
+    if work_left <= 0 then return true end
+    local first = math.max(0, state.left - PAGE)
+    each_page(redis.call(range_command, key, first, state.left - 1), first)
+    state.left = first
+  end
+end
+
+-- Returns whether an entry has to leave its ready list. Those that are out of date go as well:
+-- they would count for this list again once their task is ready in another one.
+local function sweep_entry(queue, list, entry)
+  local task = load_entry(entry)
+  if not task then return false end
+  local function belongs_here()
+    return task.queue == queue and ready_list_of(task) == list
+  end
+  if task.state ~= STATE.READY or not belongs_here() then return true end
+  if not declare(task) or belongs_here() then return false end
+  get_limits().push_by_age(task, entry)
+  return true
+end
+
+local function sweep_ready_page(queue, list, entries, first)
+  local SEARCHED_MAX = 10000
+  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
+  -- A LIST cannot delete by index, so entries are first replaced with an id that no task has.
+  local gap = string.sub(entries[1], 1, LENGTH.TIME) .. string.rep('v', LENGTH.ID - LENGTH.TIME)
+  local gaps = 0
+  for i = #entries, 1, -1 do
+    if sweep_entry(queue, list, entries[i]) then
+      redis.call('LSET', key, first + i - 1, gap)
+      gaps = gaps + 1
+    end
+  end
+  -- Far from the end, searching would take too long. Claims skip the gaps that are left.
+  if gaps == 0 or redis.call('LLEN', key) - first > SEARCHED_MAX then return end
+  spend_work(gaps + WORK.PER_TRANSITION)
+  redis.call('LREM', key, -gaps, gap)
+  local fair_list, tenant = string.match(list, '^([^~]*~)(.+)$')
+  if redis.call('EXISTS', key) == 0 then
+    remove_from_ready_index(queue, list)
+  elseif tenant then
+    get_fairness().update_tenant(queue, fair_list, tenant)
+  else
+    update_ready_index(queue, list)
+  end
+end
+
+local function sweep_ready_list(queue, list, state)
+  local MOVED_MAX = 2000
+  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
+  if state.next_entry and redis.call('LINDEX', key, state.left - 1) ~= state.next_entry then
+    -- Tasks that were put back at the head since the last call have moved the others.
+    for i, entry in ipairs(redis.call('LRANGE', key, state.left, state.left + MOVED_MAX)) do
+      if entry == state.next_entry then
+        state.left = state.left + i
+        break
+      end
+    end
+  end
+  local has_stopped = walk_backwards('LLEN', 'LRANGE', key, state, function(entries, first)
+    sweep_ready_page(queue, list, entries, first)
+  end)
+  state.next_entry = has_stopped and redis.call('LINDEX', key, state.left - 1)
+  return has_stopped
+end
+
+local function sweep_queue(queue, state)
+  return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue, state, function(list, inner)
+    local name = string.match(list, '^.?([^@~]*)') -- <priority><name>[@<requirement>][~]
+    local is_map = name == 'coordq.expand' -- it follows the task that it maps
+    if not is_map and redis.call('SISMEMBER', names_key, name) == 0 then return false end
+    if string.sub(list, -1) ~= '~' then return sweep_ready_list(queue, list, inner) end
+    local tenants_key = KEYS[1] .. 'fair:' .. queue .. ':' .. list
+    return scan_members('ZSCAN', tenants_key, inner, function(tenant, tenant_state)
+      return sweep_ready_list(queue, list .. tenant, tenant_state)
+    end)
+  end)
+end
+
+-- Tasks that wait for a limit return to a ready list, since that limit may no longer be theirs.
+local function sweep_limit(slot, state)
+  local key = KEYS[1] .. 'limit-waiting:' .. slot
+  return walk_backwards('ZCARD', 'ZRANGE', key, state, function(entries)
+    for i = #entries, 1, -1 do
+      local task = load_entry(entries[i])
+      local old_text = task and task.text
+      if task and task.state == STATE.READY and declare(task) then
+        local as_it_waited = parse_record(old_text)
+        as_it_waited.id = task.id
+        get_limits().remove_waiting(as_it_waited)
+        get_limits().push_by_age(task, entries[i])
+      end
+    end
+  end)
+end
+
+local function sweep_waiting_task(id)
+  local task = #id == LENGTH.ID and load_entry(id) -- longer members of `due` are no tasks
+  if task and (task.state == STATE.SCHEDULED or task.state == STATE.WAITING) then declare(task) end
+end
+
+local function sweep_flow(flow, state)
+  return walk_backwards('LLEN', 'LRANGE', KEYS[1] .. 'flow:' .. flow .. ':ids', state, function(ids)
+    for _, id in ipairs(ids) do
+      sweep_waiting_task(id)
+    end
+  end)
+end
+
+local STAGES = {
+  { command = 'SSCAN', key = 'queues', each = sweep_queue, reply = 'ready' },
+  { command = 'SSCAN', key = 'limits-with-waiting', each = sweep_limit, reply = 'ready' },
+  { command = 'ZSCAN', key = 'due', each = sweep_waiting_task, reply = 'waiting' },
+  { command = 'ZSCAN', key = 'waiting', each = sweep_waiting_task, reply = 'waiting' },
+  { command = 'ZSCAN', key = 'flows:open', each = sweep_flow, reply = 'waiting' },
+}
+
+local function sweep()
+  local position = read_cursor(redis.call('GET', position_key))
+  for number = position.stage or 1, #STAGES do
+    local stage = STAGES[number]
+    if scan_members(stage.command, KEYS[1] .. stage.key, position, stage.each) then
+      position.stage = number
+      redis.call('SET', position_key, cjson.encode(position))
+      return stage.reply
+    end
+    position = {}
+  end
+  redis.call('UNLINK', names_key, position_key)
+  return 'done'
+end
+
+-- The tasks that were moved must be counted, even if somebody else's key stops the sweep.
+local has_succeeded, reply = pcall(sweep)
+write_counters()
+write_events()
+if not has_succeeded then error(reply, 0) end
+return reply

@@ -1,0 +1,239 @@
+"""Handlers get the values of secret arguments, and nothing that coordq shows or logs has them."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, Secret, SecretBytes, SecretStr
+
+from coordq import Agent, Client, Context, Flow, Reject
+from coordq.base.masking import MASK, is_secret_name, mask_keywords, may_have_secrets
+from coordq.errors import InvalidArguments
+from coordq.testing import run_burst
+from coordq.work.handlers.signature import Signature
+from tests.fixtures.commands import Shell
+
+agent = Agent("bank")
+received: list[list[str]] = []
+ARGS: dict[str, Any] = {
+    "pin": "hunter 1",
+    "card": {"theCode": "hunter2"},
+    "password": "hunter3",
+    "max_tokens": 4711,
+}
+WRAPPED: dict[str, Any] = ARGS | {
+    "pin": SecretStr("hunter 1"),
+    "card": {"theCode": SecretStr("hunter2")},
+}
+VALUES = ["hunter 1", "hunter2", "hunter3"]
+
+
+class BankCard(BaseModel):
+    code: SecretStr = Field(alias="theCode")
+    api_key: str = "hunter4"
+    partner: BankCard | None = None
+
+
+@dataclass
+class KeyBox:
+    spare: list[SecretStr]
+
+
+@agent.task(max_attempts=1)
+async def pay(
+    ctx: Context, pin: SecretStr, card: BankCard, password: str = VALUES[2], max_tokens: int = 0
+) -> None:
+    values = [pin.get_secret_value(), card.code.get_secret_value(), password]
+    received.append(values)
+    ctx.log(values)
+    ctx.progress(1, message=password)
+    await ctx.step("echo", list, values)
+    if not max_tokens:
+        raise Reject(password)
+    raise OSError(f"https://bank.example/?pin={values[0].replace(' ', '%20')} {values}")
+
+
+@agent.task
+async def delegate(ctx: Context) -> None:
+    await ctx.spawn("pay", WRAPPED, key="by name")
+    await ctx.spawn(pay, WRAPPED, key="typed")
+
+
+def assert_masked(text: str) -> None:
+    assert "hunter" not in text
+    assert MASK in text
+
+
+def test_names_are_secret_by_their_last_word() -> None:
+    """Agents have many parameters about tokens, and few of them are secret."""
+    secret = "password new_password2 token accessToken X-Api-Key client_secret Authorization"
+    secret += " passphrase aws_credentials Cookie"
+    plain = "max_tokens tokens token_count tokenizer key cache_key secret_name author"
+
+    assert list(filter(is_secret_name, f"{secret} {plain}".split())) == secret.split()
+    assert all(may_have_secrets(json.dumps({name: 1}).encode()) for name in secret.split())
+    assert mask_keywords("f(1, a='x', token='a, b...") == f"f(1, a='x', token={MASK}"
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "names"),
+    [
+        (SecretStr | None, SecretStr(""), {"it"}),
+        (SecretBytes, SecretBytes(b"\xff"), {"it"}),
+        (Secret[int], Secret[int](7), {"it"}),
+        (dict[str, set[SecretStr]], {"a": {SecretStr("b"), SecretStr("c")}}, {"it"}),
+        (list[KeyBox], [KeyBox([SecretStr("a")])], {"spare"}),
+        (BankCard, BankCard(theCode=SecretStr("a")), {"code", "theCode"}),
+    ],
+)
+def test_a_secret_arrives_and_is_found_at_any_depth(hint: Any, value: Any, names: set[str]) -> None:
+    """The names come from pydantic's schema, so this also notices if that changes."""
+
+    def handler(it: Any) -> None: ...
+
+    handler.__annotations__["it"] = hint
+    signature = Signature(handler, task="any")
+
+    assert signature.bind_json(json.dumps(signature.bind((value,), {})).encode()) == {"it": value}
+    assert signature.secret_names == names
+
+
+def test_secrets_reach_the_handler_and_no_output(
+    client: Client, shell: Shell, caplog: pytest.LogCaptureFixture
+) -> None:
+    """However the task was enqueued, and also in a retry after the task was shown."""
+    received.clear()
+    pay.enqueue(client, **WRAPPED)
+    client.tasks.enqueue("pay", WRAPPED, max_attempts=1)
+    flow = Flow("payments")
+    flow.task("pay", WRAPPED, max_attempts=1)
+    client.flows.run(flow)
+    client.schedules.add("wrapped", "pay", WRAPPED, every=9999)
+    assert_masked(shell("list", "--json").output)  # no worker has declared the task yet
+    client.tasks.enqueue("pay", ARGS, max_attempts=1)
+    run_burst(client, agent)
+    client.tasks.enqueue("pay", ARGS | {"max_tokens": 0})
+    client.schedules.add("plain", "pay", ARGS, every=9999)
+    client.schedules.trigger("plain")
+    task_id = shell.line("enqueue", "pay", "--args", json.dumps(ARGS))
+    with client.plans.open("plan", me="ada") as plan:
+        plan.update({"item": {"title": "Pay", "task": "pay", "args": ARGS}})
+        plan.update({"all": {"title": "All", "flow": {"tasks": {"pay": {"args": ARGS}}}}})
+    client.tasks.enqueue("delegate")
+    run_burst(client, agent)
+
+    commands = ["list", "queue dead-letter list", "schedule list", "schedule pause plain"]
+    commands += ["plan show plan", "plan show plan item", "plan history plan item"]
+    commands += [f"{verb} {task_id}" for verb in ("show", "result", "task logs", "task progress")]
+    for command in commands:
+        assert_masked(shell(*command.split(), "--json").output)
+    assert_masked(shell("show", task_id).output)
+    assert_masked(caplog.text)
+    assert_masked(
+        str([(task.error, client.tasks.progress(task.id)) for task in client.tasks.list()])
+    )
+    assert "hunter" not in str(client.catalog.list())
+    for command in ("catalog", "catalog show pay", "catalog list --json"):
+        assert "coordq-secrets" not in shell(*command.split()).output
+    shown = shell.json("show", task_id)["args"]
+    assert shown["max_tokens"] == 4711
+    with pytest.raises(InvalidArguments, match="real value"):
+        client.catalog.check_arguments("pay", shown)
+    shell("retry", task_id)
+    run_burst(client, agent)
+    assert received == [VALUES] * 10
+
+
+def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """It is the operator's own key, and callers get the text of a rejection."""
+    other = Agent("other")
+
+    @other.task
+    async def by_name(api_key: str = VALUES[2]) -> None:
+        raise Reject(api_key)
+
+    @other.task
+    async def by_type(pin: SecretStr = WRAPPED["pin"]) -> None:
+        raise Reject(pin.get_secret_value())
+
+    handles = [by_name.enqueue(client), by_type.enqueue(client)]
+    run_burst(client, other)
+
+    assert_masked(str([handle.get().error for handle in handles]))
+    assert_masked(caplog.text)
+
+
+def refuse(text: str) -> str:
+    raise ValueError(f"{text} is too short")
+
+
+def test_errors_about_arguments_quote_no_secret(client: Client) -> None:
+    """A wrong secret is often nearly right, and pydantic quotes the whole object around a field."""
+    other = Agent("other")
+
+    @other.task
+    async def log_in(password: Annotated[str, AfterValidator(refuse)]) -> None: ...
+
+    run_burst(client, agent)
+    messages = []
+    wrong: Any
+    for wrong in ({"pin": ["hunter"]}, {"card": {"cod": "hunter"}}, {"password": ["hunter"]}):
+        with pytest.raises(InvalidArguments) as by_name:
+            client.catalog.check_arguments("pay", ARGS | wrong)
+        with pytest.raises(InvalidArguments) as typed:
+            pay.enqueue(client, **ARGS | wrong)
+        messages += [by_name.value.message, typed.value.message]
+    with pytest.raises(InvalidArguments) as validated:
+        log_in.enqueue(client, "hunter")
+
+    assert_masked(str([*messages, validated.value.message]))
+
+
+@pytest.mark.integration
+async def test_the_dashboard_and_a2a_show_no_secret(client: Client) -> None:
+    """A list shows the arguments of a waiting task, and the error of a failed one."""
+    from coordq.interfaces.a2a.model import to_a2a
+    from coordq.interfaces.dashboard import create_app
+    from tests.interfaces.http.api_setup import client_for
+
+    failed = client.tasks.enqueue("pay", ARGS, max_attempts=1).id
+    run_burst(client, agent)
+    waiting = client.tasks.enqueue("pay", ARGS).get()
+
+    assert_masked(str(to_a2a(waiting, {})))
+    async with client_for(create_app(client, authorize=lambda _: "ada")) as http:
+        for path in (
+            "/tasks",
+            "/dead-letters",
+            f"/tasks/show?id={failed}",
+            f"/tasks/json?id={failed}",
+        ):
+            assert_masked((await http.get(path, headers={"X-Coordq-Version": "old"})).text)
+        catalog = (await http.get("/catalog", headers={"X-Coordq-Version": "old"})).text
+
+    assert "max_attempts" in catalog
+    assert "coordq-secrets" not in catalog
+
+
+@pytest.mark.integration
+async def test_an_mcp_agent_cannot_write_the_masks_back(url: str, client: Client) -> None:
+    """A model edits an item by sending what it was shown, with one field changed."""
+    import mcp
+
+    run_burst(client, agent)
+    server = mcp.StdioServerParameters(
+        command=sys.executable, args=["-m", "coordq", "mcp", "--url", url]
+    )
+    item = {"title": "Pay", "task": "pay", "args": ARGS}
+    async with mcp.Client(server) as tools:
+        await tools.call_tool("plan_edit", {"plan": "plan", "items": {"one": item}})
+        shown = await tools.call_tool("plan_show", {"plan": "plan", "item": "one"})
+        edit = {"one": {"args": shown.structured_content["args"] | {"max_tokens": 1}}}
+        refused = await tools.call_tool("plan_edit", {"plan": "plan", "items": edit})
+
+    assert_masked(str(shown))
+    assert "real value" in str(refused)
