@@ -66,6 +66,7 @@ nav:
       - examples/README.md
   - Guides:
       - Writing tasks:
+          - guides/enqueueing.md
           - guides/arguments.md
           - guides/catalog.md
           - guides/secret-arguments.md

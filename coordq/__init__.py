@@ -95,6 +95,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.batch import Batch as Batch
     from coordq.work.handlers.context import Context as Context
     from coordq.work.handlers.context import SyncContext as SyncContext
+    from coordq.work.handlers.default_client import get_async_client as get_async_client
+    from coordq.work.handlers.default_client import get_client as get_client
     from coordq.work.handlers.injection import INJECTED as INJECTED
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import AttemptError as AttemptError
@@ -234,6 +236,8 @@ _MODULE_OF = {
     "connect_consensus_async": "coordq.coordination.consensus.api",
     "connect_gossip": "coordq.coordination.gossip._sync.api",
     "connect_gossip_async": "coordq.coordination.gossip.api",
+    "get_async_client": "coordq.work.handlers.default_client",
+    "get_client": "coordq.work.handlers.default_client",
     "new_id": "coordq.base.ids",
     "synthesize": "coordq.work.flows.synthesis",
     "task_log_fields": "coordq.work.process.logs",

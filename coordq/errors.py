@@ -469,6 +469,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A flow that has ended takes no more tasks. Submit a new one. Facts: id, state."
         ),
         "log-full": "A log holds a million batches. Trim it.",
+        "manual-transaction": (
+            "A task cannot wait for a commit while Django's autocommit is off. Use `atomic()`."
+        ),
         "memory-full": (
             "A tier of the memory is full. Forget entries, or check the cold store. Facts: tier."
         ),
@@ -479,6 +482,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "no-durable-context": (
             "Steps and waits are not available here, such as in a batch or a listener. Facts: what."
         ),
+        "not-committed": (
+            "The task is enqueued when its transaction commits. Use its handle after that."
+        ),
         "not-participant": (
             "A speaker or recipient is not in the session. Let them join first. Facts: id, name."
         ),
@@ -488,6 +494,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "permission-denied": (
             "The caller's token does not allow this, or the server is read-only."
         ),
+        "real-redis-in-test": (
+            "A test with an InlineRunner used a client of your real Redis. Use `get_client()`."
+        ),
+        "rolled-back": "The task was never enqueued, because its transaction was rolled back.",
         "session-closed": "The session is closed. Open a new one. Facts: id, why.",
         "session-full": (
             "The session has reached its limit of turns, bytes or participants. Facts: id."

@@ -9,13 +9,23 @@ import secrets
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import coordq
 
-_OTHER_SERVERS = ("BLOB_URL", "CONSENSUS", "GOSSIP", "MEMORY_STORE")
+if TYPE_CHECKING:
+    from coordq.testing import InlineRunner
+
+
+@pytest.fixture
+def coordq_runner() -> Iterator[InlineRunner]:
+    """A `coordq.testing.InlineRunner`, which runs each task in the thread that enqueues it."""
+    from coordq.testing import InlineRunner
+
+    with InlineRunner() as runner:
+        yield runner
 
 
 @pytest.fixture(scope="session")
@@ -27,26 +37,31 @@ def coordq_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def coordq_client(coordq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[coordq.Client]:
-    """A client for an empty namespace, which `coordq.connect()` and Django's clients use too."""
+def coordq_client(
+    coordq_url: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[coordq.Client]:
+    """A client for an empty namespace, which `delay` and `coordq.connect()` use too."""
+    from coordq.base import settings
+    from coordq.work.handlers.default_client import forget_clients
+
+    if "coordq_runner" in request.fixturenames:
+        yield request.getfixturevalue("coordq_runner").client
+        return
     address, _, query = coordq_url.partition("?")
     query = "&".join(part for part in query.split("&") if not part.startswith("ns="))
     monkeypatch.setenv("COORDQ_URL", f"{address}?{query}" if query else address)
     monkeypatch.setenv("COORDQ_NAMESPACE", f"test-{secrets.token_hex(6)}")
-    for name in _OTHER_SERVERS:
+    for name in settings.OTHER_SERVERS:
         monkeypatch.delenv(f"COORDQ_{name}", raising=False)
-    with coordq.connect() as client, ExitStack() as cleanup:
-        if "coordq.integrations.django" in sys.modules:
-            from django.conf import settings
-
-            from coordq.integrations.django import api, conf
-
-            # Not override_settings, which leaks if pytest-django's `settings` is undone after it.
-            for key in conf.EXPORTED if settings.configured else ():
-                monkeypatch.delitem(getattr(settings, "COORDQ", {}), key, raising=False)
-            api.forget_clients(setting="COORDQ")
-            cleanup.callback(api.forget_clients, setting="COORDQ")
+    django_conf = sys.modules.get("django.conf")
+    if django_conf is not None and django_conf.settings.configured:
+        # Not override_settings, which leaks if pytest-django's `settings` is undone after it.
+        for key in ("URL", "NAMESPACE", "CONSENSUS"):
+            monkeypatch.delitem(getattr(django_conf.settings, "COORDQ", {}), key, raising=False)
+    forget_clients()
+    with coordq.connect() as client:
         yield client
+    forget_clients()
 
 
 @pytest.fixture

@@ -64,7 +64,7 @@ with coordq.connect() as client:
 import django, django.conf, django.core.management
 django.conf.settings.configure(INSTALLED_APPS=["coordq.integrations.django"])
 django.setup()
-from coordq.integrations.django import get_client
+from coordq import get_client
 django.core.management.call_command("coordq", "enqueue", "job")
 assert [task.name for task in get_client().tasks.list()] == ["job"]
 """,

@@ -34,6 +34,8 @@ SETTINGS = {
     "LUA_DIR": "A folder from which to load the Lua scripts, for coordq's own tests.",
 }
 """What each setting means. Every option of a command can be set as well."""
+OTHER_SERVERS = ("BLOB_URL", "CONSENSUS", "GOSSIP", "MEMORY_STORE")
+"""The settings that name a server besides Redis. Tests of applications unset them."""
 PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git")
 """One of these marks the top folder of a project."""
 
@@ -176,6 +178,25 @@ def environment(**changes: str) -> dict[str, str]:
 def export(name: str, value: str) -> None:
     """Sets `COORDQ_<name>` for this process and the children that it starts."""
     os.environ[PREFIX + name] = value
+
+
+@contextmanager
+def overridden(values: Mapping[str, str | None]) -> Iterator[None]:
+    """Changes these settings within the block, for a test. None unsets one."""
+    before = {name: os.environ.get(PREFIX + name) for name in values}
+    _set_all(values)
+    try:
+        yield
+    finally:
+        _set_all(before)
+
+
+def _set_all(values: Mapping[str, str | None]) -> None:
+    for name, value in values.items():
+        if value is None:
+            os.environ.pop(PREFIX + name, None)
+        else:
+            export(name, value)
 
 
 @contextmanager

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 from coordq.base.clock import monotonic
@@ -43,3 +46,14 @@ class Deadline:
 
 
 NO_DEADLINE: Final = Deadline(math.inf)
+call_limit_s: Final[ContextVar[float | None]] = ContextVar("coordq_call_limit", default=None)
+
+
+@contextmanager
+def limit_calls(seconds: float) -> Iterator[None]:
+    """Gives each call in the block this long instead of its client's `redis_timeout`."""
+    token = call_limit_s.set(seconds)
+    try:
+        yield
+    finally:
+        call_limit_s.reset(token)

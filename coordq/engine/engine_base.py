@@ -6,9 +6,10 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coordq.base import inline
 from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
-from coordq.engine.deadline import ANSWER_MIN_S, Deadline
+from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Confirmation, Durability
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
@@ -53,11 +54,16 @@ class EngineBase:
         return max(self.redis_timeout_s, ANSWER_MIN_S)
 
     def new_deadline(self) -> Deadline:
-        """Returns the deadline of a call that begins now."""
+        """Returns the deadline of a call that begins now.
+
+        Raises Refused (real-redis-in-test) if a test must not make the call.
+        """
+        if inline.runner is not None:
+            inline.runner.check_address(self.address)
         # An outdated shard is the sign that Redis has stopped answering.
         if self._closing is not None and self._outdated:
             return Deadline(self._closing.left_s)
-        return Deadline(self.call_timeout_s)
+        return Deadline(call_limit_s.get() or self.call_timeout_s)
 
     def new_confirmation(self, shard: int, deadline: Deadline) -> Confirmation:
         """Begins the wait for the replicas; see `coordq.engine.durability`."""

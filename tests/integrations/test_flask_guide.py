@@ -21,7 +21,7 @@ PROGRAM = """
 import threading
 import time
 from flask import g
-from coordq import Context
+from coordq import Context, get_client
 from coordq.testing import run_burst
 from coordq.work.worker.executor.loader import load
 from sqlalchemy import text
@@ -30,7 +30,7 @@ from store_tasks import get_session
 
 (agent,) = load(["store_tasks.py"])
 app, both, errors = create_app(), threading.Barrier(2), []
-client = app.extensions["coordq"]
+client = get_client()
 
 @agent.task
 def remember(n: int) -> int:

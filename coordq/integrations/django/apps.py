@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.apps import AppConfig
 from django.core import checks
 
-from coordq.integrations.django.conf import check_settings
+from coordq.integrations.django.conf import check_settings, prepare_eager_mode
 
 
 class CoordqConfig(AppConfig):
@@ -16,3 +16,4 @@ class CoordqConfig(AppConfig):
 
     def ready(self) -> None:
         checks.register(check_settings, "coordq")
+        prepare_eager_mode()

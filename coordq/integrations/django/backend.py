@@ -1,44 +1,57 @@
-"""A backend for `django.tasks`, which Django has from version 6.
+"""A backend for `django.tasks` of Django 6, and for its backport `django_tasks` on Django 5.2.
 
-Each Django task is a coordq task named `django.task`, whose arguments name the function. The start
-and the error of each run are stored as steps, since a task's record has only the last of them.
+Each Django task is a coordq task with the path of its function as its name. One handler runs them
+all: see `DJANGO_TASK`. The start and the error of each run are stored as steps, since a task's
+record has only the last of them.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cache
 from traceback import format_exception
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
-from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals, task_backends
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.base import TaskError
-from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
-from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
+from coordq.base import names
 from coordq.base.ids import created_ms, is_id
 from coordq.errors import CoordqError, TaskNotFound
-from coordq.integrations.django.api import get_client
 from coordq.integrations.django.conf import read_settings
 from coordq.integrations.django.database import close_old_connections
-from coordq.work.handlers import run_control
+from coordq.integrations.django.tasks_api import (
+    BaseTaskBackend,
+    InvalidTask,
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    normalize_json,
+    signals,
+    task_backends,
+)
+from coordq.work.handlers import run_control, sending
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.default_client import get_client
+from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks import model
+from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.journal.model import StepRecord
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options import DEFAULTS, FunctionName
 from coordq.work.tasks.stored_error import TRACEBACK_MAX
 from coordq.work.tasks.type_codec import check_json
 
-NAME: Final = "django.task"
 CRITICAL_FROM: Final = 50
 """Django's priorities from this one up are `critical`; the other positive ones are `high`."""
+_SET_FOR_EACH_TASK: Final = frozenset({"at", "delay", "id", "priority", "queue", "role", "unique"})
 _STATUSES: Final = {
     "running": TaskResultStatus.RUNNING,
     "succeeded": TaskResultStatus.SUCCESSFUL,
@@ -53,7 +66,7 @@ class CoordqBackend(BaseTaskBackend):
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
     def enqueue(self, task: Task[Any, Any], args: Any, kwargs: Any) -> TaskResult[Any, Any]:
-        """Enqueues at once, also in a transaction. Raises what `client.tasks.enqueue` raises."""
+        """Enqueues as `delay` does, so in a transaction when that commits. Raises its errors."""
         self.validate_task(task)
         call = {
             "path": task.module_path,
@@ -63,12 +76,25 @@ class CoordqBackend(BaseTaskBackend):
             "priority": task.priority,
             "run_after": task.run_after and task.run_after.isoformat(),
         }
-        options = {"max_attempts": 1, **self.options, "priority": _priority(task.priority)}
-        run_at = task.run_after and max(task.run_after.timestamp(), 0)
-        handle = get_client().tasks.enqueue(NAME, call, **options, queue=task.queue_name, at=run_at)
-        result = _new_result(task, handle.id, call)
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
+        options = {
+            "max_attempts": 1,
+            **self.options,
+            "queue": task.queue_name,
+            "priority": _priority(task.priority),
+            "role": DJANGO_TASK,
+        }
+        if task.run_after is not None:
+            options["at"] = max(task.run_after.timestamp(), 0)
+        outgoing = OutgoingTask(FunctionName(_task_name(task.module_path)), call, options)
+        handler = _agent().handlers[DJANGO_TASK]
+        handler.hooks.before_enqueue(outgoing)
+
+        def after_enqueue(handle: Any) -> None:
+            handler.hooks.after_enqueue(outgoing, handle)
+            enqueued = _new_result(task, handle.id, call)
+            signals.task_enqueued.send_robust(type(self), task_result=enqueued)
+
+        return _new_result(task, sending.send(handler, outgoing, after_enqueue).id, call)
 
     def get_result(self, result_id: str) -> TaskResult[Any, Any]:
         """Reads a result. Raises TaskResultDoesNotExist, also when it has expired."""
@@ -77,7 +103,7 @@ class CoordqBackend(BaseTaskBackend):
         tasks = get_client().tasks
         try:
             record = tasks.get(result_id)
-            if record.name == NAME:
+            if record.spec.role == DJANGO_TASK:
                 return _read_result(record, tasks.steps(result_id))
         except TaskNotFound as error:
             raise TaskResultDoesNotExist(result_id) from error
@@ -86,7 +112,7 @@ class CoordqBackend(BaseTaskBackend):
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Checks the names of the queues and the options."""
         where = f"TASKS[{self.alias!r}]"
-        forbidden = {"at", "delay", "id", "priority", "queue", "unique"}.intersection(self.options)
+        forbidden = _SET_FOR_EACH_TASK.intersection(self.options)
         if forbidden:
             message = f"{where}: the option {min(forbidden)!r} belongs to a single task. Remove it."
             return [checks.Error(message, id="coordq.E002")]
@@ -96,6 +122,11 @@ class CoordqBackend(BaseTaskBackend):
         except CoordqError as error:
             return [checks.Error(f"{where}: {error}", id="coordq.E002")]
         return []
+
+
+def _task_name(path: str) -> str:
+    """Returns the path of a function, unless it is too long for a name or not ASCII."""
+    return path if names.NAME.match(path) else DJANGO_TASK
 
 
 def _priority(number: int) -> str:
@@ -130,6 +161,8 @@ def _new_result(task: Task[Any, Any], task_id: str, call: dict[str, Any]) -> Tas
 def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any, Any]:
     """Builds Django's result from a coordq task and its steps. Raises InvalidTask."""
     call = record.args or {}
+    if _task_name(call["path"]) != record.name:  # a token may allow only some names
+        raise InvalidTask(f"A task named {record.name!r} may not run {call['path']}.")
     task = import_string(call["path"])
     if not isinstance(task, Task):
         raise InvalidTask(f"{call['path']} is not a function with @task, so it is not run.")
@@ -165,7 +198,7 @@ def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any,
 
 
 async def _run(ctx: Context, **_call: Any) -> Any:
-    """Runs one Django task, and sends Django's signals. It is the handler of `django.task`."""
+    """Runs the tasks of django.tasks, which are listed under the paths of their functions."""
     record = await ctx.client.tasks.get(ctx.task_id)
     await _store_as_step(ctx, "start", worker=record.worker, ms=record.since_ms)
     result = await sync_to_async(_read_result)(record, await ctx.client.tasks.steps(ctx.task_id))
@@ -206,8 +239,18 @@ async def _send(signal: Any, result: TaskResult[Any, Any]) -> None:
 def backend_agents() -> list[Agent]:
     """Returns the agent that runs Django's tasks; none if no backend is coordq's."""
     backends = [backend for backend in task_backends.all() if isinstance(backend, CoordqBackend)]
-    middleware = [import_string(path)() for path in read_settings()["TASKS_MIDDLEWARE"]]
-    agent = Agent("django.tasks", middleware=middleware)
-    agent.task(name=NAME)(_run)
+    agent = _agent()
     agent.more_queues = tuple(sorted({queue for backend in backends for queue in backend.queues}))
     return [agent] if backends else []
+
+
+def _agent() -> Agent:
+    return _agent_with(tuple(read_settings()["TASKS_MIDDLEWARE"]))
+
+
+@cache
+def _agent_with(middleware_paths: tuple[str, ...]) -> Agent:
+    middleware = [import_string(path)() for path in middleware_paths]
+    agent = Agent("django.tasks", role=DJANGO_TASK, middleware=middleware)
+    agent.task(name=DJANGO_TASK)(_run)
+    return agent

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import re
+from contextlib import ExitStack
 from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks
+from django.core.signals import setting_changed
+from django.dispatch import receiver
 
+from coordq.base import features, inline
 from coordq.base.addresses import configured_consensus_url
 from coordq.base.settings import get
 from coordq.base.wording import did_you_mean
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidOption
+from coordq.work.handlers.default_client import forget_clients
 
 _KEYS: Final[dict[str, tuple[Any, Any, str]]] = {
     "URL": (None, str | None, "a URL"),
     "NAMESPACE": (None, str | None, "a name"),
     "CONSENSUS": (None, str | None, "a URL"),
     "REDIS_TIMEOUT": (10.0, int | float | None, "seconds"),
+    "ENQUEUE_ON_COMMIT": (True, bool, "True or False"),
+    "EAGER": (False, bool, "True or False"),
     "AUTODISCOVER": ("tasks", str | None, "the name of a module, or None"),
     "IMPORTS": ((), list | tuple, "a list of modules"),
     "TASKS_MIDDLEWARE": ((), list | tuple, "a list of dotted paths"),
@@ -26,6 +33,9 @@ _KEYS: Final[dict[str, tuple[Any, Any, str]]] = {
 """The default of each key, its type, and the type in words."""
 EXPORTED: Final = ("URL", "NAMESPACE", "CONSENSUS")
 """The keys that commands and their child processes get as environment variables."""
+
+_eager_runner: Final = ExitStack()
+"""Holds the InlineRunner of the setting `EAGER`, once the default client has been used."""
 
 
 def read_settings() -> dict[str, Any]:
@@ -49,6 +59,40 @@ def read_settings() -> dict[str, Any]:
     if configured.get("NAMESPACE") and re.search("[?&]ns=", url):
         raise InvalidOption("COORDQ['NAMESPACE'] and ns= in the URL are both set: remove one.")
     return {key: configured.get(key, default) for key, (default, _, _) in _KEYS.items()}
+
+
+def connect_options() -> dict[str, Any]:
+    """Returns the arguments of `connect` for the default client. Raises InvalidOption."""
+    values = read_settings()
+    return {key.lower(): values[key] for key in (*EXPORTED, "REDIS_TIMEOUT")}
+
+
+def start_eager_runner() -> None:
+    """With `EAGER`, starts a runner that lasts until the setting changes. Raises InvalidOption."""
+    if not read_settings()["EAGER"]:
+        return
+    with features.loading:  # it also keeps a second thread from starting another one
+        from coordq.testing.inline_runner import InlineRunner
+
+        if inline.runner is None:
+            _eager_runner.enter_context(InlineRunner(skip_delays=True))
+
+
+def prepare_eager_mode() -> None:
+    """With `EAGER`, watches transactions from now on: the first task may come inside of one."""
+    configured = getattr(settings, "COORDQ", {})
+    if isinstance(configured, dict) and configured.get("EAGER"):
+        with features.loading:
+            from coordq.integrations.django.transactions import watch_atomic_blocks
+        watch_atomic_blocks()
+
+
+@receiver(setting_changed)
+def _follow_override_settings(*, setting: str, **_: Any) -> None:
+    if setting == "COORDQ":
+        forget_clients()
+        _eager_runner.close()
+        prepare_eager_mode()
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

@@ -14,6 +14,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.conf import settings
 from django.db import connections
 
+from coordq.base import inline
 from coordq.errors import Refused
 from coordq.work.tasks.control_exceptions import Reject
 
@@ -36,7 +37,8 @@ def close_old_connections() -> None:
 
     Raises Refused (open-transaction) if an atomic block was left open.
     """
-    if not settings.configured:
+    # An InlineRunner works with the connection of the test, and inside its transaction.
+    if not settings.configured or inline.is_running_tasks.get():
         return
     left_open = []
     for connection in connections.all(initialized_only=True):

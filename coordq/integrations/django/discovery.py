@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import sys
+from functools import cache
 from importlib import import_module
 
 import django
 from django.apps import apps
+from django.conf import settings as django_settings
+from django.core import checks
 from django.db import connections
-from django.utils.module_loading import module_has_submodule
+from django.utils.module_loading import import_string, module_has_submodule
 
 from coordq.base import settings
 from coordq.errors import invalid_agent
 from coordq.integrations.django.conf import EXPORTED, read_settings
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.handlers.agent_search import imported_agents
 
 
 def set_up() -> None:
     """Sets Django up. Raises InvalidInput (invalid-agent) if its settings name another server."""
-    if not apps.ready:
+    is_first = not apps.ready
+    if is_first:
         django.setup()
-        connections.close_all()  # an app may have used them, and this thread runs the event loop
     values = read_settings()
     for key in EXPORTED:
         if values[key] not in {None, settings.get(key)}:
@@ -29,32 +32,48 @@ def set_up() -> None:
                 f"COORDQ[{key!r}] is set in Django's settings, which are read too late here: use "
                 f"`manage.py coordq`, or set the variable COORDQ_{key} to the same value."
             )
+    _import_what_views_import()
+    if is_first:
+        connections.close_all()  # an app may have used them, and this thread runs the event loop
 
 
 def discover_agents() -> list[Agent]:
-    """Imports the `tasks` module of each installed app and `COORDQ["IMPORTS"]`.
+    """Imports the project as a worker does, and returns its agents.
+
+    It imports the `tasks` module of each installed app and `COORDQ["IMPORTS"]`. Then it runs
+    Django's system checks, which import the URLconf and so all that the views import.
 
     Returns:
-        Their agents, and the agent that runs the tasks of `django.tasks` if a backend is coordq's.
+        The agents of all imported modules, and the agent that runs the tasks of `django.tasks` if
+        a backend is coordq's.
     """
     values = read_settings()
     name = values["AUTODISCOVER"]
     configs = apps.get_app_configs() if name else ()
     names = [f"{app.name}.{name}" for app in configs if module_has_submodule(app.module, name)]
-    names += values["IMPORTS"]
-    for module in names:
+    for module in (*names, *values["IMPORTS"]):
         import_module(module)
-    prefixes = tuple(f"{module}." for module in names)
-    # These modules, and all their submodules that have been imported.
-    modules = [
-        module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)
-    ]
-    module_globals = [value for module in modules for value in vars(module).values()]
-    # isinstance() would evaluate Django's lazy objects
-    agents = [value for value in module_globals if issubclass(type(value), Agent)]
-    agents += [value.handler.agent for value in module_globals if type(value) is TaskFunction]
-    if django.VERSION >= (6,):
-        from coordq.integrations.django.backend import backend_agents
+    _import_what_views_import()
+    return [*imported_agents(), *_backend_agents()]
 
-        agents += backend_agents()
-    return list(dict.fromkeys(agents))
+
+@cache
+def _import_what_views_import() -> None:
+    """Runs the system checks, since projects rely on their imports for tasks and receivers.
+
+    Their findings are for `manage.py check`, and keep no worker from starting.
+    """
+    checks.run_checks(databases=[])
+
+
+def _backend_agents() -> list[Agent]:
+    backends = getattr(django_settings, "TASKS", None)
+    for backend in backends.values() if isinstance(backends, dict) else ():
+        if isinstance(backend, dict) and "BACKEND" in backend:
+            import_string(backend["BACKEND"])
+    # Otherwise no backend is coordq's or a subclass of it, and Django may not have `django.tasks`.
+    if "coordq.integrations.django.backend" not in sys.modules:
+        return []
+    from coordq.integrations.django.backend import backend_agents
+
+    return backend_agents()

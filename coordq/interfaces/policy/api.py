@@ -18,7 +18,7 @@ from coordq.interfaces.policy.routing import check_choice, fits, other_runners, 
 from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import RQ_JOB, check_not_reserved
+from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.model import Task, task_not_found
 from coordq.work.tasks.options import DEFAULTS, TaskOptions
@@ -187,7 +187,8 @@ class CallerPolicy:
 
     async def _is_for_outside_agent(self, name: str, routing: TaskOptions) -> bool:
         """Tells work for agents that declare nothing, such as coding agents, from a wrong name."""
-        if not self.serves_outside_agents or name == RQ_JOB:  # workers run it without declaring it
+        workers_run_it = name == RQ_JOB or routing.role == DJANGO_TASK  # without declaring it
+        if not self.serves_outside_agents or workers_run_it:
             return False
         if self._declared is None:
             self._declared = await self.client.catalog.list()

@@ -64,7 +64,7 @@ from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.large_results import store_result
 from coordq.work.flows.resolve_inputs import resolve
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.builtin_names import RQ_JOB, SYNTHESIZE
+from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
     Claim,
@@ -197,7 +197,10 @@ async def is_left_to_workers(engine: AsyncEngine, claimant: Claimant, route: str
     is_allowed = any(fnmatchcase(name, pattern) for pattern in claimant.allow_declared)
     if is_allowed or name in FLOW_NODES or not NAME.match(name):
         return False
-    return name == RQ_JOB or any(
+    is_django_task = can_serve(route, [DJANGO_TASK], DJANGO_TASK, ())
+    if name == RQ_JOB or is_django_task:  # workers run these without declaring them
+        return True
+    return any(
         can_serve(route, [name], declaration.role, declaration.capabilities)
         for declaration in await AsyncCatalogCache(engine).declarations(name)
     )

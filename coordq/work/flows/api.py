@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import tracing
+from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
@@ -140,6 +140,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
                 await self._engine.run(calls.start(compiled, force=force))
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
+        if inline.runner is not None:
+            await inline.runner.after_enqueue_async(self._engine)
         return AsyncFlowHandle(self, compiled.id)
 
     async def result(self, flow_id: str, *, timeout: float | None = None) -> Any:

@@ -1,11 +1,11 @@
 """A task as its producers see it: with a signature that type checkers and coordq check.
 
-    handle = fetch.enqueue(client, "https://example.org", depth=2)
+    handle = fetch.delay("https://example.org", depth=2)
     page = handle.result(timeout=10)
 
-The context is not part of the signature. With a sync client the result is a handle, with an async
-one a handle to await. Results have the type of the handler's return annotation, instead of plain
-JSON.
+The context is not part of the signature. `delay` uses the default client, and `enqueue` takes one.
+With an async client the result is a handle to await. Results have the type of the handler's return
+annotation, instead of plain JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from collections.abc import (
 )
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
 
-from coordq.errors import InvalidArguments
+from coordq.base import inline
+from coordq.errors import CoordqError, InvalidArguments
+from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks.options import DEFAULTS, NAMES, FunctionName, merge_options
@@ -45,11 +47,9 @@ R = TypeVar("R")
 DirectP = ParamSpec("DirectP")
 DirectR = TypeVar("DirectR")
 _INSTEAD_OF_CELERY: Final = {
-    "delay": "use {task}.enqueue(client, ...), with a client from coordq.connect(), or in Django "
-    "from coordq.integrations.django.get_client()",
-    "delay_on_commit": "use enqueue_on_commit({task}, ...) from coordq.integrations.django",
-    "apply_async": "use {task}.options(delay=..., queue=...).enqueue(client, ...)",
-    "apply": "call {task}(...) to run it here, or {task}.run(client, ...) in a worker",
+    "delay_on_commit": "use {task}.delay(...), which waits for the commit",
+    "apply_async": "use {task}.options(delay=..., queue=...).delay(...)",
+    "apply": "call {task}(...) to run it here, or {task}.delay(...).result() in a worker",
     "retry": "raise coordq.Retry in the handler; other exceptions are retried, too",
     "request": "give the handler a first parameter `ctx: Context`",
     **dict.fromkeys(
@@ -81,7 +81,11 @@ class _Typed(Generic[H]):
         return self._raw.created
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._handler.name} {self.id}>"
+        try:
+            task_id = self.id
+        except CoordqError:  # it was enqueued in a transaction
+            task_id = "(not enqueued)"
+        return f"<{type(self).__name__} {self._handler.name} {task_id}>"
 
 
 class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
@@ -218,6 +222,33 @@ class TaskFunction(Generic[P, R]):
         options = with_header(self._options, signature.secret_names)
         return self.name, signature.bind((), arguments), options
 
+    def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
+        """Enqueues a call with these arguments, using [the default client][coordq.get_client].
+
+        Inside a transaction of Django, the task is enqueued when that commits. Until then the
+        handle has only its `id`, and with a unique key not even that.
+
+        Raises:
+            InvalidArguments: The arguments do not fit the handler. Nothing was sent.
+            CoordqError: Any error of `coordq.get_client` and `client.tasks.enqueue`.
+        """
+        task = self._make_task(args, kwargs)
+
+        def after_enqueue(raw: Any) -> None:
+            self.handler.hooks.after_enqueue(task, TypedHandle(self.handler, raw))
+
+        return TypedHandle(self.handler, sending.send(self.handler, task, after_enqueue))
+
+    async def delay_async(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncTypedHandle[R]:
+        """Does the same as `delay` without blocking the event loop. The handle is async too."""
+        task = self._make_task(args, kwargs)
+
+        def after_enqueue(raw: Any) -> None:
+            self.handler.hooks.after_enqueue(task, AsyncTypedHandle(self.handler, raw))
+
+        raw_handle = await sending.send_async(self.handler, task, after_enqueue)
+        return AsyncTypedHandle(self.handler, raw_handle)
+
     @overload
     def enqueue(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]: ...
     @overload
@@ -225,7 +256,7 @@ class TaskFunction(Generic[P, R]):
         self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, AsyncTypedHandle[R]]: ...
     def enqueue(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Enqueues a call with these arguments.
+        """Enqueues a call with a client of your choice. It does not wait for a transaction.
 
         Raises:
             InvalidArguments: The arguments do not fit the handler. Nothing was sent.
@@ -272,7 +303,8 @@ class TaskFunction(Generic[P, R]):
         if not hasattr(tasks_api, "enqueue"):
             raise InvalidArguments(
                 f"task {self.name!r}: the first argument must be a client from coordq.connect()"
-                f" or coordq.connect_async(), not {type(client).__name__}.",
+                f" or coordq.connect_async(), not {type(client).__name__}. To use the default"
+                f" client, write {self.__name__}.delay(...).",
                 task=self.name,
                 parameter="",
                 problem="no client",
@@ -287,12 +319,14 @@ class TaskFunction(Generic[P, R]):
             name = error.facts.get("parameter")
             if name not in NAMES or name not in kwargs or name in signature.parameters:
                 raise
-            advice = f"For the option, write {self.__name__}.options({name}=...).enqueue(...)."
+            advice = f"For the option, write {self.__name__}.options({name}=...).delay(...)."
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
         task = OutgoingTask(FunctionName(self.name), arguments, dict(self._options))
         self.handler.hooks.before_enqueue(task)
         if signature.secret_names:
             task.options.update(with_header(task.options, signature.secret_names))
+        if inline.runner is not None:
+            inline.runner.note_call(self.handler, task)
         return task
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

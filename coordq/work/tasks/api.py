@@ -13,7 +13,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import uuid4
 
-from coordq.base import features, tracing
+from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_is_text
@@ -172,6 +172,14 @@ class AsyncTasksAPI(AsyncAPIBase):
                 the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
+        handle = await self._enqueue_call(name, args, options)
+        if inline.runner is not None:
+            await inline.runner.after_enqueue_async(self._engine)
+        return handle
+
+    async def _enqueue_call(
+        self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
+    ) -> AsyncTaskHandle[Any]:
         resolved = await self._catalog.resolve(name, options)
         with tracing.sending("enqueue", resolved.get("queue", "default")) as note:
             if "depends_on" in options:
@@ -180,6 +188,19 @@ class AsyncTasksAPI(AsyncAPIBase):
                 result = await self._enqueue(self._builder.build(name, args, resolved))
             note([result])
         return AsyncTaskHandle(self, result)
+
+    def _prepare(
+        self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
+    ) -> TaskRequest:
+        """Checks and serializes the call of a task function, for a later `_enqueue`."""
+        with tracing.sending("enqueue", options.get("queue", "default")) as note:
+            request = self._builder.build(name, args, options)
+            blobs.check_size(self._engine.address, request.args, f"The arguments of task {name!r}")
+            note([request])
+        return request
+
+    def _handle(self, enqueued: EnqueueResult) -> AsyncTaskHandle[Any]:
+        return AsyncTaskHandle(self, enqueued)
 
     async def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
@@ -232,6 +253,8 @@ class AsyncTasksAPI(AsyncAPIBase):
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
             note(results)
+        if inline.runner is not None:
+            await inline.runner.after_enqueue_async(self._engine)
         return [AsyncTaskHandle(self, result) for result in results]
 
     async def _build_many(
@@ -288,7 +311,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         check_may_wait(self._namespace, "task", repr(name))
-        if "depends_on" in options or options.get("id") or name in features.RESULT_READERS:
+        is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
+        if is_special or inline.runner is not None:
             handle = await self.enqueue(name, args, **options)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox

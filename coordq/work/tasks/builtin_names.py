@@ -8,6 +8,12 @@ from coordq.base.names import invalid_name
 
 RQ_JOB: Final = "rq.job"
 """The task that stands for a job of RQ. Its workers do not list it in the catalog."""
+DJANGO_TASK: Final = "django.task"
+"""The role that the tasks of `django.tasks` require, and the one handler that runs them all.
+
+Each has the path of its function as its name. A worker cannot list these names, since Django lets
+any module define a task, also one that nothing imports when the worker starts.
+"""
 RESERVED: Final = "coordq."
 APPROVAL: Final = "coordq.approval"
 SIGNAL: Final = "coordq.signal"

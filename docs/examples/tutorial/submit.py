@@ -1,7 +1,5 @@
-import coordq
 from workers.tickets import classify
 
-with coordq.connect() as client:
-    handle = classify.enqueue(client, "My invoice is wrong")
-    print("enqueued", handle.id)
-    print("category:", handle.result(timeout=60))
+handle = classify.delay("My invoice is wrong")
+print("enqueued", handle.id)
+print("category:", handle.result(timeout=60))

@@ -127,7 +127,7 @@ def test_reload_finds_new_tasks(tmp_path: Path, client: Client, url: str) -> Non
 WITH_FIXTURE = """
 import django, pytest
 django.setup()
-from coordq.integrations.django import get_client
+from coordq import get_client
 
 @pytest.fixture
 def coordq_url(): return "fake://"
@@ -146,3 +146,27 @@ def test_the_pytest_fixture_redirects_the_client(tmp_path: Path, redis_url: str)
     words = ("-m", "pytest", "--disable-plugin-autoload", "-pcoordq.pytest_plugin", "test_it.py")
 
     assert "3 passed" in project.run(*words, DJANGO_SETTINGS_MODULE="mysite.settings")
+
+
+VIEW_MODULE = """
+import coordq
+from django.core.signals import request_finished
+
+urlpatterns = []
+request_finished.connect(lambda **_: "received", weak=False)
+
+@coordq.Agent("beside-a-view").task
+def receivers() -> list[str]:
+    return [answer for _, answer in request_finished.send(None) if answer]
+"""
+
+
+def test_the_worker_imports_what_the_views_import(tmp_path: Path, client: Client, url: str) -> None:
+    """Projects rely on that for tasks and signal receivers, since Celery's worker does it."""
+    project = Project(tmp_path, COORDQ={"URL": url}, ROOT_URLCONF="mysite.urls")
+    (project.folder / "mysite/urls.py").write_text(VIEW_MODULE)
+    task = client.tasks.enqueue("receivers")
+
+    project.manage("coordq", "worker", "--burst")
+
+    assert task.result(0) == ["received"]

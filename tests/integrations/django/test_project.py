@@ -17,51 +17,10 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 KINDS = ("in_thread", "in_async_orm", "in_to_thread", "in_step", "in_dependency", "in_batch")
-TRANSACTIONS = """
-import asyncio, contextlib
-from django.db import transaction
+VIEWS = """
+import asyncio
 from django.test import RequestFactory
-from coordq import Agent, Middleware
-from django.http import QueryDict
-from coordq.errors import InvalidArguments, PayloadTooLarge
-from coordq.integrations.django import enqueue_on_commit
 from shop.views import place_order, statistics
-
-sent = []
-class Record(Middleware):
-    def after_enqueue(self, task, handle):
-        sent.extend(handle.get().args["words"])
-
-@Agent("a", middleware=[Record()]).task
-def say(words: list, using: str = ""): ...
-
-def refuses(*args, **kwargs):
-    with contextlib.suppress(InvalidArguments, PayloadTooLarge):
-        return enqueue_on_commit(*args, **kwargs)
-    return True
-
-@Agent("b", middleware=[Record()]).task
-def tell(words: list): ...
-
-@Agent("c").task
-def save(form: dict): ...
-
-with transaction.atomic():
-    words = ["kept"]
-    enqueue_on_commit(say, words)
-    words.append("changed later")
-    assert refuses(say, 3) and refuses("say") and refuses(say, [], using="other")
-    assert refuses(say, ["x" * 2**20])
-    assert refuses(save, QueryDict("tag=a&tag=b")) and not refuses(save, QueryDict("tag=a"))
-    with contextlib.suppress(KeyError), transaction.atomic():
-        enqueue_on_commit(say, ["savepoint"])
-        raise KeyError
-    assert sent == []
-with contextlib.suppress(KeyError), transaction.atomic(using="other"):
-    enqueue_on_commit(tell, ["rolled back"], using="other")
-    enqueue_on_commit(tell, ["at once"])
-    raise KeyError
-assert sent == ["kept", "at once"], sent
 
 place_order(RequestFactory().post("/", {"email": "ada"}))
 for _ in "ab":  # under WSGI each async view has its own event loop
@@ -163,35 +122,38 @@ def test_a_task_that_leaves_a_transaction_open_fails(site: tuple[Project, Client
     assert run(client, "count", emails=["lost"]) == 0
 
 
-def test_tasks_are_enqueued_on_commit_only(site: tuple[Project, Client]) -> None:
-    """Arguments are checked and copied at the call. The views of the guide work as well."""
+def test_the_views_of_the_guide_work(site: tuple[Project, Client]) -> None:
+    """They reach the Redis of Django's settings."""
     project, client = site
 
-    project.shell(TRANSACTIONS)
+    project.shell(VIEWS)
 
     wait_until(lambda: client.tasks.list(name="confirm_order", state="succeeded"), what="the task")
 
 
-@pytest.mark.long
-def test_the_test_in_the_guide_passes(tmp_path: Path, postgres: PostgresServer) -> None:
-    """Django can drop its test database only if the worker has closed its connections.
-
-    A later test sees no tasks of the first.
-    """
-    pytest.importorskip("django")
-    project = Project(tmp_path, DATABASES={"default": database(postgres, CONN_MAX_AGE=None)})
-    with (project.folder / "shop/tests.py").open("a") as file:
-        file.write("    def test_later(self): assert get_client().tasks.list() == []\n")
-        file.write("import gc; gc.disable()  # it could close them by chance\n")
-
-    assert "Ran 2 tests" in project.manage("test", "shop", "--noinput")
-
-
-ISOLATED_TEST = """
+WITH_A_WORKER = """
+import gc
+from django.test import RequestFactory, TransactionTestCase, override_settings
+from coordq import get_client, new_id
 from coordq.errors import TaskFailed
+from coordq.integrations.django import discover_agents
+from coordq.testing import run_burst
+from shop.models import Order
+from shop.views import place_order
 
-class IsolationTests(OrderTests):
+gc.disable()  # it could close the worker's connections by chance
+
+class WorkerTests(TransactionTestCase):
+    def setUp(self):
+        self.enterContext(override_settings(COORDQ={"URL": "fake://", "NAMESPACE": new_id()}))
+
+    def test_an_order_is_confirmed(self):
+        place_order(RequestFactory().post("/", {"email": "ada@example.com"}))
+        run_burst(get_client(), *discover_agents())
+        self.assertTrue(Order.objects.get().confirmed)
+
     def test_isolated(self):
+        self.assertEqual(get_client().tasks.list(), [])
         task = get_client().tasks.enqueue("in_process")
         run_burst(get_client(), *discover_agents())
         self.assertRaisesRegex(TaskFailed, "would use your real database", task.result, 0)
@@ -199,11 +161,15 @@ class IsolationTests(OrderTests):
 
 
 @pytest.mark.long
-def test_a_test_never_reaches_the_real_database(tmp_path: Path, postgres: PostgresServer) -> None:
-    """The process of an isolated task loads the settings again, without the test databases."""
-    pytest.importorskip("django")
-    project = Project(tmp_path, DATABASES={"default": database(postgres)})
-    with (project.folder / "shop/tests.py").open("a") as file:
-        file.write(ISOLATED_TEST)
+def test_a_worker_in_a_test_uses_only_the_test_database(
+    tmp_path: Path, postgres: PostgresServer
+) -> None:
+    """The process of an isolated task would load the settings again, without the test databases.
 
-    assert "Ran 1 test" in project.manage("test", "shop", "-k", "test_isolated", "--noinput")
+    Django can drop its test database only if the worker has closed its connections.
+    """
+    pytest.importorskip("django")
+    project = Project(tmp_path, DATABASES={"default": database(postgres, CONN_MAX_AGE=None)})
+    (project.folder / "shop/tests.py").write_text(WITH_A_WORKER)
+
+    assert "Ran 2 tests" in project.manage("test", "shop", "--noinput")

@@ -1,8 +1,9 @@
-"""The backend for `django.tasks`, in an environment with Django 6 that the test installs."""
+"""The backend for `django.tasks`, with the backport and with a Django 6 that the test installs."""
 
 from __future__ import annotations
 
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -11,8 +12,6 @@ import pytest
 from check_install import find_python
 from coordq import Client
 from tests.integrations.django.support import Project
-
-pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[3]
 BACKEND = "coordq.integrations.django.backend.CoordqBackend"
@@ -27,6 +26,13 @@ from coordq import Middleware
 class OutOfStock(Exception): ...
 
 class Alerts(Middleware):
+    def before_enqueue(self, task):
+        task.set_header("request", "r-17")
+
+    def after_enqueue(self, task, handle):
+        with open(__file__ + ".enqueued", "a") as file:
+            print(handle.id, file=file)
+
     def on_dead_letter(self, ctx, *, error):
         with open(__file__ + ".dead", "a") as file:
             print(ctx.task_id, file=file)
@@ -66,12 +72,12 @@ PROGRAM = """
 import asyncio, contextlib, datetime, pathlib, unittest
 from django.core.checks import run_checks
 from django.core.management import call_command
+from django.db import transaction
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
 from django.utils import timezone
-from coordq import new_id
+from coordq import get_client, new_id
 from coordq.errors import TaskCancelled, TaskFailed
-from coordq.integrations.django import get_client
 from shop import jobs
 from shop.mail import send_receipt
 
@@ -90,7 +96,21 @@ retried, failed = (jobs.attempt.using(backend="twice").enqueue(n) for n in (2, 3
 once, no_json, hung = jobs.attempt.enqueue(2), jobs.no_json.enqueue(), jobs.hang.enqueue()
 nan, uncommitted = jobs.not_a_number.enqueue(), jobs.uncommitted.enqueue()
 call = {"path": "os.getpid", "args": [], "kwargs": {}, "backend": "default"}
-forged = client.tasks.enqueue("django.task", call, max_attempts=1)
+forged = client.tasks.enqueue("os.getpid", call, max_attempts=1, role="django.task")
+call["path"] = "shop.mail.send_receipt"
+misnamed = client.tasks.enqueue("harmless", call, max_attempts=1, role="django.task")
+with transaction.atomic():
+    committed = jobs.echo.enqueue()
+    with contextlib.suppress(KeyError), transaction.atomic():
+        rolled_back = jobs.echo.enqueue()
+        raise KeyError
+    with raises(TaskResultDoesNotExist):
+        committed.refresh()
+    assert statuses(committed) == []
+assert (statuses(committed), statuses(rolled_back)) == (["READY"], [])
+stored = client.tasks.get(committed.id)
+assert (stored.name, stored.spec.headers) == ("shop.jobs.echo", {"request": "r-17"})
+assert committed.id in pathlib.Path(jobs.__file__ + ".enqueued").read_text()
 with raises(TypeError):
     jobs.echo.enqueue(object())
 assert (receipt.status, receipt.attempts, receipt.started_at) == ("READY", 0, None)
@@ -122,6 +142,9 @@ for one, text in [(nan, "is not JSON"), (uncommitted, "was left open")]:
 with raises(TaskFailed) as refusal:
     forged.result(60)
 assert "is not a function with @task" in str(refusal.exception)
+with raises(TaskFailed) as refusal:
+    misnamed.result(60)
+assert "may not run" in str(refusal.exception)
 for unknown in ("nonsense", new_id(), client.tasks.enqueue("other").id):
     with raises(TaskResultDoesNotExist):
         jobs.echo.get_result(unknown)
@@ -149,20 +172,33 @@ def install_django_6(folder: Path) -> str:
     return str(folder / "bin/python")
 
 
-def test_djangos_tasks_behave_as_django_specifies(tmp_path: Path, client: Client, url: str) -> None:
-    """Order, results, errors, attempts and signals, with a real worker."""
+@pytest.mark.parametrize(
+    "package",
+    [
+        pytest.param("django.tasks", marks=pytest.mark.long),
+        pytest.param("django_tasks", marks=pytest.mark.integration),
+    ],
+)
+def test_djangos_tasks_behave_as_django_specifies(
+    tmp_path: Path, client: Client, url: str, package: str
+) -> None:
+    """Order, results, errors, attempts and signals, with a worker that has not imported them."""
     backends = {
         "default": {"BACKEND": BACKEND, "QUEUES": ["default", "mail"]},
         "twice": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 2}},
         "brief": {"BACKEND": BACKEND, "OPTIONS": {"timeout": 2}},
     }
-    python = install_django_6(tmp_path / "venv")
+    python = install_django_6(tmp_path / "venv") if package == "django.tasks" else sys.executable
     options = {"URL": url, "TASKS_MIDDLEWARE": ["shop.jobs.Alerts"]}
     project = Project(tmp_path, python, COORDQ=options, TASKS=backends)
-    (project.folder / "shop/jobs.py").write_text(JOBS)
+    (project.folder / "shop/jobs.py").write_text(JOBS.replace("django.tasks", package))
+    mail = project.folder / "shop/mail.py"
+    mail.write_text(mail.read_text().replace("django.tasks", package))
     with (project.folder / "mysite/settings.py").open("a") as file:
         file.write('import coordq\nTASKS["twice"]["OPTIONS"]["backoff"] = coordq.Backoff.fixed(0)')
+        if package == "django_tasks":
+            file.write('\nINSTALLED_APPS.append("django_tasks")')
 
-    project.shell(PROGRAM)
+    project.shell(PROGRAM.replace("django.tasks", package))
 
     assert len(client.tasks.list(state="scheduled")) == 1

@@ -50,7 +50,7 @@ from rq.job import Job
     "coordq": """
 import coordq
 from coordq import Backoff, Flow
-from coordq.testing import run_burst
+from coordq.testing import InlineRunner, run_burst
 client = coordq.connect()
 """,
 }

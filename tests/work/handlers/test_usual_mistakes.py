@@ -26,9 +26,7 @@ async def charge(amount: int) -> int:
 @pytest.mark.parametrize(
     ("name", "advice"),
     [
-        ("delay", "charge.enqueue(client"),
-        ("delay", "django.get_client()"),
-        ("delay_on_commit", "enqueue_on_commit(charge, "),
+        ("delay_on_commit", "charge.delay(...)"),
         ("apply_async", "charge.options("),
         ("s", "coordq.Flow"),
         ("other", "has no attribute 'other'"),

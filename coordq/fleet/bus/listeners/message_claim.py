@@ -194,6 +194,11 @@ class MessageClaim:
         return self.listener.name
 
     @property
+    def handler_name(self) -> str:
+        """The name under which the executor has its listener."""
+        return self.listener.name
+
+    @property
     def queue(self) -> str:
         """The channel of the message."""
         return self.message.channel

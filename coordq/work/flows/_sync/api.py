@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import tracing
+from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
@@ -139,6 +139,8 @@ class FlowsAPI(APIBase):
                 self._engine.run(calls.start(compiled, force=force))
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
+        if inline.runner is not None:
+            inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
 
     def result(self, flow_id: str, *, timeout: float | None = None) -> Any:

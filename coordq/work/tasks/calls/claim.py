@@ -12,6 +12,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import FLAG
 from coordq.errors import Conflict
+from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
 from coordq.work.tasks.spec import TaskSpec, read_spec
 
@@ -72,6 +73,12 @@ class Claim:
         return self.spec.name
 
     @property
+    def handler_name(self) -> str:
+        """The name of the handler that runs it."""
+        spec = self.spec
+        return DJANGO_TASK if spec.role == DJANGO_TASK else spec.name
+
+    @property
     def queue(self) -> str:
         """The queue that it came from."""
         return self.spec.queue
@@ -129,9 +136,10 @@ def join_routes(routes: Iterable[str]) -> str:
 def can_serve(route: str, names: Collection[str], role: str, capabilities: Collection[str]) -> bool:
     """Whether an agent with these task names, role and capabilities may run tasks of `route`."""
     name, _, requirement = route.removesuffix(WORKERS_ONLY).partition("@")
-    if name not in names:
-        return False
     required_role, *required = requirement.split("+")
+    handler_name = DJANGO_TASK if required_role == DJANGO_TASK else name
+    if handler_name not in names:
+        return False
     return required_role in {"", role} and all(item in capabilities for item in required)
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
 
-from coordq.base import blocking_waits, features
+from coordq.base import blocking_waits, features, inline
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
 from coordq.base.clock import monotonic
@@ -48,6 +48,8 @@ class AsyncCompletionWaiter(Generic[T]):
 
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
+        if inline.runner is not None and timeout != 0:
+            await inline.runner.before_wait_async(self._engine, self._kind, subject)
         with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:

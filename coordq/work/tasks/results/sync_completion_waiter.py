@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import uuid4
 
-from coordq.base import features
+from coordq.base import features, inline
 from coordq.base.blocking_waits import blocking_call_hook, check_may_wait, current_claims, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -62,6 +62,8 @@ class CompletionWaiter(Generic[T]):
 
     def wait(self, subject: str, timeout: float | None) -> T:
         """Returns how a task or flow ends, or has ended. Raises NotFound, WaitTimeout."""
+        if inline.runner is not None and timeout != 0:
+            inline.runner.before_wait(self._engine, self._kind, subject)
         with self.expect(subject) as wait:
             (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is None and (timeout is None or timeout > 0):

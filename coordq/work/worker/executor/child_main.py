@@ -37,6 +37,7 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
+from coordq.work.handlers import default_client
 from coordq.work.handlers.agent import Agent
 from coordq.work.process import exit_deadline
 from coordq.work.process.main_process import main_runner
@@ -216,6 +217,7 @@ class ChildMain:
         blocking_waits.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
         self._clients = ContextClients(engine.address, engine.shards, settings.consensus)
+        default_client.worker_clients.set(self._clients.get)
         agents = [*self._agents, builtin()]
         self._executor = Executor(
             agents,
@@ -706,6 +708,9 @@ def main(argv: list[str]) -> int:
     if settings.reload:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
+    default_client.worker_options.update(
+        url=settings.url, namespace=settings.namespace, consensus=settings.consensus
+    )
     try:
         agents = _load_agents(settings)
     except CoordqError as error:

@@ -11,7 +11,6 @@ import concurrent.futures
 import logging
 import math
 import os
-import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from pydantic_core import to_json
 
 from coordq.base import tracing
-from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -63,8 +61,6 @@ GrownEdge = tuple[str, "Edge"]
 """(id of the task that waits, what it waits for)."""
 SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
-BLOCKED_S: Final = 0.1
-"""A thread that waits longer, as for room in a queue, lets another one start."""
 OUTAGE_PAUSE_S: Final = 0.5
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
@@ -94,8 +90,8 @@ class ContextBackend:
         self._get = engine
         self._stop = stop
         self.run_in_thread = threads.call
+        self._wait_in_thread = threads.wait_in_thread
         self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
         self._pid = os.getpid()
         self.spending = SpendingRecorder(lambda: self._engine, is_running)
 
@@ -315,18 +311,14 @@ class ContextBackend:
             raise CoordqError(
                 "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
             )
-        if threading.get_ident() == self._thread:
+        if asyncio._get_running_loop() is self._loop:  # noqa: SLF001 - it does not raise
             work.close()
             raise CoordqError(
                 "The context of a sync handler was asked for a blocking call on the event loop,"
                 " where hooks run: make the call in the handler."
             )
         try:
-            future = asyncio.run_coroutine_threadsafe(work, self._loop)
-            if concurrent.futures.wait([future], BLOCKED_S).done:
-                return future.result()
-            with blocking_call_hook.get()():
-                return future.result()
+            return self._wait_in_thread(asyncio.run_coroutine_threadsafe(work, self._loop))
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
 

@@ -160,6 +160,8 @@ class Executor:
         """The same for messages; it returns None if no other version may read one."""
         self.late_options: LateOptions | None = None
         """Gives back the tasks that lack their declared options; None: they run as they are."""
+        self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
+        """Gets the exception of each failed attempt, for tests."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -275,13 +277,13 @@ class Executor:
             with features.loading:
                 from coordq.integrations.django.database import with_own_thread
             run = partial(with_own_thread, run)
-        if tracing.tracer is None or claim.name not in self.handlers:
+        if tracing.tracer is None or (mode := self._mode_of(claim)) is None:
             return run(claim)
-        return tracing.tracer.process(claim, self.handlers[claim.name].agent.name, run)
+        return tracing.tracer.process(claim, mode.handler.agent.name, run)
 
     async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
-        mode = self._modes.get(claim.name) or self._mode_of(claim.name)
+        mode = self._mode_of(claim)
         if mode is None:
             return self._unknown(claim)
         if self.late_options is not None and self.late_options.are_missing(claim):
@@ -326,17 +328,17 @@ class Executor:
 
     async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
         """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
-        mode = self._modes.get(claim.name) or self._mode_of(claim.name)
+        mode = self._mode_of(claim)
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
         return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
 
-    def _mode_of(self, name: str) -> _ExecutionMode | None:
-        handler = self.handlers.get(name)
-        if handler is None:
-            return None
-        mode = self._modes[name] = _ExecutionMode(handler)
+    def _mode_of(self, claim: Claim) -> _ExecutionMode | None:
+        name = claim.handler_name
+        mode = self._modes.get(name)
+        if mode is None and name in self.handlers:
+            mode = self._modes[name] = _ExecutionMode(self.handlers[name])
         return mode
 
     @staticmethod
@@ -617,6 +619,8 @@ class Executor:
         if cause is not None and outcome.kind in ("retry", "failed"):
             error = outcomes.attempt_error(outcome, cause)
             _log_failure(run, outcome, error)
+            if self.on_failure is not None:
+                self.on_failure(run.claim, outcome, cause)
         hooks = run.handler.hooks
         if not hooks.has_run_hooks or outcome.kind not in ("cancelled", "retry", "failed"):
             return outcome

@@ -23,6 +23,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
+from coordq.work.handlers import default_client
 from coordq.work.handlers.replay.checkpoints import SavedState
 from coordq.work.process import exit_deadline, logs
 from coordq.work.tasks.calls.claim import Claim
@@ -130,6 +131,7 @@ async def _run(
     # now, before the handler can change the environment or the folder
     address = parse(job["url"], namespace=job["namespace"])
     clients = ContextClients(address, job["shards"], job["consensus"])
+    default_client.worker_clients.set(clients.get)
     executor = Executor(
         {handler.name: handler},
         reporter=pipe,
@@ -227,6 +229,9 @@ def main() -> None:
         logs.configure(**job["logs"], everything=True)
     pipe = _ParentPipe(sock)
     BackgroundTasks.start_thread(_die_with_worker, sock, pipe)
+    default_client.worker_options.update(
+        url=job["url"], namespace=job["namespace"], consensus=job["consensus"]
+    )
     sys.path[:] = job["path"]
     _change_directory(job["import_cwd"])
     try:

@@ -85,6 +85,7 @@ class RunThreads:
 
     def __init__(self, pool: ThreadPool, runs: Mapping[str, Execution]) -> None:
         self._pool = pool
+        self.wait_in_thread = pool.wait_for
         self._runs = runs
         self.calls: dict[str, set[_ThreadCall]] = {}
         """The unfinished calls, by the key of their claim. A batch uses that of its first task."""

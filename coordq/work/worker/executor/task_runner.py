@@ -221,7 +221,8 @@ class TaskRunner:
         claims = self._slots.active.values()
         start_times = (active.started_at for active in claims if active.started_at)
         self._times.write(self._claim_table, start_times)
-        self._agent_counters.write(self._claim_table, (active.claim.name for active in claims))
+        handler_names = (active.claim.handler_name for active in claims)
+        self._agent_counters.write(self._claim_table, handler_names)
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
         """Runs a task alone. Redis knows its start and end, so a crash between is its own."""
@@ -310,12 +311,12 @@ class TaskRunner:
             outcome = released(active.claim)
         if outcome.kind == "succeeded":
             self._succeeded += 1
-            counters = self._agent_counters[active.claim.name]
+            counters = self._agent_counters[active.claim.handler_name]
             counters.succeeded += 1
             counters.worked_s += active.took_s
         elif outcome.kind in {"failed", "retry"}:
             self._failed += 1
-            counters = self._agent_counters[active.claim.name]
+            counters = self._agent_counters[active.claim.handler_name]
             counters.failed += 1
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:

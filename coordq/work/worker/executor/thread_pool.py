@@ -11,15 +11,20 @@ import contextvars
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, Final, TypeVar
 
 from coordq.base import features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.work.worker.executor.containment.working_directory import working_directory
+
+T = TypeVar("T")
+BLOCKED_S: Final = 0.1
+"""A thread that waits longer, as for room in a queue, lets another one start."""
 
 
 class PoolJob:
@@ -81,6 +86,13 @@ class ThreadPool:
             self._grow()
         return job
 
+    def wait_for(self, future: Future[T]) -> T:
+        """Blocks a handler's thread until the event loop has done something for it."""
+        if wait([future], BLOCKED_S).done:
+            return future.result()
+        with blocking_call_hook.get()():
+            return future.result()
+
     def adopt_thread(self) -> Callable[[], None]:
         """Counts an existing thread as one of the pool; it must call the returned function."""
         with self._lock:
@@ -123,10 +135,7 @@ class ThreadPool:
     def _work(self) -> None:
         """Runs jobs in a thread, until the pool is closed or has a thread too many."""
         while (job := self._next()) is not None:
-            with self._lock:
-                job.started = not job.future.cancelled()
-            if job.started:
-                self._run_job(job)
+            self._start_job(job)
             if self._leave_if_spare():
                 break
         else:
@@ -153,6 +162,13 @@ class ThreadPool:
             if is_spare:
                 self._live -= 1
             return is_spare
+
+    def _start_job(self, job: PoolJob) -> None:
+        """Runs a job in this thread, unless its caller has stopped waiting for it."""
+        with self._lock:
+            job.started = not job.future.cancelled()
+        if job.started:
+            self._run_job(job)
 
     def _run_job(self, job: PoolJob) -> None:
         result: Any = None

@@ -1,7 +1,6 @@
 from flask import Flask, g, request
 from sqlalchemy import create_engine
 
-import coordq
 from store_tasks import add_order
 
 
@@ -9,7 +8,6 @@ def create_app() -> Flask:
     app = Flask(__name__)
     app.config.from_prefixed_env()
     app.extensions["engine"] = create_engine(app.config["DATABASE_URL"], pool_pre_ping=True)
-    app.extensions["coordq"] = client = coordq.connect()
 
     @app.teardown_appcontext
     def close_session(error: BaseException | None) -> None:
@@ -18,6 +16,6 @@ def create_app() -> Flask:
 
     @app.post("/orders")
     def place_order() -> tuple[dict[str, str], int]:
-        return {"task": add_order.enqueue(client, request.form["email"]).id}, 202
+        return {"task": add_order.delay(request.form["email"]).id}, 202
 
     return app

@@ -1,6 +1,4 @@
-from collections.abc import Callable
-
-import coordq
+from coordq.testing import InlineRunner
 from workers import reports, tickets
 
 
@@ -8,9 +6,7 @@ def test_classify() -> None:
     assert tickets.classify("My invoice is wrong") == "billing"
 
 
-def test_daily_report(coordq_client: coordq.Client, coordq_worker: Callable[..., None]) -> None:
-    coordq_worker(tickets.agent, reports.agent)
+def test_daily_report(coordq_runner: InlineRunner) -> None:
+    handle = coordq_runner.client.flows.run(reports.daily_report())
 
-    handle = coordq_client.flows.run(reports.daily_report())
-
-    assert handle.result(timeout=60) == {"summarize": {"billing": 2, "general": 1}}
+    assert handle.result() == {"summarize": {"billing": 2, "general": 1}}

@@ -2,8 +2,7 @@
 
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Annotated, Any
+from typing import Annotated
 
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, StreamingResponse
@@ -13,21 +12,8 @@ from coordq.errors import Conflict, NotFound
 from shop.orders import Order
 from workers.refunds import add_up, refund_flow
 
-
-@asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """One client serves all requests. COORDQ_URL says which Redis it uses."""
-    async with coordq.connect_async() as client:
-        app.state.coordq = client
-        yield
-
-
-async def get_client(request: Request) -> Any:
-    return request.app.state.coordq
-
-
-app = FastAPI(lifespan=lifespan)
-Client = Annotated[coordq.AsyncClient, Depends(get_client)]
+app = FastAPI()
+Client = Annotated[coordq.AsyncClient, Depends(coordq.get_async_client)]
 
 
 @app.exception_handler(NotFound)
@@ -37,8 +23,8 @@ async def refuse(_: Request, error: coordq.CoordqError) -> JSONResponse:
 
 
 @app.post("/quotes", status_code=202)
-async def start_quote(order: Order, client: Client) -> dict[str, str]:
-    return {"id": (await add_up.enqueue(client, order)).id}
+async def start_quote(order: Order) -> dict[str, str]:
+    return {"id": (await add_up.delay_async(order)).id}
 
 
 @app.get("/quotes/{task_id}/events")

@@ -1,22 +1,16 @@
 """The application's unit tests: `python -m pytest`. They need no server and no worker process."""
 
 import asyncio
-from collections.abc import Iterator
 
 import pytest
+from fastapi.testclient import TestClient
 
-import coordq
-from coordq.testing import FakeContext, InProcessWorker, run_burst
+from coordq.testing import FakeContext, InlineRunner
 from shop.orders import PRICES, Bank, Order
-from workers.refunds import add_up, agent, pay, refund_flow
+from shop.web import app
+from workers.refunds import add_up, pay, refund_flow
 
 ORDER = Order(number=7, items=["tea", "cup"])
-
-
-@pytest.fixture
-def client() -> Iterator[coordq.Client]:
-    with coordq.connect(f"fake://{coordq.new_id()}") as client:  # a new name is an empty Redis
-        yield client
 
 
 def test_prices_are_added() -> None:
@@ -36,20 +30,19 @@ def test_the_bank_pays() -> None:
     assert asyncio.run(pay(FakeContext(), 400, Bank())) == "paid 400 cents"
 
 
-def test_nothing_is_paid_before_the_approval(client: coordq.Client) -> None:
-    """`run_burst` returns when no task is ready any more."""
-    refund = client.flows.run(refund_flow(ORDER))
-    run_burst(client, agent)
+def test_nothing_is_paid_before_the_approval(coordq_runner: InlineRunner) -> None:
+    """The runner runs what is ready as soon as it is enqueued."""
+    refund = coordq_runner.client.flows.run(refund_flow(ORDER))
     assert refund.get().node("pay").state == "waiting"
 
-    client.tasks.approve(refund.id, "review")
-    run_burst(client, agent)
+    coordq_runner.client.tasks.approve(refund.id, "review")
     assert refund.result() == {"pay": "paid 1300 cents"}
 
 
-def test_a_new_price_counts(client: coordq.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker in the test's process sees what the test has patched."""
+def test_a_new_price_counts(coordq_runner: InlineRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task that an endpoint enqueues sees what the test has patched."""
     monkeypatch.setitem(PRICES, "tea", 100)
 
-    with InProcessWorker(client, agent):
-        assert add_up.run(client, ORDER) == 1000
+    answer = TestClient(app).post("/quotes", json={"number": 7, "items": ["tea", "cup"]})
+
+    assert coordq_runner.client.tasks.result(answer.json()["id"]) == 1000

@@ -1,0 +1,231 @@
+"""The state of an InlineRunner, and what clients call while it is active (`base/inline.py`)."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import secrets
+import shutil
+import sys
+import tempfile
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq._sync.client import Client
+from coordq.base import blocking_waits, inline, settings
+from coordq.client import AsyncClient
+from coordq.connection import connect
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.engine_base import EngineBase
+from coordq.engine.redis_url import RedisURL, parse
+from coordq.errors import CoordqError, Refused
+from coordq.testing.inline_threads import InlinePool, run_in_this_thread, run_on_this_loop
+from coordq.testing.inline_timers import Timers
+from coordq.testing.inline_worker import InlineWorker, KnownAgents
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.middleware import OutgoingTask
+from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
+
+if TYPE_CHECKING:
+    from coordq.testing.inline_runner import InlineRunner
+
+_active: Final[list[InlineHooks]] = []
+"""The runners whose blocks have been entered. The last one counts."""
+_environment: Final = ExitStack()
+"""Restores the environment that the last one has changed."""
+
+
+@cache
+def _private_url() -> str:
+    """Returns the address of the embedded server that all runners of this process share."""
+    folder = tempfile.mkdtemp(prefix="coordq-test-")
+    owner = os.getpid()
+
+    @atexit.register
+    def remove_folder() -> None:
+        if os.getpid() == owner:  # a fork inherits this hook
+            shutil.rmtree(folder, ignore_errors=True)
+
+    return f"embedded://{folder}"
+
+
+@cache
+def _keep_server_running() -> None:
+    """Keeps a client open, without which the server would stop after each test."""
+    atexit.register(connect(_private_url()).close)
+
+
+def _real_urls() -> set[str]:
+    """Returns the addresses of the application's own Redis."""
+    urls = [None]  # stands for COORDQ_URL
+    django_conf = sys.modules.get("django.conf")
+    if django_conf is not None and django_conf.settings.configured:
+        urls.append(getattr(django_conf.settings, "COORDQ", {}).get("URL"))
+    real_urls = set()
+    for url in urls:
+        with suppress(CoordqError):  # no client can have an address that is not valid
+            real_urls.add(parse(url).url)
+    return real_urls
+
+
+def _use_last_runner() -> None:
+    _environment.close()
+    inline.runner = _active[-1] if _active else None
+    if _active:
+        private = {"URL": _private_url(), "NAMESPACE": _active[-1].namespace}
+        unset = dict.fromkeys(settings.OTHER_SERVERS)
+        _environment.enter_context(settings.overridden(private | unset))
+
+
+def _start_over_in_fork() -> None:
+    """Gives the processes of a parallel test run their own namespaces."""
+    if _active and not inline.is_running_tasks.get():
+        _active[-1].start_over()
+        _use_last_runner()
+
+
+os.register_at_fork(after_in_child=_start_over_in_fork)
+
+
+class InlineHooks:
+    """Does the work of one InlineRunner. It connects only when a test needs Redis."""
+
+    def __init__(self, runner: InlineRunner, agents: Sequence[Agent]) -> None:
+        self._runner = runner
+        self._given_agents = agents
+        self._real_urls: set[str] = set()
+        self.start_over()
+
+    def start_over(self) -> None:
+        """Chooses an empty namespace."""
+        self.namespace = f"test-{secrets.token_hex(6)}"
+        self._agents = KnownAgents(self._given_agents)
+        self._timers = Timers()
+        self._clients: tuple[Client, AsyncClient] | None = None
+        self._lock = threading.Lock()
+
+    def activate(self) -> None:
+        """Redirects the clients of this process."""
+        self.start_over()
+        outer_urls = _active[-1]._real_urls if _active else set()  # noqa: SLF001 - of this class
+        self._real_urls = (outer_urls | _real_urls()) - {parse(_private_url()).url}
+        if "django.db" in sys.modules:
+            from coordq.integrations.django.transactions import watch_atomic_blocks
+
+            watch_atomic_blocks()
+        _active.append(self)
+        _use_last_runner()
+        if self._given_agents:
+            try:
+                run_in_this_thread(self._publish_agents)
+            except BaseException:
+                self.deactivate()
+                raise
+
+    async def _publish_agents(self, _pool: InlinePool) -> None:
+        await CatalogPublisher(self.async_client.engine, "inline", self._given_agents).store()
+
+    def deactivate(self) -> None:
+        """Undoes `activate`."""
+        _active.remove(self)
+        _use_last_runner()
+        if self._clients is not None:
+            self._clients[0].close()
+
+    @property
+    def client(self) -> Client:
+        """The sync client of the namespace."""
+        return self._connect()[0]
+
+    @property
+    def async_client(self) -> AsyncClient:
+        """The async one. Its connections are closed with their event loops."""
+        return self._connect()[1]
+
+    def _connect(self) -> tuple[Client, AsyncClient]:
+        with self._lock:
+            if self not in _active:
+                raise Refused("An InlineRunner works only inside its `with` block.")
+            if self._clients is None:
+                _keep_server_running()
+                client = connect(_private_url(), namespace=self.namespace)
+                engine = AsyncEngine(client.engine.address, redis_timeout_s=10, name="coordq")
+                engine.shards = client.engine.shards
+                self._clients = client, AsyncClient(engine)
+            return self._clients
+
+    # What clients call
+
+    def check_address(self, address: RedisURL) -> None:
+        """Raises Refused for a call to the application's own Redis."""
+        if address.url in self._real_urls:
+            raise Refused(
+                f"A test with an InlineRunner may not use the Redis at {address.shown}. This "
+                "client was connected before the test began, or with that address. Use "
+                "task.delay(...) and coordq.get_client(), which the runner redirects.",
+                code="real-redis-in-test",
+            )
+
+    def note_call(self, handler: Handler, task: OutgoingTask) -> None:
+        """Learns the agent of a task that is about to be enqueued."""
+        self._agents.add(handler.agent)
+        self._timers.follow_frozen_time(self.client.engine)
+        self._timers.translate_start_time(task.options)
+
+    def after_enqueue(self, engine: EngineBase) -> None:
+        """Runs the new tasks, if the runner is eager."""
+        if self._runs_at_once(engine):
+            run_in_this_thread(self.run_tasks)
+
+    async def after_enqueue_async(self, engine: EngineBase) -> None:
+        """Does the same for an async client."""
+        if self._runs_at_once(engine):
+            await run_on_this_loop(self.run_tasks)
+
+    def _runs_at_once(self, engine: EngineBase) -> bool:
+        # What a task enqueues runs after that task, in the call that has started it.
+        is_ours = engine.namespace == self.namespace
+        return is_ours and self._runner.eager and not inline.is_running_tasks.get()
+
+    def before_wait(self, engine: EngineBase, kind: CompletionKind[Any], subject: str) -> None:
+        """Runs tasks until a task or flow has ended. Raises WaitTimeout if it never would."""
+        if self._runs_for_wait(engine):
+            run_in_this_thread(partial(self._run_until_ended, kind, subject))
+
+    async def before_wait_async(
+        self, engine: EngineBase, kind: CompletionKind[Any], subject: str
+    ) -> None:
+        """Does the same for an async client."""
+        if self._runs_for_wait(engine):
+            await run_on_this_loop(partial(self._run_until_ended, kind, subject))
+
+    def _runs_for_wait(self, engine: EngineBase) -> bool:
+        # A task that blocks on another one gets the same error as in a worker.
+        may_wait = blocking_waits.refused_namespace.get() != self.namespace
+        return engine.namespace == self.namespace and may_wait
+
+    # Running
+
+    async def run_tasks(self, pool: InlinePool, *, skip_delays: bool = False) -> None:
+        """Runs tasks until none is ready, and raises the first error."""
+        async with self._worker(pool) as worker:
+            await worker.run_all(skip_delays=skip_delays or self._runner.skip_delays)
+        if self._runner.raise_errors:
+            worker.raise_first_error()
+
+    async def _run_until_ended(
+        self, kind: CompletionKind[Any], subject: str, pool: InlinePool
+    ) -> None:
+        async with self._worker(pool) as worker:
+            await worker.run_until_ended(kind, subject)
+        if self._runner.raise_errors:
+            worker.raise_first_error(awaited=subject)
+
+    def _worker(self, pool: InlinePool) -> InlineWorker:
+        self._timers.follow_frozen_time(self.client.engine)
+        return InlineWorker(self.client, self.async_client, self._agents, self._timers, pool)

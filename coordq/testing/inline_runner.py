@@ -1,0 +1,97 @@
+"""Runs an application's tasks in the thread of its test, without a worker."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Self
+
+from coordq._sync.client import Client
+from coordq.errors import InvalidOption
+from coordq.testing.inline_hooks import InlineHooks
+from coordq.testing.inline_threads import run_in_this_thread, run_on_this_loop
+from coordq.work.handlers.agent import Agent
+from coordq.work.tasks.model import Task
+
+
+class InlineRunner:
+    """Runs tasks in the caller's thread while a `with` block lasts, for tests.
+
+        with InlineRunner() as runner:
+            send_mail.delay("ada")  # it has run when this returns
+            assert [task.name for task in runner.enqueued] == ["send_mail"]
+
+    Tasks see the test's mocks and its database transaction. They go through a private Redis and
+    through the code of a real worker, so arguments pass through JSON, and middleware, dependencies,
+    steps and flows work. In the block, `delay`, `coordq.get_client()` and `coordq.connect()` use an
+    empty namespace of that Redis, and any call to your real Redis raises Refused.
+
+    The options are attributes too, which a test may change at any time.
+
+    Args:
+        *agents: Needed only for tasks that are enqueued by name, if their agent is not at the top
+            level of an imported module, or if they declare a unique key.
+        eager: Whether a task runs as soon as it is enqueued. Otherwise tasks run when the test
+            calls `run`, or waits for a result. Defaults to True.
+        skip_delays: Whether delayed tasks, retries and `ctx.sleep` go on at once. Otherwise they
+            wait for `run(skip_delays=True)`, or for a test that waits for their result.
+        raise_errors: Whether the call that has run a task raises the task's exception. Defaults to
+            True.
+
+    Raises:
+        InvalidOption: One of `agents` is not an Agent.
+    """
+
+    def __init__(
+        self,
+        *agents: Agent,
+        eager: bool = True,
+        skip_delays: bool = False,
+        raise_errors: bool = True,
+    ) -> None:
+        for agent in agents:
+            if not isinstance(agent, Agent):
+                raise InvalidOption(f"An InlineRunner takes agents, not {type(agent).__name__}.")
+        self.eager = eager
+        self.skip_delays = skip_delays
+        self.raise_errors = raise_errors
+        self._hooks = InlineHooks(self, agents)
+
+    def __enter__(self) -> Self:
+        self._hooks.activate()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._hooks.deactivate()
+
+    @property
+    def client(self) -> Client:
+        """The client of the runner's namespace, which `coordq.get_client()` returns too."""
+        return self._hooks.client
+
+    @property
+    def enqueued(self) -> list[Task]:
+        """All tasks of the block as they are now, oldest first, also those that have ended."""
+        page = self.client.tasks.list()
+        tasks = {task.id: task for task in page}
+        while page.cursor:
+            page = self.client.tasks.list(cursor=page.cursor)
+            tasks |= {task.id: task for task in page}
+        return [self.client.tasks.get(task_id) for task_id in sorted(tasks)]
+
+    def run(self, *, skip_delays: bool = False) -> None:
+        """Runs tasks until none is ready, including those that they enqueue.
+
+        Args:
+            skip_delays: Also runs delayed tasks and retries, in the order in which they are due,
+                and ends `ctx.sleep`. Waits for signals and approvals do not time out.
+
+        Raises:
+            Exception: What the first task has raised whose last attempt failed. The other tasks
+                have run by then.
+            WaitTimeout: The tasks keep enqueueing or delaying each other without end.
+        """
+        run_in_this_thread(partial(self._hooks.run_tasks, skip_delays=skip_delays))
+
+    async def run_async(self, *, skip_delays: bool = False) -> None:
+        """Does the same as `run`, with async tasks on the caller's event loop."""
+        await run_on_this_loop(partial(self._hooks.run_tasks, skip_delays=skip_delays))

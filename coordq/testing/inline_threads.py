@@ -1,0 +1,171 @@
+"""Gives the executor an event loop and a "thread pool" that both are the test's own thread.
+
+The executor needs a running loop also while a sync handler runs, for its timeout and its steps. So
+the two take turns: while the caller's thread makes a blocking call, a helper thread keeps the loop
+going. With Django that is left to asgiref, so that the async ORM finds the test's connection too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from queue import Empty
+from typing import Any, TypeVar
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.worker.executor.thread_pool import PoolJob, ThreadPool
+
+T = TypeVar("T")
+CallBlocking = Callable[[Callable[[], None]], Awaitable[None]]
+"""Makes a blocking call for code on the event loop."""
+Work = Callable[["InlinePool"], Coroutine[Any, Any, T]]
+
+
+def run_in_this_thread(work: Work[T]) -> T:
+    """Runs `work` for a caller that blocks, with a pool whose thread is the caller's."""
+    if _is_loop_running():
+        return _run_beside_blocked_loop(work)
+    if "django.db" in sys.modules:
+        from asgiref.sync import async_to_sync
+
+        return async_to_sync(run_on_this_loop)(work)
+    return _SharedThread().run(work)
+
+
+async def run_on_this_loop(work: Work[T]) -> T:
+    """Runs `work` for an async caller. Blocking calls go where that caller's own would go."""
+    if "django.db" not in sys.modules:
+        return await work(InlinePool(asyncio.to_thread))
+    from asgiref.sync import sync_to_async
+
+    return await work(InlinePool(lambda call: sync_to_async(call)()))
+
+
+def _is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _run_beside_blocked_loop(work: Work[T]) -> T:
+    """Uses a new thread, since async code has made a blocking call and its loop cannot go on."""
+    outcome: Future[T] = Future()
+    # asgiref remembers for each thread which other one has the connections of Django.
+    asgiref = sys.modules.get("asgiref.sync")
+    sync_thread = asgiref and getattr(asgiref.AsyncToSync.executors, "current", None)
+
+    def run() -> None:
+        if asgiref and sync_thread:
+            asgiref.AsyncToSync.executors.current = sync_thread
+        try:
+            outcome.set_result(asyncio.run(run_on_this_loop(work)))
+        except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+            outcome.set_exception(error)
+
+    BackgroundTasks.start_thread(contextvars.copy_context().run, run, name="coordq:inline").join()
+    return outcome.result()
+
+
+class _SharedThread:
+    """Runs an event loop in the calling thread, and lends that thread to blocking calls."""
+
+    def __init__(self) -> None:
+        self._requests: list[Callable[[], None]] = []
+
+    def run(self, work: Work[T]) -> T:
+        main: asyncio.Future[T] | None = None
+
+        def start() -> None:
+            nonlocal main
+            main = BackgroundTasks.start_awaited(work(InlinePool(self._call_blocking)))
+            main.add_done_callback(lambda _: loop.stop())
+
+        # With a factory, the runner leaves the thread's current event loop as it is.
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            loop = runner.get_loop()
+            loop.call_soon(start)
+            while main is None or not main.done():
+                loop.run_forever()
+                while self._requests:
+                    self._lend_thread(loop, self._requests.pop(0))
+            # This uses up a stop that is left, which would interrupt the closing of the runner.
+            loop.stop()
+            loop.run_forever()
+            return main.result()
+
+    async def _call_blocking(self, call: Callable[[], None]) -> None:
+        context = contextvars.copy_context()
+        self._requests.append(lambda: context.run(call))
+        asyncio.get_running_loop().stop()
+
+    @staticmethod
+    def _lend_thread(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
+        has_returned = threading.Event()
+
+        def keep_loop_running() -> None:
+            while not has_returned.is_set():
+                loop.run_forever()
+
+        helper = BackgroundTasks.start_thread(keep_loop_running, name="coordq:inline")
+        try:
+            call()
+        finally:
+            has_returned.set()
+            loop.call_soon_threadsafe(loop.stop)
+            helper.join()
+
+
+class InlinePool(ThreadPool):
+    """A pool that borrows one thread while it has calls, and makes them one after the other."""
+
+    def __init__(self, call_blocking: CallBlocking) -> None:
+        super().__init__(1)
+        self._call_blocking = call_blocking
+        self._borrowings = BackgroundTasks()
+        self._thread_id: int | None = None
+
+    def _grow(self) -> None:
+        if not self._live:
+            self._live = 1
+            asyncio.get_running_loop().call_soon(self._borrow_thread)
+
+    def _borrow_thread(self) -> None:
+        async def borrow() -> None:
+            await self._call_blocking(self._work)
+
+        self._borrowings.start(borrow())
+
+    def _work(self) -> None:
+        self._thread_id = threading.get_ident()
+        while job := self._next():
+            self._start_job(job)
+
+    def _next(self) -> PoolJob | None:
+        """Returns the next job, or gives the thread back if there is none."""
+        with self._lock:
+            try:
+                while (job := self._jobs.get_nowait()) is None:
+                    pass  # a wake-up for `wait_for` that came too late
+            except Empty:
+                self._live = 0
+                self._thread_id = None
+                return None
+            return job
+
+    def wait_for(self, future: Future[T]) -> T:
+        """Makes queued calls during the wait, since a sync handler waits for its own steps."""
+        if threading.get_ident() == self._thread_id:
+            future.add_done_callback(lambda _: self._jobs.put(None))
+            while not future.done():
+                if job := self._jobs.get():
+                    self._start_job(job)
+        return future.result()
+
+    def close(self) -> None:
+        """Does nothing: it has no threads of its own."""

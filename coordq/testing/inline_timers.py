@@ -1,0 +1,91 @@
+"""Lets time pass for an InlineRunner, by moving the timers in its private Redis."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.engine import keys
+from coordq.engine.codes import DUE
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.options import to_unix_ms
+
+DELAY: Final = ""
+"""The prefix of the timer that makes a scheduled task ready: it has none."""
+MOVABLE: Final = (DELAY, DUE.WAIT_TIMEOUT, DUE.QUEUE_TIMEOUT, DUE.TOTAL_TIMEOUT)
+"""The others are housekeeping, or belong to rate limits, which look at Redis's clock again."""
+FROZEN_FROM_MS: Final = 500
+"""Python's clock counts as frozen or moved if it differs from Redis's by more than this."""
+ROUNDING_MS: Final = 50
+"""Added to a jump of Python's clock, so that a jump by exactly a task's delay makes it due."""
+
+
+class Timers:
+    """The timers of one namespace, which has a single shard."""
+
+    def __init__(self) -> None:
+        self.sleeping: set[str] = set()
+        """The ids of the tasks whose last run has ended in `ctx.sleep`."""
+        self._ahead_ms: int | None = None
+        """How far Python's clock was ahead of Redis's at the last look."""
+
+    def skip_to_next(self, engine: Engine, *, with_timeouts: bool) -> bool:
+        """Lets time pass until the next delay or sleep is over. Returns False if there is none.
+
+        Args:
+            with_timeouts: Also until a wait for a signal, an approval or other tasks times out.
+        """
+        timers = _read_timers(engine)
+        for member, due_ms in timers.items():
+            prefix, task_id = _split(member)
+            is_delay = prefix == DELAY or (prefix == DUE.WAIT_TIMEOUT and task_id in self.sleeping)
+            if is_delay or (with_timeouts and prefix == DUE.WAIT_TIMEOUT):
+                _move(engine, timers, by_ms=max(0, due_ms - _redis_ms(engine)))
+                return True
+        return False
+
+    def follow_frozen_time(self, engine: Engine) -> None:
+        """Lets as much time pass as the test has moved Python's clock forward."""
+        before_ms = self._ahead_ms
+        self._ahead_ms = _ahead_of_redis_ms()
+        if before_ms is not None and self._ahead_ms - before_ms > FROZEN_FROM_MS:
+            jump_ms = self._ahead_ms - before_ms
+            _move(engine, _read_timers(engine), by_ms=jump_ms + ROUNDING_MS)
+
+    @staticmethod
+    def translate_start_time(options: dict[str, Any]) -> None:
+        """Turns `at` into a delay if it was computed with a frozen clock."""
+        if options.get("at") is not None and abs(_ahead_of_redis_ms()) > FROZEN_FROM_MS:
+            delay_ms = to_unix_ms(options.pop("at")) - clock.now_ms()
+            options["delay"] = max(0, delay_ms) / 1000
+
+
+def _ahead_of_redis_ms() -> int:
+    return clock.now_ms() - clock.redis_now_ms()
+
+
+def _redis_ms(engine: Engine) -> int:
+    seconds, microseconds = engine.execute(0, "TIME")
+    return int(seconds) * 1000 + int(microseconds) // 1000
+
+
+def _split(member: str) -> tuple[str, str]:
+    """Returns the prefix of a timer and the rest. An id begins with a digit."""
+    return (DELAY, member) if member[0].isdigit() else (member[0], member[1:])
+
+
+def _read_timers(engine: Engine) -> dict[str, int]:
+    """Returns when each movable timer is due, the earliest first."""
+    key = keys.due(keys.root(engine.namespace, 0))
+    reply = engine.execute(0, "ZRANGE", key, 0, -1, "WITHSCORES")
+    timers = zip(map(bytes.decode, reply[::2]), reply[1::2], strict=True)
+    return {member: int(float(due)) for member, due in timers if _split(member)[0] in MOVABLE}
+
+
+def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
+    key = keys.due(keys.root(engine.namespace, 0))
+    scores_and_members: list[str | int] = []
+    for member, due_ms in timers.items():
+        scores_and_members += [due_ms - by_ms, member]
+    if timers:
+        engine.execute(0, "ZADD", key, "XX", *scores_and_members)

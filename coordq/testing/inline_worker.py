@@ -1,0 +1,262 @@
+"""Claims and runs tasks one at a time for an InlineRunner, with the executor of a real worker."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import secrets
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import cache
+from typing import Any, Final, Self
+
+from coordq._sync.client import Client
+from coordq.base import blocking_waits, inline
+from coordq.base.json_fields import read_json
+from coordq.client import AsyncClient
+from coordq.engine import keys
+from coordq.errors import TaskNotFound, WaitTimeout
+from coordq.testing.inline_threads import InlinePool
+from coordq.testing.inline_timers import Timers
+from coordq.work.claims.calls import routes_of
+from coordq.work.flows.large_results import store_result
+from coordq.work.handlers import default_client
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.agent_search import imported_agents
+from coordq.work.handlers.handler import Handler
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, can_serve, claim, join_routes
+from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome, finish
+from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.control_exceptions import Retry
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.worker.executor.builtin_tasks import builtin
+from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
+from coordq.work.worker.executor.late_options import LateOptions
+from coordq.work.worker.executor.progress_reporter import ProgressReporter
+
+CLAIMANT: Final = "inline/0.0:a"
+LEASE_MS: Final = 3_600_000
+"""Long enough for a stop in the debugger."""
+RUNS_MAX: Final = 10_000
+SKIPS_MAX: Final = 1000
+"""After so many runs or skipped delays in one call, the tasks are taken to go on for ever."""
+
+_builtin_agent: Final = cache(builtin)
+
+
+def _serves(agent: Agent, route: str) -> bool:
+    return can_serve(route, agent.handlers, agent.role, agent.capabilities)
+
+
+class KnownAgents:
+    """The agents that a runner was given, and those whose task functions the test has used."""
+
+    def __init__(self, agents: Sequence[Agent]) -> None:
+        self._agents = dict.fromkeys(agents)
+
+    def add(self, agent: Agent) -> None:
+        """Adds an agent, unless it is known."""
+        self._agents[agent] = None
+
+    def find(self, route: str) -> Agent | None:
+        """Returns the agent for a route. An imported one counts only if no other has its task."""
+        for agent in (*self._agents, _builtin_agent()):
+            if _serves(agent, route):
+                return agent
+        match [agent for agent in imported_agents() if _serves(agent, route)]:
+            case [agent]:
+                self.add(agent)
+                return agent
+        return None
+
+
+class InlineWorker:
+    """A worker that lives for one call of the test, since the next may have another event loop."""
+
+    def __init__(
+        self,
+        sync_client: Client,
+        client: AsyncClient,
+        agents: KnownAgents,
+        timers: Timers,
+        pool: InlinePool,
+    ) -> None:
+        self._sync_client = sync_client
+        self._client = client
+        self._engine = self._client.engine
+        self._agents = agents
+        self._timers = timers
+        self._pool = pool
+        self._reporter = ProgressReporter(self._engine, asyncio.get_running_loop())
+        self._executors: dict[Agent, Executor] = {}
+        self._cleanup = AsyncExitStack()
+        self._errors: dict[str, tuple[Claim, BaseException]] = {}
+        """By the id of each task whose last run has failed."""
+        self._unknown_routes: set[str] = set()
+        self._runs = 0
+        self._skips = 0
+
+    async def __aenter__(self) -> Self:
+        values: list[tuple[Any, Any]] = [
+            (inline.is_running_tasks, True),
+            (default_client.worker_clients, self._provide_client),
+            (blocking_waits.refused_namespace, self._engine.namespace),
+        ]
+        for variable, value in values:
+            self._cleanup.callback(variable.reset, variable.set(value))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._cleanup.aclose()
+
+    def _provide_client(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider
+        return self._client if asynchronous else self._sync_client
+
+    async def run_all(self, *, skip_delays: bool) -> None:
+        """Runs tasks until none is ready."""
+        while await self._run_next() or (skip_delays and self._skip(with_timeouts=False)):
+            pass
+
+    async def run_until_ended(self, kind: CompletionKind[Any], subject: str) -> None:
+        """Runs tasks and skips time until a task or flow has ended. Raises WaitTimeout."""
+        watch = kind.watch([subject], "inline")
+        while await self._engine.run(watch) == [None]:
+            if await self._run_next():
+                continue
+            with suppress(TaskNotFound):  # it is a flow
+                if (await self._client.tasks.get(subject)).state is TaskState.RUNNING:
+                    return  # another thread runs it, so the caller's wait will end
+            if not self._skip(with_timeouts=True):
+                raise WaitTimeout(await self._explain_endless_wait(kind, subject), id=subject)
+
+    async def _explain_endless_wait(self, kind: CompletionKind[Any], subject: str) -> str:
+        if self._unknown_routes:
+            reason = (
+                f"It does not know which agent runs {min(self._unknown_routes)!r}. Pass that agent "
+                "to InlineRunner."
+            )
+        else:
+            reason = await self._client.tasks.why(subject)
+        return f"The InlineRunner cannot finish {kind.noun} {subject}. {reason}"
+
+    def raise_first_error(self, *, awaited: str = "") -> None:
+        """Raises the exception of the first task whose last run has failed.
+
+        Args:
+            awaited: A task or flow whose `result` reports the failures of its own tasks.
+        """
+        for failed, error in self._errors.values():
+            is_reported = awaited in {failed.id, failed.spec.flow} or bool(failed.spec.parent)
+            if not (awaited and is_reported):
+                error.add_note(f"Raised by task {failed.name!r} on attempt {failed.attempt}.")
+                raise error
+
+    def _skip(self, *, with_timeouts: bool) -> bool:
+        self._skips += 1
+        if self._skips > SKIPS_MAX:
+            raise WaitTimeout(
+                f"The InlineRunner has skipped {SKIPS_MAX:,} delays, and there is still another. "
+                "For a task that repeats for ever, use client.tasks.retry(id) to skip one delay."
+            )
+        return self._timers.skip_to_next(self._sync_client.engine, with_timeouts=with_timeouts)
+
+    async def _run_next(self) -> bool:
+        """Runs the most urgent ready task. Returns False if there is none."""
+        claimed = await self._claim()
+        if claimed is None:
+            return False
+        self._runs += 1
+        if self._runs > RUNS_MAX:
+            raise WaitTimeout(
+                f"The InlineRunner has run {RUNS_MAX:,} tasks in one call, and {claimed.name!r} "
+                "would be next. Check that the tasks do not enqueue each other without end."
+            )
+        self._errors.pop(claimed.id, None)
+        outcome = await self._run(claimed)
+        self._timers.sleeping.discard(claimed.id)
+        if outcome.kind == "suspend" and read_json(outcome.body)["kind"] == "time":
+            self._timers.sleeping.add(claimed.id)
+        await self._engine.run(finish(0, [outcome]))
+        return True
+
+    async def _claim(self) -> Claim | None:
+        while True:
+            promoted = await self._engine.run(promote_due(0))
+            queues, routes = await self._read_ready()
+            has_more = promoted.due_in_ms == 0
+            if routes:
+                nonce = secrets.token_hex(8)
+                request = ClaimRequest(
+                    CLAIMANT, nonce, 1, " ".join(queues), join_routes(routes), LEASE_MS
+                )
+                result = await self._engine.run(claim(0, request))
+                if result.claims:
+                    return result.claims[0]
+                has_more = result.more or result.next_due_ms == 0
+            if not has_more:
+                return None
+
+    async def _read_ready(self) -> tuple[list[str], set[str]]:
+        """Returns the queues with ready tasks, the most urgent first, and the routes to claim."""
+        root = keys.root(self._engine.namespace, 0)
+        ranks: dict[str, float] = {}
+        routes: set[str] = set()
+        for queue in map(
+            bytes.decode, await self._engine.execute(0, "SMEMBERS", keys.queues(root))
+        ):
+            index = keys.ready_index(root, queue)
+            if reply := await self._engine.execute(0, "ZRANGE", index, 0, -1, "WITHSCORES"):
+                ranks[queue] = float(reply[1])
+                routes.update(routes_of(reply[::2]))
+        self._unknown_routes = {route for route in routes if self._agents.find(route) is None}
+        return sorted(ranks, key=ranks.__getitem__), routes - self._unknown_routes
+
+    async def _run(self, claimed: Claim) -> TaskOutcome:
+        agent = self._agents.find(claimed.spec.route)
+        assert agent is not None
+        executor = await self._executor_of(agent)
+        if claimed.spec.given_options is not None and executor.late_options is None:
+            executor.late_options = LateOptions(self._engine, [agent])
+        if needs_inputs(claimed):
+            claimed = await InputLoader(self._engine).load(claimed)
+        # In an asyncio task of its own, since a run is stopped by cancelling its task.
+        (outcome,) = await asyncio.gather(executor.run(claimed))
+        assert outcome is not None  # nobody takes a claim away here
+        await self._reporter.flush(claimed.key)
+        if outcome.kind == "succeeded" and len(outcome.body) > DECODED_MAX:
+            outcome = await store_result(self._engine, claimed, outcome)
+        return outcome
+
+    async def _executor_of(self, agent: Agent) -> Executor:
+        executor = self._executors.get(agent)
+        if executor is None or executor.handlers.keys() != agent.handlers.keys():
+            executor = self._executors[agent] = Executor(
+                {name: _in_this_process(handler) for name, handler in agent.handlers.items()},
+                reporter=self._reporter,
+                provider=self._provide_client,
+                threads=self._pool,
+                result_max=VALUE_MAX,
+                engine=lambda: self._engine,
+                slots=1,
+            )
+            executor.on_failure = self._on_failure
+            await executor.boot()
+            self._cleanup.push_async_callback(executor.close)
+        return executor
+
+    def _on_failure(self, failed: Claim, outcome: TaskOutcome, error: BaseException) -> None:
+        asks_for_retry = isinstance(error, Retry) and outcome.kind == "retry"
+        if not asks_for_retry:
+            self._errors[failed.id] = failed, error
+
+
+def _in_this_process(handler: Handler) -> Handler:
+    """Returns a handler without isolation: another process would not see the test's mocks."""
+    if handler.isolation == "none":
+        return handler
+    local = copy.copy(handler)
+    local.isolation = "none"
+    return local

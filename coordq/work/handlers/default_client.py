@@ -1,0 +1,103 @@
+"""The default client: the one that `task.delay(...)` uses, and that a whole process shares."""
+
+from __future__ import annotations
+
+import sys
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+
+import coordq
+from coordq.base import features, inline, settings
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.client import AsyncClient
+    from coordq.testing.inline_hooks import InlineHooks
+    from coordq.work.handlers.context import ClientProvider
+
+worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
+    "coordq_worker_clients", default=None
+)
+"""Returns the clients of the worker that has started the caller."""
+worker_options: Final[dict[str, Any]] = {}
+"""In a worker's process, the arguments of `connect` for its Redis. They are for code that has no
+`worker_clients`: modules while they are imported, and threads that a handler has started."""
+
+_sync_clients: Final[dict[None, Client]] = {}
+_async_clients: Final[dict[None, AsyncClient]] = {}
+"""Each holds at most one client. If several callers connect at once, `setdefault` keeps one."""
+
+
+def get_client() -> Client:
+    """Returns the default client, which `delay` uses too. The process shares it: do not close it.
+
+    It connects when it is first needed, to the Redis of Django's setting `COORDQ` or else to that
+    of `COORDQ_URL`. In a worker it is the worker's client, and in a test with an `InlineRunner` it
+    is the runner's. Threads and forked processes may use it.
+
+    Raises:
+        InvalidOption: Django's setting `COORDQ` is not valid.
+        CoordqError: The first call raises what `coordq.connect` raises.
+    """
+    if provider := worker_clients.get():
+        provided: Client = provider(False)  # noqa: FBT003 - as ClientProvider takes it
+        return provided
+    if runner := _inline_runner():
+        return runner.client
+    if not _sync_clients:
+        client = coordq.connect(**_connect_options())
+        if _sync_clients.setdefault(None, client) is not client:
+            client.close()
+    return _sync_clients[None]
+
+
+async def get_async_client() -> AsyncClient:
+    """Returns the default client for async code, as `get_client` does. Any event loop may use it.
+
+    Raises:
+        InvalidOption: Django's setting `COORDQ` is not valid.
+        CoordqError: The first call raises what `coordq.connect_async` raises.
+    """
+    if provider := worker_clients.get():
+        provided: AsyncClient = provider(True)  # noqa: FBT003 - as ClientProvider takes it
+        return provided
+    if runner := _inline_runner():
+        return runner.async_client
+    if not _async_clients:
+        client = await coordq.connect_async(**_connect_options())
+        if _async_clients.setdefault(None, client) is not client:
+            await client.close()
+    return _async_clients[None]
+
+
+def forget_clients() -> None:
+    """Makes the next use connect anew, after a test has changed the settings."""
+    _async_clients.clear()  # their connections are closed with their event loops
+    if client := _sync_clients.pop(None, None):
+        client.close()
+
+
+def _inline_runner() -> InlineHooks | None:
+    """Returns the runner of a test. Django's setting `EAGER` starts one before the first use."""
+    is_first_use = inline.runner is None and not _sync_clients and not _async_clients
+    if is_first_use and _follows_django_settings():
+        with features.loading:
+            from coordq.integrations.django.conf import start_eager_runner
+        start_eager_runner()
+    return inline.runner
+
+
+def _connect_options() -> dict[str, Any]:
+    if not _follows_django_settings():
+        return worker_options
+    with features.loading:
+        from coordq.integrations.django.conf import connect_options
+    return connect_options()
+
+
+def _follows_django_settings() -> bool:
+    django_conf = sys.modules.get("django.conf")
+    if worker_options or django_conf is None:
+        return False
+    # Otherwise some library has imported Django, but this is no Django project.
+    return bool(django_conf.settings.configured or settings.django_settings_module())

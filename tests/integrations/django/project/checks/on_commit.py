@@ -1,0 +1,137 @@
+"""`delay` in real transactions, with the Redis of the settings."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.db import transaction
+from django.http import QueryDict
+from django.test import TransactionTestCase, override_settings
+
+from coordq import Agent, Middleware, OutgoingTask, get_client, new_id
+from coordq.errors import InvalidArguments, PayloadTooLarge, QueueFull, Refused
+
+sent: list[Any] = []
+
+
+class Record(Middleware):
+    def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
+        sent.extend(get_client().tasks.get(handle.id).args["words"])  # type: ignore[index]
+
+
+agent = Agent("checks", middleware=[Record()])
+
+
+@agent.task
+def say(words: list[Any]) -> None: ...
+
+
+@agent.task
+def save(form: dict[str, Any]) -> None: ...
+
+
+class OnCommitTests(TransactionTestCase):
+    databases = {"default", "other"}  # noqa: RUF012 - as Django declares it
+
+    def setUp(self) -> None:
+        sent.clear()
+        self.enterContext(override_settings(COORDQ={**settings.COORDQ, "NAMESPACE": new_id()}))
+
+    def assert_refused(self, code: str, use: Any) -> None:
+        with self.assertRaises(Refused) as refusal:  # noqa: PT027 - this is no pytest
+            use()
+        assert refusal.exception.code == code
+
+    def test_arguments_are_checked_and_copied_at_the_call(self) -> None:
+        mistake: Any = 3
+        with transaction.atomic():
+            words = ["kept"]
+            handle = say.delay(words)
+            task_id = handle.id
+            words.append("changed later")
+            self.assertRaises(InvalidArguments, say.delay, mistake)  # noqa: PT027
+            self.assertRaises(PayloadTooLarge, say.delay, ["x" * 2**20])  # noqa: PT027
+            self.assertRaises(InvalidArguments, save.delay, QueryDict("tag=a&tag=b"))  # noqa: PT027
+            self.assert_refused("not-committed", handle.result)
+            assert get_client().tasks.list() == []
+
+        assert sent == ["kept"]
+        assert (handle.get().id, handle.created) == (task_id, True)
+
+    def test_a_rollback_drops_only_its_own_tasks(self) -> None:
+        with transaction.atomic():
+            say.delay(["kept"])
+            with suppress(KeyError), transaction.atomic():
+                in_savepoint = say.delay(["savepoint"])
+                raise KeyError
+            self.assert_refused("rolled-back", lambda: in_savepoint.id)
+        with suppress(KeyError), transaction.atomic():
+            outermost = say.delay(["outermost"])
+            raise KeyError
+        say.delay(["at once"])
+
+        assert sent == ["kept", "at once"]
+        self.assert_refused("rolled-back", outermost.get)
+        assert "not enqueued" in repr(outermost)
+
+    def test_a_task_waits_for_all_open_transactions(self) -> None:
+        with transaction.atomic():
+            with transaction.atomic(using="other"):
+                say.delay(["both"])
+            assert sent == []
+            with suppress(KeyError), transaction.atomic(using="other"):
+                say.delay(["one is rolled back"])
+                raise KeyError
+
+        assert sent == ["both"]
+
+    def test_a_unique_task_has_its_id_after_the_commit(self) -> None:
+        first = say.options(unique="key").delay([])
+        with transaction.atomic():
+            second = say.options(unique="key").delay([])
+            self.assert_refused("not-committed", lambda: second.id)
+
+        assert (second.id, second.created) == (first.id, False)
+
+    def test_one_failed_send_drops_nothing_else(self) -> None:
+        get_client().queues.set("full", max_backlog=1)
+        to_full_queue = say.options(queue="full", on_full="reject")
+        to_full_queue.delay([])
+
+        with self.assertLogs("coordq.django") as logs, transaction.atomic():
+            refused = to_full_queue.delay(["refused"])
+            say.delay(["next"])
+            transaction.on_commit(lambda: sent.append("callback"))
+
+        assert sent == ["next", "callback"]
+        assert "'say'" in logs.output[0]
+        self.assertRaises(QueueFull, refused.get)  # noqa: PT027
+
+    def test_a_task_that_django_skips_is_logged(self) -> None:
+        with self.assertLogs("coordq.django") as logs, suppress(KeyError), transaction.atomic():
+            transaction.on_commit(set().pop)
+            say.delay(["skipped"])
+
+        assert "an earlier on_commit callback raised" in logs.output[0]
+
+    def test_async_code_waits_for_the_transaction_around_it(self) -> None:
+        with transaction.atomic():
+            handle = async_to_sync(say.delay_async)(["async"])
+            assert sent == []
+
+        assert asyncio.run(handle.get()).args == {"words": ["async"]}
+
+    def test_other_ways_enqueue_at_once(self) -> None:
+        with transaction.atomic():
+            say.enqueue(get_client(), ["with a client"])
+            with override_settings(COORDQ={**settings.COORDQ, "ENQUEUE_ON_COMMIT": False}):
+                say.delay(["setting"])
+            assert sent == ["with a client", "setting"]
+
+    def test_manual_transactions_are_refused(self) -> None:
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)  # noqa: FBT003 - as Django takes it
+
+        self.assert_refused("manual-transaction", lambda: say.delay([]))

@@ -1,0 +1,353 @@
+"""The runner that runs an application's tasks in the thread of its test."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any
+
+import pytest
+from freezegun import freeze_time
+
+import coordq
+from coordq import Agent, Backoff, Client, Context, Depends, Flow, Retry, SyncContext
+from coordq.errors import InvalidInput, Refused, TaskFailed, WaitExpired, WaitTimeout
+from coordq.testing import InlineRunner
+
+agent = Agent("inline")
+events: list[Any] = []
+
+
+@agent.task
+def note(text: Any) -> Any:
+    events.append(text)
+    return text
+
+
+@agent.task(max_attempts=3, backoff=Backoff.fixed(600))
+def fails(ctx: SyncContext, times: int = 3) -> int:
+    if ctx.attempt <= times:
+        raise KeyError(ctx.attempt)
+    return ctx.attempt
+
+
+@agent.task(queue="other", unique="one", max_attempts=2)
+def only_by_name(ctx: SyncContext) -> tuple[str, int]:
+    return ctx.queue, ctx.max_attempts
+
+
+@pytest.fixture
+def runner() -> Iterator[InlineRunner]:
+    events.clear()
+    with InlineRunner() as inline_runner:
+        yield inline_runner
+
+
+@pytest.mark.usefixtures("runner")
+def test_all_kinds_of_code_run_in_the_callers_thread() -> None:
+    """SQLite refuses other threads, and only this connection sees its open transaction."""
+    database = sqlite3.connect(":memory:")
+    database.execute("create table rows (text)")
+    local = Agent("local")
+
+    def insert(text: str) -> None:
+        database.execute("insert into rows values (?)", [text])
+
+    def session() -> Iterator[None]:
+        insert("dependency")
+        yield
+
+    @local.task
+    def in_sync(ctx: SyncContext, _session: Annotated[None, Depends(session)] = None) -> None:
+        insert("sync")
+        ctx.step("step", insert, "step of sync")
+        ctx.step.options(timeout=60)("limited", insert, "step with a timeout")
+
+    @local.task
+    async def in_async(ctx: Context) -> None:
+        insert("async")
+        await asyncio.gather(ctx.step("a", insert, "step a"), ctx.step("b", insert, "step b"))
+        insert("async again")
+
+    in_sync.delay()
+    in_async.delay()
+
+    rows = [text for (text,) in database.execute("select text from rows")]
+    database.close()
+    assert rows == [
+        *("dependency", "sync", "step of sync", "step with a timeout"),
+        *("async", "step a", "step b", "async again"),
+    ]
+
+
+def test_arguments_and_results_pass_through_json(runner: InlineRunner) -> None:
+    """A test must not pass with values that production refuses or changes."""
+    words = ["kept"]
+    runner.eager = False
+    note.delay(words)
+    words.append("changed")
+    runner.run()
+
+    assert events == [["kept"]]
+    with pytest.raises(InvalidInput):
+        note.delay(object())
+
+    @Agent("local").task(max_attempts=1)
+    def returns_object() -> Any:
+        return object()
+
+    returns_object.delay()
+    with pytest.raises(InvalidInput, match="JSON"):
+        runner.run()
+
+
+def test_tasks_wait_until_the_test_says_so(runner: InlineRunner) -> None:
+    """Until then they are listed with their arguments. They run in order across queues."""
+    runner.eager = False
+    note.options(queue="z").delay(1)
+    second = note.delay(2)
+
+    assert [(task.name, task.args) for task in runner.enqueued] == [
+        ("note", {"text": 1}),
+        ("note", {"text": 2}),
+    ]
+    with pytest.raises(WaitTimeout):
+        second.result(timeout=0)
+    assert events == []
+    runner.run()
+    assert sorted(events) == [1, 2]
+    assert [(task.state, task.args) for task in runner.enqueued][1] == ("succeeded", {"text": 2})
+
+
+def test_the_error_of_a_task_is_raised_after_the_others_have_run(runner: InlineRunner) -> None:
+    """It is the original exception, and the task waits for its retry as in production."""
+    runner.eager = False
+    failing = fails.delay()
+    note.delay("later")
+
+    with pytest.raises(KeyError, match="Raised by task 'fails' on attempt 1"):
+        runner.run()
+
+    assert (events, failing.get().state) == (["later"], "scheduled")
+
+
+def test_skipping_delays_runs_retries_and_raises_only_the_last_error(runner: InlineRunner) -> None:
+    """A task that recovers is no failure."""
+    runner.skip_delays = True
+
+    assert fails.delay(times=2).get().result == 3
+    with pytest.raises(KeyError, match="3"):
+        fails.delay()
+
+    runner.raise_errors = False
+    assert fails.delay().get().state == "failed"
+
+
+@pytest.mark.usefixtures("runner")
+def test_a_retry_that_a_task_asks_for_is_no_error() -> None:
+    """Celery's `self.retry()` is how many tasks poll."""
+
+    @Agent("local").task
+    def polls(ctx: SyncContext) -> int:
+        if ctx.attempt == 1:
+            raise Retry(after=60)
+        return ctx.attempt
+
+    assert polls.delay().result() == 2
+
+
+def test_waiting_for_a_result_reports_as_production_does(runner: InlineRunner) -> None:
+    """The application may catch TaskFailed. The error of an unrelated task is not swallowed."""
+    runner.eager = False
+    with pytest.raises(TaskFailed):
+        fails.delay().result()
+
+    fails.delay()
+    with pytest.raises(KeyError):
+        note.delay(1).result()
+
+
+def test_delays_are_skipped_in_the_order_of_time(runner: InlineRunner) -> None:
+    """Two sleeps of an hour end after a delay of ninety minutes."""
+
+    @Agent("local").task
+    def sleeps(ctx: SyncContext) -> None:
+        for hour in (1, 2):
+            ctx.sleep(3600)
+            ctx.step("note", events.append, f"hour {hour}")
+
+    sleeps.delay()
+    note.options(delay=5400).delay("delayed")
+    assert events == []
+
+    runner.run(skip_delays=True)
+
+    assert events == ["hour 1", "delayed", "hour 2"]
+
+
+def test_a_wait_times_out_only_if_the_test_waits_for_it(runner: InlineRunner) -> None:
+    """Otherwise no test could give the answer."""
+
+    @Agent("local").task
+    def asks(ctx: SyncContext) -> str:
+        try:
+            return str(ctx.wait_signal("answer", timeout=3600))
+        except WaitExpired:
+            return "nobody"
+
+    runner.skip_delays = True
+    answered = asks.delay()
+    runner.client.tasks.signal("answer", "yes")
+
+    assert answered.result() == "yes"
+    assert asks.delay().result() == "nobody"
+
+
+def test_a_wait_that_would_never_end_fails_at_once(runner: InlineRunner) -> None:
+    """The test says why instead of hanging."""
+
+    @Agent("local").task
+    def asks(ctx: SyncContext) -> None:
+        ctx.wait_approval("deploy")
+
+    with pytest.raises(WaitTimeout, match="approval"):
+        asks.delay().result()
+    with pytest.raises(WaitTimeout, match="which agent runs 'misspelled'"):
+        runner.client.tasks.run("misspelled")
+
+
+def test_children_flows_and_further_tasks_run(runner: InlineRunner) -> None:
+    """What a task enqueues runs after it, and a blocking wait is refused as in a worker."""
+
+    @Agent("local").task
+    def parent(ctx: SyncContext) -> Any:
+        return ctx.wait_for(ctx.spawn(note, {"text": "child"}))
+
+    @Agent("local").task
+    def enqueues() -> None:
+        handle = note.delay("second")
+        events.append("first")
+        handle.result()
+
+    assert parent.delay().get().result == "child"
+    flow = Flow("map")
+    flow.map(note, flow.task(note, {"text": [1, 2]}), into="text")
+    runner.client.flows.run(flow)
+    with pytest.raises(coordq.CoordqError, match="may not block"):
+        enqueues.delay()
+
+    assert events == ["child", [1, 2], 1, 2, "first", "second"]
+
+
+def test_a_task_is_found_by_its_name(runner: InlineRunner) -> None:
+    """It gets its declared options, and its unique key if the runner was given its agent."""
+    assert runner.client.tasks.run("only_by_name") == ["other", 2]
+
+    with InlineRunner(agent, eager=False) as inner:
+        handles = [inner.client.tasks.enqueue("only_by_name") for _ in range(2)]
+        assert [handle.created for handle in handles] == [True, False]
+    assert len(runner.enqueued) == 1
+
+
+def test_async_tests_run_async_tasks_on_their_own_loop(runner: InlineRunner) -> None:
+    """An async database session works on one loop only. A blocking `delay` works there too."""
+
+    @Agent("local").task
+    async def loop_id() -> int:
+        return id(asyncio.get_running_loop())
+
+    async def test() -> None:
+        handle = await loop_id.delay_async()
+        assert (await handle.get()).result == id(asyncio.get_running_loop())
+        note.delay("blocking")
+        runner.eager = False
+        await note.delay_async("told")
+        await runner.run_async()
+        assert await (await note.delay_async("awaited")).result() == "awaited"
+
+    asyncio.run(test())
+
+    assert events == ["blocking", "told", "awaited"]
+
+
+def test_a_task_runs_in_the_thread_that_enqueues_it(runner: InlineRunner) -> None:
+    """Test clients and live servers have threads of their own. Isolation would hide mocks."""
+    thread = threading.Thread(target=whose_thread.delay)
+
+    thread.start()
+    thread.join()
+
+    assert runner.enqueued[0].result == [os.getpid(), thread.ident]
+
+
+@agent.task(isolation="process")
+def whose_thread() -> tuple[int, int]:
+    return os.getpid(), threading.get_ident()
+
+
+@pytest.mark.usefixtures("runner")
+def test_a_timeout_stops_a_task() -> None:
+    """The event loop goes on while a sync handler has the test's thread."""
+
+    @Agent("local").task(timeout=0.05, max_attempts=1)
+    def loops(ctx: SyncContext) -> None:
+        while True:
+            ctx.raise_if_cancelled()
+
+    with pytest.raises(Exception, match="longer than its timeout"):
+        loops.delay()
+
+
+def test_tasks_follow_a_frozen_clock(runner: InlineRunner) -> None:
+    """They see its date, and are due when the test has moved it far enough."""
+
+    @Agent("local").task
+    def today() -> None:
+        events.append(datetime.now(UTC).isoformat())
+
+    with freeze_time("2020-01-01") as frozen:
+        today.options(at=datetime.now(UTC) + timedelta(days=1)).delay()
+        today.options(delay=3600).delay()
+        assert events == []
+        for hours in (1, 22, 1):
+            frozen.tick(timedelta(hours=hours))
+            runner.run()
+
+    assert events == ["2020-01-01T01:00:00+00:00", "2020-01-02T00:00:00+00:00"]
+
+
+def test_the_real_redis_is_out_of_reach(
+    client: Client, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither through the environment, nor through a client that the application made earlier."""
+    monkeypatch.setenv("COORDQ_URL", url)
+
+    with InlineRunner(eager=False) as runner:
+        note.delay(1)
+        with coordq.connect() as connected:
+            note.enqueue(connected, 2)
+        with pytest.raises(Refused) as refusal:
+            note.enqueue(client, 3)
+        assert len(runner.enqueued) == 2
+
+    assert refusal.value.code == "real-redis-in-test"
+    assert client.tasks.list() == []
+    assert os.environ["COORDQ_URL"] == url
+
+
+@pytest.mark.integration
+def test_a_task_that_repeats_for_ever_ends_the_test(runner: InlineRunner) -> None:
+    """Skipping its delays would never end."""
+
+    @Agent("local").task
+    def repeats() -> None:
+        repeats.options(delay=60).delay()
+
+    repeats.delay()
+
+    with pytest.raises(WaitTimeout, match="repeats for ever"):
+        runner.run(skip_delays=True)
