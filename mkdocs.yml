@@ -68,6 +68,7 @@ nav:
       - Writing tasks:
           - guides/enqueueing.md
           - guides/arguments.md
+          - guides/existing-functions.md
           - guides/catalog.md
           - guides/secret-arguments.md
           - guides/results.md

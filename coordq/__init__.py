@@ -124,6 +124,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.options import TaskOptions as TaskOptions
     from coordq.work.tasks.output.model import OutputItem as OutputItem
     from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
+    from coordq.work.tasks.typed_options import TaskDefaultsDict as TaskDefaultsDict
     from coordq.work.tasks.typed_options import TaskOptionsDict as TaskOptionsDict
 
 __version__ = "0.1.0"
@@ -221,6 +222,7 @@ _MODULE_OF = {
     "TaskLogFilter": "coordq.work.process.logs",
     "TaskDefinition": "coordq.work.tasks.catalog.model",
     "TaskOptions": "coordq.work.tasks.options",
+    "TaskDefaultsDict": "coordq.work.tasks.typed_options",
     "TaskOptionsDict": "coordq.work.tasks.typed_options",
     "TaskState": "coordq.work.tasks.model",
     "Topology": "coordq.fleet.topology.model",

@@ -15,27 +15,30 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, overload
 
+from coordq.base.module_paths import module_path
 from coordq.base.names import check_name
 from coordq.base.signatures import read_signature
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.handlers.agent_metadata import make_agent_metadata
 from coordq.work.handlers.batch import Batch, check_batch
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.decorated import is_anonymous_wrapper, named_layer, original_of
 from coordq.work.handlers.handler import BatchDecorator, Handler, Isolation, TaskDecorator
 from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options import DEFAULTS, merge_options
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import DeclaredTask
     from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
-    from coordq.work.tasks.typed_options import DeclaredOptionsDict
+    from coordq.work.tasks.typed_options import DeclaredOptionsDict, TaskDefaultsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -43,6 +46,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # Options of a single task, not of all tasks with one name.
 _NOT_ALLOWED: Final = ("id", "at")
+_HANDLER_DEFAULTS: Final = {
+    "retry_on": (),
+    "no_retry_on": (),
+    "isolation": "none",
+    "check_hints": True,
+}
+"""The arguments of `Agent.task` that are no task options, but that an agent may set for all."""
+_OF_ONE_FUNCTION: Final = ("name", "schedule", "batch", "validate_by")
 
 
 class Agent:
@@ -64,6 +75,11 @@ class Agent:
             nor given turns.
         middleware: Hooks around every task, outermost first.
         dependencies: `Depends(...)` that are opened around every task, without being passed to it.
+        task_defaults: Options for all its tasks, such as `{"queue": "mail", "max_attempts": 3}`.
+            It may also have `retry_on`, `no_retry_on`, `isolation` and `check_hints`. What
+            `@agent.task(...)` says takes precedence, and headers are merged.
+        qualified_names: Whether the name of a task begins with the path of its module, as in
+            `shop.tasks.send_mail`. A task with `name=` keeps that name.
 
     Raises:
         InvalidInput: The definition is not valid (`invalid-agent`).
@@ -83,6 +99,8 @@ class Agent:
         breaker: bool = False,
         middleware: Iterable[Middleware] = (),
         dependencies: Sequence[Any] = (),
+        task_defaults: TaskDefaultsDict | None = None,
+        qualified_names: bool = False,
     ) -> None:
         self.name = _check_name("agent", name)
         self.role = _check_name("role", role) if role else ""
@@ -96,9 +114,9 @@ class Agent:
             stand_ins=stand_ins,
         )
         self.persona = self.metadata.persona_definition
-        if not isinstance(breaker, bool):
-            raise invalid_agent(f"agent {name!r}: breaker={breaker!r:.80}: use True or False.")
-        self.breaker = breaker
+        self.breaker = _check_flag(f"agent {name!r}", "breaker", breaker)
+        self.qualified_names = _check_flag(f"agent {name!r}", "qualified_names", qualified_names)
+        self._default_options, self._handler_defaults = _split_defaults(name, task_defaults)
         self.middleware = _check_list(name, "middleware", middleware)
         self.hooks = Hooks(self.middleware)
         self.dependencies: tuple[Dependency, ...] = _check_list(name, "dependencies", dependencies)
@@ -138,8 +156,9 @@ class Agent:
         batch: Batch,
         schedule: ScheduleDeclaration | None = None,
         name: str | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = (),
-        no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        no_retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        check_hints: bool | None = None,
         **options: Unpack[DeclaredOptionsDict],
     ) -> BatchDecorator: ...
     @overload
@@ -148,10 +167,11 @@ class Agent:
         /,
         *,
         name: str | None = None,
-        isolation: Isolation = "none",
+        isolation: Isolation | None = None,
         schedule: ScheduleDeclaration | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = (),
-        no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        no_retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        check_hints: bool | None = None,
         validate_by: str = "",
         **options: Unpack[DeclaredOptionsDict],
     ) -> TaskDecorator: ...
@@ -161,20 +181,24 @@ class Agent:
         /,
         *,
         name: str | None = None,
-        isolation: Any = "none",
+        isolation: Any = None,
         batch: Any = None,
         schedule: ScheduleDeclaration | None = None,
-        retry_on: Any = (),
-        no_retry_on: Any = (),
+        retry_on: Any = None,
+        no_retry_on: Any = None,
+        check_hints: bool | None = None,
         validate_by: Any = "",
         **options: Unpack[DeclaredOptionsDict],
     ) -> Any:
         """Makes a function a task of this agent: `@agent.task` or `@agent.task(timeout=30, ...)`.
 
+        What is not given here comes from the agent's `task_defaults`.
+
         Args:
-            name: The task's name; by default the function's.
+            name: The task's name; by default the function's, after the path of its module if the
+                agent has `qualified_names`.
             isolation: "process" runs each task in the main thread of a new process that can be
-                killed. Defaults to "none".
+                killed. The usual value is "none".
             batch: How tasks are collected for one call. Each parameter is then a list with one
                 entry for each task, and so is the result.
             schedule: A cron expression in UTC, an interval in seconds or as a timedelta, a dict of
@@ -182,6 +206,8 @@ class Agent:
                 worker stores it when it starts, under the task's name; a supervisor fires it.
             retry_on: Try again only after these exceptions; by default after all.
             no_retry_on: These exceptions make a dead letter at once.
+            check_hints: False is for functions whose type hints are wrong: arguments are then
+                passed as they are. Hints still restore UUIDs, dates, times and decimals.
             validate_by: A role. A result counts only if an agent with this role accepts it: its
                 task `validate(task, args, result)` returns true, false, or {"ok": ..., "note":
                 ...}. Otherwise the attempt fails with CoordqError (result-rejected).
@@ -194,23 +220,33 @@ class Agent:
 
         def define(fn: Any) -> TaskFunction[Any, Any]:
             task_name = _check_task(self, fn, name)
-            task_options = self._check_options(task_name, lambda: DEFAULTS.merge(**options))
+            declared = merge_options(self._default_options, options)
+            task_options = self._check_options(task_name, lambda: DEFAULTS.merge(**declared))
+            given = {
+                "retry_on": retry_on,
+                "no_retry_on": no_retry_on,
+                "isolation": isolation,
+                "check_hints": check_hints,
+            }
+            chosen = {name: value for name, value in given.items() if value is not None}
+            settings = _check_settings(
+                f"task {task_name!r}", self._handler_defaults | chosen, task=task_name
+            )
+            _check_importable(task_name, settings["isolation"], fn)
             handler = Handler(
                 self,
                 fn,
                 name=task_name,
                 options=task_options,
-                declared_options=options,
-                isolation=_check_isolation(task_name, isolation, fn),
-                batch=check_batch(task_name, batch, isolation),
-                retry_on=_check_exceptions(task_name, "retry_on", retry_on),
-                no_retry_on=_check_exceptions(task_name, "no_retry_on", no_retry_on),
+                declared_options=declared,
+                batch=check_batch(task_name, batch, settings["isolation"]),
                 validate_by=_check_validator(
                     self, task_name, validate_by, batched=batch is not None
                 ),
                 names=_local_names(fn, inspect.currentframe(), bare=bare),
+                **settings,
             )
-            return self._add_task(TaskFunction(handler, options), schedule)
+            return self._add_task(TaskFunction(handler, declared), schedule)
 
         bare = fn is not None
         self._refuse_single_task_options(options)
@@ -333,9 +369,10 @@ class Agent:
 
         def define(fn: F) -> F:
             _check_function(self, fn, "listener")
+            where = f"listener {fn.__name__!r}"
             errors = {
-                "retry_on": _check_exceptions(fn.__name__, "retry_on", retry_on),
-                "no_retry_on": _check_exceptions(fn.__name__, "no_retry_on", no_retry_on),
+                "retry_on": _check_exceptions(where, "retry_on", retry_on),
+                "no_retry_on": _check_exceptions(where, "no_retry_on", no_retry_on),
             }
             names = _local_names(fn, frame, bare=False)
             new = make_listener(self, fn, {**source, **delivery, **tries, **errors, "names": names})
@@ -399,25 +436,86 @@ def _check_list(agent: str, option: str, value: Any) -> tuple[Any, ...]:
     return tuple(value)
 
 
+def _check_flag(where: str, option: str, value: object, **facts: str) -> bool:
+    if not isinstance(value, bool):
+        raise invalid_agent(f"{where}: {option}={value!r:.80}: use True or False.", **facts)
+    return value
+
+
+def _split_defaults(agent: str, defaults: object) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Checks `task_defaults`. Returns its task options, and the settings for handlers."""
+    where = f"agent {agent!r}, task_defaults"
+    if not isinstance(defaults, Mapping | None):
+        raise invalid_agent(f"{where}: {defaults!r:.80} is not a dict such as {{'timeout': 30}}.")
+    options = {str(name): value for name, value in (defaults or {}).items()}
+    for option in (*_NOT_ALLOWED, *_OF_ONE_FUNCTION):
+        if option in options:
+            raise invalid_agent(f"{where}: {option!r} cannot be the same for all tasks.")
+    settings = {name: options.pop(name, usual) for name, usual in _HANDLER_DEFAULTS.items()}
+    try:
+        DEFAULTS.merge(**options)
+    except InvalidInput as error:
+        raise invalid_agent(f"{where}: {error}") from error
+    return options, _check_settings(where, settings)
+
+
+def _check_settings(where: str, settings: Mapping[str, Any], **facts: str) -> dict[str, Any]:
+    """Checks the values of `_HANDLER_DEFAULTS`, and returns them as a handler takes them."""
+    isolation = settings["isolation"]
+    if isolation not in ("none", "process"):
+        raise invalid_agent(
+            f"{where}: isolation={isolation!r} does not exist: use 'none' or 'process'.", **facts
+        )
+    return {
+        "isolation": isolation,
+        "retry_on": _check_exceptions(where, "retry_on", settings["retry_on"], **facts),
+        "no_retry_on": _check_exceptions(where, "no_retry_on", settings["no_retry_on"], **facts),
+        "check_hints": _check_flag(where, "check_hints", settings["check_hints"], **facts),
+    }
+
+
 def _check_task(agent: Agent, fn: Any, explicit_name: str | None) -> str:
     """Checks a function and its name, and returns the name."""
     where = f"agent {agent.name!r}"
     if isinstance(fn, TaskFunction):
         raise invalid_agent(f"{where}: {fn.name!r} is a task already.")
     _check_function(agent, fn, "task")
-    name = _check_name("task", fn.__name__ if explicit_name is None else explicit_name)
+    name = _name_of(agent, fn) if explicit_name is None else _check_name("task", explicit_name)
     if name in agent.handlers:
-        raise invalid_agent(f"{where} has a task {name!r} already.", task=name)
+        other = agent.handlers[name].original
+        advice = "give one of them another name="
+        if explicit_name is None and other.__module__ != original_of(fn).__module__:
+            advice += ", or give the agent qualified_names=True"
+        raise invalid_agent(f"{where} has a task {name!r} already: {advice}.", task=name)
     return name
+
+
+def _name_of(agent: Agent, fn: Any) -> str:
+    """Returns the name of a task that has no `name=`."""
+    named = named_layer(fn)
+    if is_anonymous_wrapper(named):
+        raise invalid_agent(
+            f"agent {agent.name!r}: {named.__qualname__} hides the name of the function that it"
+            " wraps: decorate it with functools.wraps, or give the task a name=."
+        )
+    name: str = named.__name__
+    if agent.qualified_names:
+        name = f"{module_path(named.__module__)}.{name}"
+    try:
+        return check_name("task", name)
+    except InvalidInput as error:
+        raise invalid_agent(f"{error} Give the task a name=.", name=name) from error
 
 
 def _check_function(agent: Agent, fn: Any, kind: str) -> None:
     where = f"agent {agent.name!r}"
-    if not inspect.isfunction(fn):
+    is_bound = inspect.ismethod(fn) or isinstance(fn, staticmethod | classmethod | partial)
+    is_function = callable(fn) and hasattr(fn, "__name__") and inspect.isfunction(original_of(fn))
+    if is_bound or not is_function:
         raise invalid_agent(
             f"{where}: a {kind} must be a function made with def or async def, not {fn!r:.80}."
         )
-    if fn.__name__ == "<lambda>":
+    if named_layer(fn).__name__ == "<lambda>":
         raise invalid_agent(f"{where}: a lambda cannot be a {kind}: give it a name with def.")
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
         raise invalid_agent(
@@ -442,29 +540,23 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
     return checked
 
 
-def _check_isolation(task: str, value: Any, fn: Callable[..., Any]) -> Isolation:
-    if value not in ("none", "process"):
-        raise invalid_agent(
-            f"task {task!r}: isolation={value!r} does not exist: use 'none' or 'process'.",
-            task=task,
-        )
-    if value == "process" and "<locals>" in fn.__qualname__:
+def _check_importable(task: str, isolation: Isolation, fn: Callable[..., Any]) -> None:
+    if isolation == "process" and "<locals>" in original_of(fn).__qualname__:
         raise invalid_agent(
             f"task {task!r}: isolation='process' needs a function at the top level of its module,"
             " which the fresh process can import.",
             task=task,
         )
-    isolation: Isolation = value
-    return isolation
 
 
-def _check_exceptions(task: str, option: str, value: Any) -> tuple[type[Exception], ...]:
+def _check_exceptions(
+    where: str, option: str, value: Any, **facts: str
+) -> tuple[type[Exception], ...]:
     listed = value if isinstance(value, tuple | list | set | frozenset) else (value,)
     for error_class in listed:
         if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
             raise invalid_agent(
-                f"task {task!r}: {option} takes exception classes, not {error_class!r:.80}.",
-                task=task,
+                f"{where}: {option} takes exception classes, not {error_class!r:.80}.", **facts
             )
     return tuple(listed)
 
@@ -473,7 +565,7 @@ def _local_names(
     fn: Callable[..., Any], frame: FrameType | None, *, bare: bool
 ) -> dict[str, Any] | None:
     """Returns the local names around a nested function, because its type hints may use them."""
-    if "<locals>" not in fn.__qualname__:
+    if "<locals>" not in original_of(fn).__qualname__:
         return None
     # Go up to the user's frame. Without parentheses, `Agent.task` is one more frame in between.
     for _ in range(2 if bare else 1):

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.base.masking import find_secrets
+from coordq.work.handlers.decorated import named_layer
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.catalog.calls import CatalogEntry
@@ -51,7 +52,7 @@ def describe_handler(handler: Handler) -> CatalogEntry:
         "options": options_to_json(published_options(handler)),
     }
     schemas = {
-        "description": inspect.getdoc(handler.fn) or "",
+        "description": inspect.getdoc(named_layer(handler.fn)) or "",
         "signature": _format_signature(signature),
         "arguments_schema": {"type": "object"},
         "result_schema": {},
@@ -79,7 +80,7 @@ def published_options(handler: Handler) -> dict[str, Any]:
 
 def module_of(handler: Handler) -> str:
     """Returns the name of the module that defines a task."""
-    return getattr(handler.fn, "__module__", "") or ""
+    return getattr(named_layer(handler.fn), "__module__", "") or ""
 
 
 def _dump(value: Any) -> str:
@@ -193,6 +194,10 @@ def _format_signature(signature: Signature) -> str:
     defaults = _plain_defaults(signature)
     parts = []
     for name, hint in signature.parameters.items():
+        if name == signature.shape.variadic:
+            (item_hint,) = typing.get_args(hint)
+            parts.append(f"*{name}" if item_hint is Any else f"*{name}: {_format_hint(item_hint)}")
+            continue
         part = name if hint is Any else f"{name}: {_format_hint(hint)}"
         if name not in signature.required:
             part += f" = {defaults[name]!r}" if name in defaults else " = ..."

@@ -811,7 +811,7 @@ class Context(Generic[ClientT]):
         if run.cancellation.earlier_reason:
             raise asyncio.CancelledError
         if self._handler is not None and isinstance(args, Mapping | None):
-            args = self._handler.signature.bind((), args or {})
+            args = self._handler.signature.bind((), args or {}, by_name=True)
         arguments = dump_args(self.name, args, VALUE_MAX)
         if self._handler is not None:
             self._handler.bind_json(arguments)  # as the next run will

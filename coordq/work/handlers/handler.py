@@ -19,7 +19,8 @@ from typing import (
 
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.signature import Signature
+from coordq.work.handlers.decorated import original_of
+from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.options import TaskOptions, to_seconds
@@ -115,13 +116,16 @@ class Handler:
         no_retry_on: tuple[type[Exception], ...] = (),
         names: Mapping[str, Any] | None = None,
         validate_by: str = "",
+        check_hints: bool = True,
     ) -> None:
         self.agent = agent
         self.fn = fn
+        self.original = original_of(fn)
+        """The function behind the decorators of `fn`."""
         self.name = name
         self.options = options
         self.declared_options = dict(declared_options or {})
-        """Those of `options` that the decorator names."""
+        """Those of `options` that the decorator or the defaults of the agent name."""
         self.isolation = isolation
         self.batch = batch
         """How tasks are collected for one call; None: each has its own call."""
@@ -130,10 +134,20 @@ class Handler:
         self.validate_by = validate_by
         """The role of the agents that must accept a result; "": none."""
         self.hooks = agent.hooks
-        self.is_async = inspect.iscoroutinefunction(fn)
         self.signature = Signature(
-            fn, task=name, always=agent.dependencies, names=names, batched=batch is not None
+            fn,
+            task=name,
+            always=agent.dependencies,
+            names=names,
+            batched=batch is not None,
+            check_hints=check_hints,
         )
+        # A `def` wrapper around an async function may block, so it runs in a thread, and what it
+        # returns is awaited. But a function that awaits its context needs an async one.
+        awaits_context = self.signature.shape.wants_context and _is_async(self.original)
+        self.is_async = _is_async(fn) or awaits_context
+        self.call = make_caller(self.signature.shape)
+        """Calls `fn`. It takes the context, if `fn` wants it, and all other values by name."""
         self.bind_json: Callable[[bytes], dict[str, Any]] = self.signature.bind_json
         """Reads and validates arguments. Raises InvalidArguments."""
         self.dump_result: Callable[[Any], bytes] = self.signature.dump_result
@@ -165,3 +179,8 @@ class Handler:
 
     def __repr__(self) -> str:
         return f"<Handler {self.name} of agent {self.agent.name}>"
+
+
+def _is_async(fn: Callable[..., Any]) -> bool:
+    """Returns whether `fn` is an async function, or an object with an async `__call__`."""
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(type(fn).__call__)

@@ -96,21 +96,42 @@ class HintMissing(Exception):
     """A type hint mentions a name that is not defined (yet)."""
 
 
-def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any]) -> Any:
+def resolve_hint(
+    hint: Any, owner: Callable[..., Any], names: Mapping[str, Any], *, imports: bool = False
+) -> Any:
     """Evaluates a type hint that may be text; `names` are added to the globals of `owner`.
 
     Raises HintMissing for an unknown name, InvalidInput (invalid-agent) for what is not a type.
+
+    Args:
+        imports: Also import what the module imports only under `if TYPE_CHECKING:`.
     """
     namespace = getattr(inspect.unwrap(owner), "__globals__", {})
     holder = SimpleNamespace(__annotations__={"it": hint})
     try:
         return typing.get_type_hints(holder, namespace, dict(names), include_extras=True)["it"]
     except NameError as error:
+        if not imports or not error.name or error.name in names:
+            raise HintMissing(str(error)) from error
+        missing_name = error.name
+    except AttributeError as error:  # `module.Name`, while a circular import is still under way
         raise HintMissing(str(error)) from error
     except Exception as error:
         raise invalid_agent(
             f"{function_name(owner)}: {hint!r} is not a type hint: {error}"
         ) from error
+    from coordq.work.handlers.type_checking_names import load_name
+
+    try:
+        value = load_name(missing_name, namespace)
+    except NameError as error:
+        raise HintMissing(str(error)) from error
+    return resolve_hint(hint, owner, {**names, missing_name: value}, imports=True)
+
+
+def may_name_provider(parameter: inspect.Parameter) -> bool:
+    """Returns whether a parameter needs its hint to be resolved, because that has the provider."""
+    return "Depends(" in str(parameter.annotation) or parameter.default is INJECTED
 
 
 def find_dependency(hint: Any, default: Any) -> Dependency | None:
@@ -169,15 +190,19 @@ def build_graph(
     *,
     always: Sequence[Dependency] = (),
     names: Mapping[str, Any] | None = None,
+    imports: bool = False,
 ) -> DependencyGraph:
     """Works out how to provide `wanted` (by parameter) and `always` (passed to no parameter).
 
     Raises InvalidInput (invalid-agent) for a cycle, for a provider with a parameter that nothing
     provides, and for a worker-scoped provider that depends on a single task.
+
+    Args:
+        imports: As for `resolve_hint`.
     """
     if not wanted and not always:
         return DependencyGraph()
-    builder = _GraphBuilder(names or {})
+    builder = _GraphBuilder(names or {}, imports)
     for dependency in always:
         builder.add(dependency)
     gives = tuple((name, builder.add(dependency)) for name, dependency in wanted.items())
@@ -187,6 +212,7 @@ def build_graph(
 @dataclass(slots=True)
 class _GraphBuilder:
     names: Mapping[str, Any]
+    imports: bool
     calls: list[ProviderCall] = field(default_factory=list)
     _index: dict[Dependency, int] = field(default_factory=dict)
     _path: list[Callable[..., Any]] = field(default_factory=list)
@@ -213,7 +239,7 @@ class _GraphBuilder:
         scope = dependency.scope
         takes: list[tuple[str, int]] = []
         ctx: str | None = None
-        for name, hint, default in _parameters(provider, self.names):
+        for name, hint, default in _parameters(provider, self.names, imports=self.imports):
             inner = find_dependency(hint, default)
             if inner is not None:
                 self._check_scope(dependency, inner)
@@ -248,7 +274,7 @@ class _GraphBuilder:
 
 
 def _parameters(
-    provider: Callable[..., Any], names: Mapping[str, Any]
+    provider: Callable[..., Any], names: Mapping[str, Any], *, imports: bool
 ) -> list[tuple[str, Any, Any]]:
     """Name, hint and default of a provider's parameters; none if it cannot be inspected."""
     try:
@@ -266,12 +292,17 @@ def _parameters(
                     f" {parameter.name!r}: remove the '/'."
                 )
             continue
-        declared.append((parameter.name, _hint(parameter, provider, names), parameter.default))
+        hint = _hint(parameter, provider, names, imports=imports)
+        declared.append((parameter.name, hint, parameter.default))
     return declared
 
 
 def _hint(
-    parameter: inspect.Parameter, provider: Callable[..., Any], names: Mapping[str, Any]
+    parameter: inspect.Parameter,
+    provider: Callable[..., Any],
+    names: Mapping[str, Any],
+    *,
+    imports: bool,
 ) -> Any:
     """Returns the parameter's type; its text if that cannot be resolved: only Depends matters."""
     hint = parameter.annotation
@@ -279,9 +310,9 @@ def _hint(
         return Any
     owner = provider.__init__ if isinstance(provider, type) else provider  # type: ignore[misc]
     try:
-        return resolve_hint(hint, owner, names)
+        return resolve_hint(hint, owner, names, imports=imports and may_name_provider(parameter))
     except HintMissing:
-        if "Depends(" in str(hint) or parameter.default is INJECTED:
+        if may_name_provider(parameter):
             raise
         return hint
 

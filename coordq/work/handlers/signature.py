@@ -5,19 +5,21 @@ handler's signature, validates it by the type hints and writes it as JSON. The w
 JSON and gets the values that the handler expects. bytes are sent as base64. Values that JSON cannot
 represent (NaN, infinity, half a surrogate pair, keys that are not text and that no hint can
 restore) and values that would not arrive equal (`round_trip.py`) are refused, never changed. The
-context and the dependencies are not arguments, so they are not sent.
+context and the dependencies are not arguments, so they are not sent. What `*args` takes is
+sent as a list, under the name of that parameter.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.signatures import read_signature
 from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData, invalid_agent
+from coordq.work.handlers.decorated import layers_of, original_of, signature_of, takes_keywords
 from coordq.work.handlers.injection import (
     Dependency,
     DependencyGraph,
@@ -25,6 +27,7 @@ from coordq.work.handlers.injection import (
     build_graph,
     find_dependency,
     is_context,
+    may_name_provider,
     resolve_hint,
 )
 from coordq.work.tasks.argument_errors import (
@@ -35,6 +38,12 @@ from coordq.work.tasks.argument_errors import (
 )
 from coordq.work.tasks.round_trip import ValueChanged
 from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
+from coordq.work.tasks.text_values import (
+    TextConverter,
+    has_text_type,
+    text_type_name,
+    translate_lazy_texts,
+)
 from coordq.work.tasks.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
@@ -51,6 +60,8 @@ if TYPE_CHECKING:
 
 _EMPTY: Final = inspect.Parameter.empty
 _BY_POSITION: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
+_POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, _BY_POSITION)
+_IF_WRONG: Final = "If the hint is wrong and has to stay, give the task check_hints=False."
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +75,9 @@ class Shape:
     extra: Any
     """The hint of **kwargs; Parameter.empty: it has none."""
     returns: Any
+    variadic: str
+    """The name of *args; "": it has none."""
+    is_decorated: bool
 
 
 def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
@@ -71,7 +85,7 @@ def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
 
     Raises InvalidInput (invalid-agent) if JSON arguments cannot be passed to it.
     """
-    signature = read_signature(fn)
+    signature = signature_of(fn)
     parameters = list(signature.parameters.values())
     wants_context = _pop_context(parameters)
     extra: Any = _EMPTY
@@ -81,7 +95,47 @@ def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
     for parameter in parameters:
         _check_parameter(parameter, task)
     returns = signature.return_annotation
-    return Shape(fn, wants_context, tuple(parameters), extra, Any if returns is _EMPTY else returns)
+    starred = (one.name for one in parameters if one.kind is one.VAR_POSITIONAL)
+    return Shape(
+        fn,
+        wants_context,
+        tuple(parameters),
+        extra,
+        returns=Any if returns is _EMPTY else returns,
+        variadic=next(starred, ""),
+        is_decorated=len(layers_of(fn)) > 1,
+    )
+
+
+def make_caller(shape: Shape) -> Callable[..., Any]:
+    """Returns a function that takes a handler's values by name, and passes them as it needs them.
+
+    For most handlers that is the handler itself.
+    """
+    leading = [parameter for parameter in shape.parameters if parameter.kind in _POSITIONAL]
+    has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in leading)
+    if not (shape.variadic or has_positional_only or shape.is_decorated):
+        return shape.fn
+    has_no_keywords = not takes_keywords(shape.fn)
+
+    def needs_position(parameter: inspect.Parameter) -> bool:
+        # Decorators expect the usual call, in which required arguments are given by position.
+        is_required = parameter.default is _EMPTY
+        return is_required or has_no_keywords or parameter.kind is parameter.POSITIONAL_ONLY
+
+    def call(*context: Any, **values: Any) -> Any:
+        rest = values.pop(shape.variadic, ()) if shape.variadic else ()
+        by_position: list[Any] = []
+        for index, parameter in enumerate(leading):
+            is_followed = any(one.name in values and needs_position(one) for one in leading[index:])
+            value = values.get(parameter.name, parameter.default)
+            if value is _EMPTY or not (rest or is_followed):
+                break
+            values.pop(parameter.name, None)
+            by_position.append(value)
+        return shape.fn(*context, *by_position, *rest, **values)
+
+    return call
 
 
 def _pop_context(parameters: list[inspect.Parameter]) -> bool:
@@ -89,8 +143,7 @@ def _pop_context(parameters: list[inspect.Parameter]) -> bool:
     if not parameters:
         return False
     first = parameters[0]
-    is_positional = first.kind in (inspect.Parameter.POSITIONAL_ONLY, _BY_POSITION)
-    if not is_positional or not is_context(first.name, first.annotation):
+    if first.kind not in _POSITIONAL or not is_context(first.name, first.annotation):
         return False
     del parameters[0]
     return True
@@ -98,11 +151,7 @@ def _pop_context(parameters: list[inspect.Parameter]) -> bool:
 
 def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
     name = parameter.name
-    if parameter.kind is parameter.VAR_POSITIONAL:
-        why = f"*{name} has no names to be sent under: take a list instead"
-    elif parameter.kind is parameter.POSITIONAL_ONLY:
-        why = f"{name!r} is positional-only, but arguments travel by name: remove the '/'"
-    elif name in ("self", "cls"):
+    if name in ("self", "cls"):
         why = f"it has a parameter {name!r}: a task is a function, not a method"
     elif is_context(name, parameter.annotation):
         why = f"the context {name!r} must be the first parameter"
@@ -117,13 +166,16 @@ class Signature:
     """The parameters and the result of a task.
 
     Hints are resolved at definition, and compiled on first use; hints that name something defined
-    further down are resolved on first use, too. Raises InvalidInput (invalid-agent) at definition
-    for parameters that cannot be sent, and for dependencies that cannot be provided.
+    further down, in a module that is still being imported, or under `if TYPE_CHECKING:` are
+    resolved on first use, too. Raises InvalidInput (invalid-agent) at definition for parameters
+    that cannot be sent, and for dependencies that cannot be provided.
 
     Args:
         task: The name of the task, for error messages.
         always: Dependencies that are provided even though no parameter asks for them.
         names: Further names that hints may use, beside the globals of the function.
+        check_hints: With False, each parameter takes any JSON value. A hint then only restores
+            what is sent as text, see `text_values.py`.
     """
 
     def __init__(
@@ -134,6 +186,7 @@ class Signature:
         always: Sequence[Dependency] = (),
         names: Mapping[str, Any] | None = None,
         batched: bool = False,
+        check_hints: bool = True,
     ) -> None:
         self.task = task
         self.batched = batched
@@ -155,9 +208,13 @@ class Signature:
         self._arguments: ArgumentCodec | None = None
         self._partial: dict[frozenset[str], ArgumentCodec] = {}
         self._result: ResultCodec | None = None
+        self._checks_hints = check_hints
+        self._text_hints: dict[str, Any] = {}
+        """The hints that are not checked, but name a type that is sent as text."""
+        self._converters: dict[str, TextConverter] = {}
         self._resolved = False
         try:
-            self._resolve(names or {})
+            self._resolve(names or {}, is_final=False)
         except HintMissing:
             self._names = dict(names or {})
 
@@ -171,10 +228,11 @@ class Signature:
         if self._resolved:
             return
         try:
-            self._resolve(self._names)
+            self._resolve(self._names, is_final=True)
         except HintMissing as error:
             raise invalid_agent(
-                f"task {self.task!r}: a type hint cannot be found: {error}.", task=self.task
+                f"task {self.task!r}: a type hint cannot be found: {error}. {_IF_WRONG}",
+                task=self.task,
             ) from error
         self._names = {}
 
@@ -184,50 +242,113 @@ class Signature:
         Raises InvalidInput (invalid-agent) for unusable ones.
         """
         self.resolve()
-        self._result = self._result or compile_result(self.task, self.returns)
-        self._arguments = self._arguments or compile_arguments(
-            self.task, self.parameters, self.required, self.extra, ignores_extra=self.ignores_extra
-        )
+        for name in self._text_hints.keys() - self._converters.keys():
+            with suppress(Exception):  # the hint may be wrong
+                self._converters[name] = TextConverter(self._text_hints[name])
+        try:
+            self._result = self._result or compile_result(self.task, self.returns)
+            self._arguments = self._arguments or compile_arguments(
+                self.task,
+                self.parameters,
+                self.required,
+                self.extra,
+                ignores_extra=self.ignores_extra,
+            )
+        except InvalidInput as error:
+            if self.ignores_extra:  # a listener, which has no such option
+                raise
+            message = f"{error.message.rstrip('.')}. {_IF_WRONG}"
+            raise invalid_agent(message, **error.facts) from error
 
-    def _resolve(self, names: Mapping[str, Any]) -> None:
-        fn = self.shape.fn
+    def _resolve(self, names: Mapping[str, Any], *, is_final: bool) -> None:
+        """Resolves all hints. Raises HintMissing.
+
+        Args:
+            is_final: The task is being used, so what is missing now will stay missing.
+        """
         shape = self.shape
         hints: dict[str, Any] = {}
         dependencies: dict[str, Dependency] = {}
         for parameter in shape.parameters:
-            untyped = parameter.annotation is _EMPTY
-            hint = Any if untyped else resolve_hint(parameter.annotation, fn, names)
+            hint = self._hint_of(parameter, names, is_final=is_final)
+            if parameter.name == shape.variadic:
+                hint = list[hint]  # type: ignore[valid-type]
             dependency = find_dependency(hint, parameter.default)
             if dependency is None:
                 hints[parameter.name] = hint
             else:
                 dependencies[parameter.name] = dependency
-        self.returns = resolve_hint(shape.returns, fn, names)
-        self.extra = _EMPTY if shape.extra is _EMPTY else resolve_hint(shape.extra, fn, names)
-        self.dependency_graph = build_graph(dependencies, always=self._always, names=names)
+        self._resolve_result_and_extra(names, is_final=is_final)
+        self.dependency_graph = build_graph(
+            dependencies, always=self._always, names=names, imports=is_final
+        )
         self.parameters = hints
         if self.extra is not _EMPTY:
             self._taken_names = tuple(
                 name
-                for name, parameter in read_signature(fn).parameters.items()
-                if name not in hints and parameter.kind in (_BY_POSITION, parameter.KEYWORD_ONLY)
+                for name, parameter in signature_of(shape.fn).parameters.items()
+                if name not in hints and parameter.kind in (*_POSITIONAL, parameter.KEYWORD_ONLY)
             )
         arguments = [parameter for parameter in shape.parameters if parameter.name in hints]
         self.required = frozenset(
-            parameter.name for parameter in arguments if parameter.default is _EMPTY
+            parameter.name
+            for parameter in arguments
+            if parameter.default is _EMPTY and parameter.name != shape.variadic
         )
         self._positional = tuple(
-            parameter.name for parameter in arguments if parameter.kind is _BY_POSITION
+            parameter.name for parameter in arguments if parameter.kind in _POSITIONAL
         )
         if self.batched:
             self._unbatch_hints()
+        if not self._checks_hints:
+            self._drop_hints()
         self._resolved = True
+
+    def _resolve_result_and_extra(self, names: Mapping[str, Any], *, is_final: bool) -> None:
+        shape = self.shape
+        if self._checks_hints:
+            original = original_of(shape.fn)
+            self.returns = resolve_hint(shape.returns, original, names, imports=is_final)
+            if shape.extra is not _EMPTY:
+                self.extra = resolve_hint(shape.extra, original, names, imports=is_final)
+        elif shape.extra is not _EMPTY or (shape.is_decorated and not self.batched):
+            self.extra = Any  # a decorator may have parameters of its own
+
+    def _hint_of(
+        self, parameter: inspect.Parameter, names: Mapping[str, Any], *, is_final: bool
+    ) -> Any:
+        """Returns the resolved hint of a parameter, or Any if the hint does not matter."""
+        if parameter.annotation is _EMPTY or isinstance(parameter.default, Dependency):
+            return Any
+        is_needed = self._checks_hints or may_name_provider(parameter)
+        original = original_of(self.shape.fn)
+        try:
+            hint = resolve_hint(parameter.annotation, original, names, imports=is_final)
+        except HintMissing:
+            if is_needed or not is_final:
+                raise
+            return Any
+        except InvalidInput:
+            if is_needed:
+                raise
+            return Any
+        is_used = is_needed or has_text_type(hint) or find_dependency(hint, parameter.default)
+        return hint if is_used else Any
+
+    def _drop_hints(self) -> None:
+        """Lets every parameter take any JSON value."""
+        hints = self.parameters
+        self._text_hints = {name: hint for name, hint in hints.items() if has_text_type(hint)}
+        variadic = self.shape.variadic
+        self.parameters = {name: list[Any] if name == variadic else Any for name in hints}
+        if self.shape.is_decorated and not self.batched:
+            self.required = frozenset()  # a decorator may add arguments, such as a session
 
     def _unbatch_hints(self) -> None:
         """Replaces the hints of a batch function by those of a single task."""
         from coordq.work.handlers.batch import entry_hint, result_entry_hint
 
-        if not self.parameters or self.extra is not _EMPTY:
+        if not self.parameters or self.extra is not _EMPTY or self.shape.variadic:
             raise invalid_agent(
                 f"task {self.task!r}: a batch needs parameters, each with a name.", task=self.task
             )
@@ -240,7 +361,12 @@ class Signature:
     # The producer's side
 
     def bind(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, deferred: Collection[str] = ()
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        *,
+        deferred: Collection[str] = (),
+        by_name: bool = False,
     ) -> dict[str, Any]:
         """Converts the arguments of a call to JSON values by parameter name, without defaults.
 
@@ -248,9 +374,26 @@ class Signature:
 
         Args:
             deferred: Parameters that get their value when the task runs.
+            by_name: `kwargs` is no Python call, but the arguments of a task, as in a flow. So it
+                may have the list for `*args`.
         """
         codec = self._codec_without(frozenset(deferred)) if deferred else self._codec()
+        variadic = self.shape.variadic
+        if variadic and variadic in kwargs and not by_name:
+            raise self._invalid(variadic, f"it is *{variadic}, so give its values by position")
         named = self._by_name(args, kwargs)
+        for name, converter in self._converters.items():
+            if name in named:
+                named[name] = converter.write(named[name])
+        try:
+            return self._write(codec, named)
+        except InvalidArguments:
+            translated = translate_lazy_texts(named)  # only now, so that other calls do not pay
+            if translated is named:
+                raise
+        return self._write(codec, translated)
+
+    def _write(self, codec: ArgumentCodec, named: dict[str, Any]) -> dict[str, Any]:
         try:
             values = codec.from_python(named) if codec.simple else named
             for name, value in values.items():
@@ -312,11 +455,14 @@ class Signature:
         return self._partial[deferred]
 
     def _by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        if len(args) > len(self._positional):
+        rest = args[len(self._positional) :]
+        if rest and not self.shape.variadic:
             raise self._invalid(
                 "", f"it takes {len(self._positional)} by position, but {len(args)} were given"
             )
         named = dict(zip(self._positional, args, strict=False))
+        if rest:
+            named[self.shape.variadic] = list(rest)
         for name, value in kwargs.items():
             if name in named:
                 raise self._invalid(name, "it is given twice, by position and by name")
@@ -337,7 +483,13 @@ class Signature:
         try:
             check_json(value, exact=exact)
         except NotJSONSerializable as error:
-            raise self._invalid(name, str(error)) from None
+            problem = str(error)
+            if kind := text_type_name(error.kind):
+                problem = (
+                    f"a {kind} is sent as text, and only a type hint can restore it: name {kind}"
+                    f" in the hint of a parameter {name!r}, or pass text"
+                )
+            raise self._invalid(name, problem) from None
 
     def _find_culprit(self, values: Mapping[str, Any]) -> str:
         """Returns the name of the first argument that cannot be written."""
@@ -365,6 +517,9 @@ class Signature:
         for name in self._taken_names:
             if name in arguments:
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
+        if self._converters:
+            for name in self._converters.keys() & arguments.keys():
+                arguments[name] = self._converters[name].read(arguments[name])
         return arguments
 
     def errors_in(self, args: bytes) -> list[ErrorDetails]:

@@ -208,7 +208,7 @@ class TaskFunction(Generic[P, R]):
             InvalidArguments: The arguments do not fit the handler.
             Exception: Whatever a `before_enqueue` hook raises.
         """
-        task = self._make_task((), arguments, deferred=deferred)
+        task = self._make_task((), arguments, deferred=deferred, by_name=True)
         return task.name, task.arguments, task.options
 
     def schedule_item(self, arguments: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
@@ -220,7 +220,7 @@ class TaskFunction(Generic[P, R]):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
         signature = self.handler.signature
         options = with_header(self._options, signature.secret_names)
-        return self.name, signature.bind((), arguments), options
+        return self.name, signature.bind((), arguments, by_name=True), options
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
         """Enqueues a call with these arguments, using [the default client][coordq.get_client].
@@ -311,10 +311,10 @@ class TaskFunction(Generic[P, R]):
             )
         return tasks_api
 
-    def _make_task(self, args: Any, kwargs: Any, *, deferred: Collection[str] = ()) -> OutgoingTask:
+    def _make_task(self, args: Any, kwargs: Any, **how: Any) -> OutgoingTask:
         signature = self.handler.signature
         try:
-            arguments = signature.bind(args, kwargs, deferred=deferred)
+            arguments = signature.bind(args, kwargs, **how)
         except InvalidArguments as error:
             name = error.facts.get("parameter")
             if name not in NAMES or name not in kwargs or name in signature.parameters:

@@ -94,10 +94,14 @@ class TaskBuilder:
 
 
 def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate, bytes]:
-    """Writes arguments that contain a `SecretStr`. Raises InvalidArguments for other objects."""
-    from coordq.work.tasks.secret_arguments import reveal
+    """Writes arguments that contain a `SecretStr` or a lazy translation.
 
-    args, options = reveal(args, {"headers": template.spec.headers})
+    Raises InvalidArguments for other objects.
+    """
+    from coordq.work.tasks.secret_arguments import reveal
+    from coordq.work.tasks.text_values import translate_lazy_texts
+
+    args, options = reveal(translate_lazy_texts(args), {"headers": template.spec.headers})
     text = dump_args(template.spec.name, args, VALUE_MAX)
     spec = replace(template.spec, headers=options["headers"])
     return replace(template, spec=spec, spec_line=write_spec(spec)), text

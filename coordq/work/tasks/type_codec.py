@@ -51,6 +51,11 @@ _MASK: Final = b'"**********"'
 class NotJSONSerializable(ValueError):
     """A value that JSON cannot represent; the message says why."""
 
+    def __init__(self, message: str, kind: type | None = None) -> None:
+        super().__init__(message)
+        self.kind = kind
+        """The class of the value, if only a type hint is missing."""
+
 
 # Values
 
@@ -61,15 +66,15 @@ def check_json(value: object, *, exact: bool) -> None:
     Args:
         exact: No hint will restore the value, so refuse all types that JSON does not have.
     """
-    other_type = ""
+    other_type: type | None = None
     stack = [(value, 1)]
     repeats_left = VALUES_MAX
     seen: set[int] = set()
     while stack:
         item, depth = stack.pop()
         inner = _check_value(item, exact=exact)
-        if exact and not other_type and not isinstance(item, _JSON_TYPES):
-            other_type = type(item).__name__
+        if exact and other_type is None and not isinstance(item, _JSON_TYPES):
+            other_type = type(item)
         if inner is None:
             continue
         if depth > DEPTH_MAX:
@@ -82,10 +87,11 @@ def check_json(value: object, *, exact: bool) -> None:
         if repeats_left < 0:
             raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values in repeated parts")
         stack.extend((part, depth + 1) for part in inner)
-    if other_type:
+    if other_type is not None:
         raise NotJSONSerializable(
-            f"{other_type} cannot be written as JSON and read back where no type hint names it:"
-            " convert it to text, numbers, lists and dicts"
+            f"{other_type.__name__} cannot be written as JSON and read back where no type hint"
+            " names it: convert it to text, numbers, lists and dicts",
+            other_type,
         )
 
 

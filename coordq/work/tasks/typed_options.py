@@ -60,6 +60,15 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     force: bool
 
 
+class TaskDefaultsDict(DeclaredOptionsDict, total=False):
+    """The `task_defaults` of an agent: what its tasks have unless `@agent.task` says otherwise."""
+
+    retry_on: type[Exception] | tuple[type[Exception], ...]
+    no_retry_on: type[Exception] | tuple[type[Exception], ...]
+    isolation: Literal["none", "process"]
+    check_hints: bool
+
+
 class TaskOptionsDict(DeclaredOptionsDict, total=False):
     """All fields of `TaskOptions`, as the type of a dictionary that is passed with `**`."""
 

@@ -43,8 +43,6 @@ class Service:
 
 
 def plain(a: int = 1) -> None: ...
-def positional(a: int, /) -> None: ...
-def starred(*args: int) -> None: ...
 def late_context(a: int, ctx: Context) -> None: ...
 def two_contexts(ctx: Context, other: Context) -> None: ...
 def with_field(a: int = Field(gt=1)) -> None: ...
@@ -69,8 +67,6 @@ def naïve() -> None: ...  # noqa: PLC2401
         ("plain", "must be a function"),
         (7, "must be a function"),
         (add, "is a task already"),
-        (positional, "positional-only"),
-        (starred, "take a list"),
         (late_context, "must be the first parameter"),
         (two_contexts, "must be the first parameter"),
         (with_field, "write Annotated"),
@@ -96,6 +92,7 @@ def test_an_invalid_task_is_refused_when_it_is_defined(wrong: Any, problem: str)
         ({"name": "a\0b"}, "not allowed"),
         ({"name": 7}, "not text"),
         ({"isolation": "container"}, "use 'none' or 'process'"),
+        ({"check_hints": "no"}, "use True or False"),
         ({"retry_on": "ValueError"}, "exception classes"),
         ({"retry_on": [ValueError, "x"]}, "exception classes"),
         ({"no_retry_on": BaseException}, "exception classes"),
@@ -134,6 +131,12 @@ def test_invalid_options_are_refused_when_defining(options: dict[str, Any], prob
         ({"capabilities": [1]}, "not text"),
         ({"capabilities": {"a+b"}}, "not allowed"),
         ({"capabilities": None}, "not a set of names"),
+        ({"qualified_names": "yes"}, "use True or False"),
+        ({"task_defaults": ["timeout"]}, "is not a dict"),
+        ({"task_defaults": {"timout": 3}}, "task_defaults: .* did you mean 'timeout'"),
+        ({"task_defaults": {"retry_on": "OSError"}}, "task_defaults: retry_on takes exception"),
+        ({"task_defaults": {"schedule": 60}}, "cannot be the same for all tasks"),
+        ({"task_defaults": {"at": 5}}, "cannot be the same for all tasks"),
         ({"persona": 7}, "persona"),
         ({"persona": {1: "x"}}, "persona"),
         ({"dependencies": [plain]}, "is not a Depends"),

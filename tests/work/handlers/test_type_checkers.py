@@ -21,7 +21,8 @@ from coordq.testing import FakeContext
 
 class Pool: ...
 Database = Annotated[Pool, Depends(Pool)]
-agent = Agent("a")
+agent = Agent("a", task_defaults={"max_attempts": 1, "retry_on": OSError, "check_hints": False})
+Agent("b", task_defaults={"max_attempts": "1"})  # wrong
 
 def count(text: str) -> int:
     return len(text)

@@ -12,7 +12,6 @@ and the outcome is reported when its thread has returned (`run_threads.py`).
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import random
 import sys
@@ -373,10 +372,10 @@ class Executor:
         try:
             if mode.wants_context:
                 ctx = self._context(run)
-                value = await handler.fn(ctx, **arguments)
+                value = await handler.call(ctx, **arguments)
                 await run_control.check_all_awaited(ctx)
             else:
-                value = await handler.fn(**arguments)
+                value = await handler.call(**arguments)
         except Exception as error:
             if run.ctx is not None:
                 await run_control.on_error(run.ctx, error)
@@ -679,7 +678,7 @@ def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> dict[str, H
 
 
 def _file_of(handler: Handler) -> str:
-    code: CodeType = inspect.unwrap(handler.fn).__code__
+    code: CodeType = handler.original.__code__
     return code.co_filename
 
 

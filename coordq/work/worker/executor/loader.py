@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 import coordq
 from coordq.base import features, settings
 from coordq.base.content_hash import short_hash
+from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent
 
@@ -41,15 +42,12 @@ if TYPE_CHECKING:
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
 """Limits of files that `source_files` returns and folders that it reads: a target may be `/`."""
-APP: Final = "_coordq_app_"
-"""The prefix of the names of private packages; a digest of the folder's path follows."""
 
 DJANGO_TARGET: Final = "django"
 """The target that stands for all agents of a Django project."""
 
 _IMPORTED_LATER: Final = ("cronsim", "pydantic", "redis", "tenacity")
 """Libraries that a worker imports only when it needs them, and so after the application."""
-_PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
 _RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
 
 
@@ -272,7 +270,7 @@ def _agents_in(module: ModuleType) -> list[Agent]:
 
 def _source_of(handler: Handler, target: _Target) -> str:
     """Returns the smallest target that contains a handler, for the process of an isolated task."""
-    module = sys.modules.get(handler.fn.__module__)
+    module = sys.modules.get(handler.original.__module__)
     if module is None or not any(agent is handler.agent for agent in _agents_in(module)):
         return str(target.path) if target.path else target.text
     if module.__name__.startswith(APP) or _is_in(module, target.folder):
@@ -432,7 +430,7 @@ def _clash(first: Handler, second: Handler) -> InvalidInput:
 
 
 def _defined_at(handler: Handler) -> tuple[str, int]:
-    code = handler.fn.__code__
+    code = handler.original.__code__
     return code.co_filename, code.co_firstlineno
 
 
@@ -479,32 +477,6 @@ def _is_source(folder: str, name: str) -> bool:
     if name in {"__pycache__", "node_modules"} or name.startswith("."):
         return False
     return not Path(folder, name, "pyvenv.cfg").exists()
-
-
-def import_root(folder: Path) -> Path | None:
-    """Returns the folder from which `folder`'s modules are named, or None outside an application.
-
-    It is the nearest one that is no package and is the current folder, is on `sys.path`, has a
-    project file, or holds the outermost package (as `src` does).
-    """
-    here = Path.cwd()
-    known = {here, *(Path(entry).resolve() for entry in sys.path)}
-    above_package = False
-    for place in (folder, *folder.parents):
-        is_package = (place / "__init__.py").is_file() and place.name.isidentifier()
-        if is_package:
-            if place == here and place != folder:
-                return place
-            above_package = True
-            continue
-        if place in known or any((place / name).is_file() for name in _PROJECT_FILES):
-            return place
-        if not place.name.isidentifier():
-            return place if above_package else None
-        # Below the current folder, one with modules is a package even without `__init__.py`.
-        if above_package and not (place.is_relative_to(here) and any(place.glob("*.py"))):
-            return place
-    return None
 
 
 def add_to_path(root: Path, files: Sequence[Path]) -> None:

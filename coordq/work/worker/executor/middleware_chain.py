@@ -145,11 +145,13 @@ class MiddlewareChain:
         positional = (ctx,) if handler.signature.shape.wants_context else ()
         try:
             if handler.is_async:
-                return await handler.fn(*positional, **arguments)
+                return await handler.call(*positional, **arguments)
             if positional:
-                value = await self._threads.call(run_control.call_sync, ctx, handler.fn, arguments)
+                value = await self._threads.call(
+                    run_control.call_sync, ctx, handler.call, arguments
+                )
             else:
-                value = await self._threads.call(handler.fn, **arguments)
+                value = await self._threads.call(handler.call, **arguments)
             return await value if inspect.isawaitable(value) else value
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             # For middleware and dependencies it has returned, so a transaction is committed.

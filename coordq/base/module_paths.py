@@ -1,0 +1,68 @@
+"""Works out the dotted path by which an application imports one of its files."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+APP: Final = "_coordq_app_"
+"""The prefix of the names of a worker's private packages; a digest of the folder's path follows."""
+
+_SCRIPTS: Final = ("__main__", "__mp_main__")
+_PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
+
+
+def module_path(name: str) -> str:
+    """Returns the path of an imported module, such as `shop.tasks`.
+
+    That is its name, unless it runs as a script or a worker has loaded it into a private package.
+    Then it is the name that the file would have if it were imported, so that all processes agree.
+    """
+    if name not in _SCRIPTS and not name.startswith(APP):
+        return name
+    module = sys.modules.get(name)
+    spec = getattr(module, "__spec__", None)
+    if name in _SCRIPTS and spec is not None and spec.name not in _SCRIPTS:
+        return str(spec.name)  # python -m shop.tasks
+    if not getattr(module, "__file__", None):
+        return name  # an interactive session
+    file = Path(getattr(module, "__file__", "")).resolve()
+    # Python puts the folder of a script first on the path, which a worker does not do.
+    has_script_folder = name in _SCRIPTS and sys.path and Path(sys.path[0]).resolve() == file.parent
+    root = import_root(file.parent, sys.path[1:] if has_script_folder else sys.path)
+    packages = file.parent.relative_to(root).parts if root else ()
+    if file.stem == "__init__":
+        return ".".join(packages) or file.parent.name
+    return ".".join((*packages, file.stem))
+
+
+def import_root(folder: Path, search_path: Sequence[str] | None = None) -> Path | None:
+    """Returns the folder from which `folder`'s modules are named, or None outside an application.
+
+    It is the nearest one that is no package and is the current folder, is on `sys.path`, has a
+    project file, or holds the outermost package (as `src` does).
+
+    Args:
+        search_path: Stands for `sys.path`.
+    """
+    here = Path.cwd()
+    entries = sys.path if search_path is None else search_path
+    known = {here, *(Path(entry).resolve() for entry in entries)}
+    above_package = False
+    for place in (folder, *folder.parents):
+        is_package = (place / "__init__.py").is_file() and place.name.isidentifier()
+        if is_package:
+            if place == here and place != folder:
+                return place
+            above_package = True
+            continue
+        if place in known or any((place / name).is_file() for name in _PROJECT_FILES):
+            return place
+        if not place.name.isidentifier():
+            return place if above_package else None
+        # Below the current folder, one with modules is a package even without `__init__.py`.
+        if above_package and not (place.is_relative_to(here) and any(place.glob("*.py"))):
+            return place
+    return None

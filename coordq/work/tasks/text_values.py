@@ -1,0 +1,86 @@
+"""Values that JSON carries as text: UUIDs, dates, times, decimals and lazy translations.
+
+Nothing in the arguments says what a text once was, so only a type hint can restore it.
+"""
+
+from __future__ import annotations
+
+import sys
+import typing
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.work.tasks.type_adapter import make_adapter
+
+_TEXT_TYPES: Final = frozenset(
+    {
+        *("uuid.UUID", "decimal.Decimal"),
+        *("datetime.date", "datetime.datetime", "datetime.time", "datetime.timedelta"),
+    }
+)
+"""By name, so that a worker need not import their modules."""
+
+
+def text_type_name(kind: object) -> str:
+    """Returns "UUID", "date" and so on for such a class or a subclass of it, and otherwise ""."""
+    for base in kind.__mro__ if isinstance(kind, type) else ():
+        if f"{base.__module__}.{base.__name__}" in _TEXT_TYPES:
+            return base.__name__
+    return ""
+
+
+def has_text_type(hint: Any) -> bool:
+    """Returns whether a hint names such a class, as `UUID` and `list[date] | None` do."""
+    return bool(text_type_name(hint)) or any(map(has_text_type, typing.get_args(hint)))
+
+
+class TextConverter:
+    """Converts the values that fit a hint which is not checked, and leaves all others alone."""
+
+    def __init__(self, hint: Any) -> None:
+        self._adapter = make_adapter(hint)
+
+    def write(self, value: Any) -> Any:
+        """Returns the JSON form of a value if `read` restores it, and otherwise the value."""
+        with suppress(Exception):  # the hint may be wrong
+            written = self._adapter.dump_python(value, mode="json", warnings="error")
+            if self.read(written) == value:
+                return written
+        return value
+
+    def read(self, written: Any) -> Any:
+        """Returns the value whose JSON form is exactly `written`, or else `written` itself."""
+        with suppress(Exception):  # the hint may be wrong
+            value = self._adapter.validate_python(written)
+            if self._adapter.dump_python(value, mode="json") == written:
+                return value
+        return written
+
+
+def translate_lazy_texts(arguments: Any) -> Any:
+    """Returns arguments with text in place of Django's lazy texts, in the caller's language.
+
+    Without a lazy text, it returns the very object that it was given.
+    """
+    functional = sys.modules.get("django.utils.functional")
+    if functional is None:
+        return arguments
+    copies: dict[int, Any] = {}  # or parts that occur repeatedly would multiply
+    found = False
+
+    def translated(value: Any) -> Any:
+        nonlocal found
+        if issubclass(type(value), functional.Promise) and value == str(value):
+            found = True
+            return str(value)
+        if id(value) not in copies and type(value) is dict:
+            copies[id(value)] = {key: translated(item) for key, item in value.items()}
+        elif id(value) not in copies and type(value) in (list, tuple):
+            copies[id(value)] = type(value)(map(translated, value))
+        return copies.get(id(value), value)
+
+    try:
+        plain_arguments = translated(arguments)
+    except RecursionError:  # the check of the arguments says what is wrong with them
+        return arguments
+    return plain_arguments if found else arguments
