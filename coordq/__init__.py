@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from coordq._sync.client import Client as Client
     from coordq.base.blocking_waits import allow_blocking_waits as allow_blocking_waits
+    from coordq.base.ids import id_to_uuid as id_to_uuid
     from coordq.base.ids import new_id as new_id
+    from coordq.base.ids import new_uuid as new_uuid
+    from coordq.base.ids import uuid_to_id as uuid_to_id
     from coordq.client import AsyncClient as AsyncClient
     from coordq.connection import connect as connect
     from coordq.connection import connect_async as connect_async
@@ -240,7 +243,10 @@ _MODULE_OF = {
     "connect_gossip_async": "coordq.coordination.gossip.api",
     "get_async_client": "coordq.work.handlers.default_client",
     "get_client": "coordq.work.handlers.default_client",
+    "id_to_uuid": "coordq.base.ids",
     "new_id": "coordq.base.ids",
+    "new_uuid": "coordq.base.ids",
+    "uuid_to_id": "coordq.base.ids",
     "synthesize": "coordq.work.flows.synthesis",
     "task_log_fields": "coordq.work.process.logs",
 }

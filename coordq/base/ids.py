@@ -11,6 +11,10 @@ Lua's `tonumber(text, 32)` reads:
 
 A ULID or UUIDv7 would be longer by 4 to 14 characters in every key and every queue entry, and could
 not contain the Redis Cluster slot of its task.
+
+Applications keep ids in UUID columns, so each id also has the form of a UUID of version 8
+(RFC 9562). Its 122 free bits are the 110 of the id and a mark of 12. A UUID from elsewhere cannot
+be an id: it does not fit into 110 bits, and Redis reads the time and the shard from an id.
 """
 
 from __future__ import annotations
@@ -19,9 +23,14 @@ import hashlib
 import os
 import re
 from threading import Lock
-from typing import Final
+from typing import Any, Final
+from uuid import UUID
 
 from coordq.base.clock import redis_now_ms
+from coordq.errors import InvalidInput
+
+Id = str | UUID
+"""An id, or its UUID as an object or as text."""
 
 SHARDS_MAX: Final = 1024
 _ALPHABET: Final = "0123456789abcdefghijklmnopqrstuv"
@@ -31,6 +40,10 @@ _PAIR: Final = len(_PAIRS)
 """How many values two characters have. Numbers are encoded two characters at a time."""
 _TIME_PART: Final = slice(0, 9)
 _SHARD_PART: Final = slice(9, 11)
+_UUID_MARK: Final = 0xC0D
+"""Tells our UUIDs from others of version 8."""
+_UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(-?)([0-9a-f]{4}\1){3}[0-9a-f]{12}\Z", re.IGNORECASE)
+"""With dashes, or without them, as databases without a UUID type store it."""
 
 _lock = Lock()
 _last_ms = 0
@@ -116,6 +129,62 @@ def child_id(parent: str, key: str, shard: int | None = None) -> str:
 def is_id(text: str) -> bool:
     """Returns whether `text` has the form of an id."""
     return _FORM.match(text) is not None
+
+
+def new_uuid(shard: int = 0) -> UUID:
+    """Returns a new id as a UUID. Use it in place of `uuid4()` to choose the `id=` of a task."""
+    return id_to_uuid(new_id(shard))
+
+
+def id_to_uuid(task_id: str) -> UUID:
+    """Returns the UUID of an id. UUIDs sort as their ids do, and `uuid_to_id` reverses this.
+
+    Raises:
+        InvalidInput: It is not an id.
+    """
+    if not isinstance(task_id, str) or not is_id(task_id):
+        raise InvalidInput(f"{task_id!r:.80} is not an id: ids are 22 characters of 0-9 and a-v.")
+    bits = int(task_id, 32) << 12 | _UUID_MARK
+    # 48 bits, the version, 12 bits, the variant, and 62 bits
+    first, middle, last = bits >> 74, bits >> 62 & 0xFFF, bits & (2**62 - 1)
+    return UUID(int=first << 80 | 8 << 76 | middle << 64 | 0b10 << 62 | last)
+
+
+def uuid_to_id(uuid: UUID | str) -> str:
+    """Returns the id that a UUID from `id_to_uuid`, `handle.uuid` or `new_uuid` stands for.
+
+    Raises:
+        InvalidInput: coordq did not make this UUID.
+    """
+    if not is_uuid(uuid) or not is_id(task_id := as_id(uuid)):
+        raise InvalidInput(f"{uuid!r:.80} is not a UUID that coordq has made.")
+    return task_id
+
+
+def is_uuid(value: object) -> bool:
+    """Returns whether `value` is any UUID, as an object or as text."""
+    return isinstance(value, UUID) or (isinstance(value, str) and bool(_UUID_TEXT.match(value)))
+
+
+def as_id(value: Any) -> str:
+    """Returns the id for one of our UUIDs, and any other UUID as text, which may name a job of RQ.
+
+    Everything else is returned as it is, for the caller to check.
+    """
+    if not is_uuid(value):
+        return value  # type: ignore[no-any-return]
+    uuid = UUID(str(value))
+    if uuid.version != 8 or uuid.int & 0xFFF != _UUID_MARK:  # noqa: PLR2004
+        return str(value)
+    first, middle, last = uuid.int >> 80, uuid.int >> 64 & 0xFFF, uuid.int & (2**62 - 1)
+    return _encode((first << 74 | middle << 62 | last) >> 12, 22)
+
+
+def describe_wrong_id(value: object) -> str:
+    """Says why a value is no id."""
+    if is_uuid(value):
+        return "coordq did not make this UUID"
+    return "ids are 22 characters of 0-9 and a-v"
 
 
 def shard_of(task_id: str) -> int:

@@ -16,7 +16,7 @@ from a2a.utils import task as task_utils
 from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE as PAGE_SIZE
 from a2a.utils.proto_utils import validate_proto_required_fields
 
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import as_id, is_id, shard_of
 from coordq.client import AsyncClient
 from coordq.errors import (
     AgentNotFound,
@@ -274,6 +274,7 @@ class AgentRequestHandler(RequestHandler):
 
     async def _get(self, owner: Owner, task_id: str) -> Task:
         """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
+        task_id = as_id(task_id)
         if is_id(task_id) and shard_of(task_id) == owner.shard:
             task = await owner.policy.get_task(task_id)
             headers = task.spec.headers

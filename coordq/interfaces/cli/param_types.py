@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base.durations import parse_duration
+from coordq.base.ids import as_id
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
 
@@ -120,6 +121,8 @@ SIZE: Final = ParsedType("size", _size)
 TIME: Final = ParsedType("time", _time)
 LOCAL_TIME: Final = ParsedType("time", partial(_time, has_zone_option=True))
 PAST_TIME: Final = ParsedType("time", _past_time)
+ID: Final = ParsedType("id", as_id)
+"""The id of a task or a flow, which may be given as its UUID."""
 PAIR: Final = ParsedType("name=value", _pair)
 QUEUES: Final = ParsedType("queues", _queues)
 DESCRIPTORS: Final = ParsedType("descriptors", _descriptors)

@@ -17,7 +17,7 @@ from coordq.base.wording import pluralize
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
-from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION
+from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION, ID
 from coordq.interfaces.cli.views.table import print_text
 
 AT_ONCE_MAX: Final = 10_000
@@ -25,7 +25,7 @@ AT_ONCE_MAX: Final = 10_000
 
 yes_option = option("--yes -y", "Do not ask for confirmation.", is_flag=True)
 dry_run_option = option("--dry-run", "Only print how many would be changed.", is_flag=True)
-ids_argument = click.argument("ids", nargs=-1, metavar="[ID]...")
+ids_argument = click.argument("ids", type=ID, nargs=-1, metavar="[ID]...")
 all_option = option("--all", "All, or all that match the filters.", is_flag=True)
 reason_option = option("--reason TEXT", "Shown to other users.", default="")
 live_options = option_group(

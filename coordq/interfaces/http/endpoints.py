@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coordq.base.content_hash import digest
-from coordq.base.ids import new_id
+from coordq.base.ids import as_id, new_id
 from coordq.errors import Conflict, TaskCancelled, TaskFailed, TaskNotFound, WaitTimeout
 from coordq.interfaces.http import idempotency, model
 from coordq.interfaces.http.event_stream import (
@@ -103,7 +103,7 @@ async def reject(policy: CallerPolicy, request: Request) -> Response:
 
 async def signal_task(policy: CallerPolicy, request: Request) -> Response:
     """`POST /tasks/ID/signals/NAME`."""
-    task_id = request.path_params["id"]
+    task_id = as_id(request.path_params["id"])
     name = request.path_params["name"]
     key = model.read_idempotency_key(request) or new_id()
     body = await model.read_body(request, model.TaskSignalBody)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import as_id, is_id, shard_of
 from coordq.base.names import check_name
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidOption, NotFound, TaskNotFound
@@ -250,6 +250,7 @@ class CallerPolicy:
 
         Call it before waiting for a task or streaming its output.
         """
+        task_id = as_id(task_id)
         if is_id(task_id) and shard_of(task_id) < self.client.engine.shards:
             with suppress(TaskNotFound):  # both cases must have the same message
                 task = await self.client.tasks.get(task_id, load_blobs=False)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import as_id, is_id, shard_of
 from coordq.errors import FlowNotFound, PayloadTooLarge, TaskNotFound
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flow_tasks import FlowEntry, expanded_sizes, find_entries
@@ -172,6 +172,7 @@ def _check_restricted_node(spec: NodeSpec) -> None:
 async def get_task_or_flow(policy: CallerPolicy, subject_id: str) -> Task | FlowView:
     """Returns a task or a flow. Raises TaskNotFound unless the caller may see one with this id."""
     caller = policy.caller
+    subject_id = as_id(subject_id)
     try:
         return await policy.get_task(subject_id)
     except TaskNotFound:

@@ -8,10 +8,11 @@ import builtins
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -65,6 +66,11 @@ class AsyncFlowHandle:
         self.id = flow_id
         self.created = created
         """False when `compiled.start` found that its item had this flow already."""
+
+    @property
+    def uuid(self) -> UUID:
+        """The flow's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.id)
 
     async def result(self, timeout: float | None = None) -> Any:
         """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.
@@ -144,9 +150,9 @@ class AsyncFlowsAPI(AsyncAPIBase):
             await inline.runner.after_enqueue_async(self._engine)
         return AsyncFlowHandle(self, compiled.id)
 
-    async def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
+    async def result(self, flow_id: Id, *, timeout: float | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         limit = arguments.timeout("timeout", timeout)
         deadline = None if limit is None else monotonic() + limit
         while True:
@@ -184,9 +190,9 @@ class AsyncFlowsAPI(AsyncAPIBase):
             results[key] = await blobs.load_value(self._engine, read_task(task_id, record).result)
         return (results,)
 
-    async def get(self, flow_id: str, *, nodes: bool = True) -> FlowView:
+    async def get(self, flow_id: Id, *, nodes: bool = True) -> FlowView:
         """Returns a flow as it is now, with its nodes or without. Raises FlowNotFound."""
-        return await get_flow_view(self._engine, flow_id, nodes=nodes)
+        return await get_flow_view(self._engine, check_id(flow_id), nodes=nodes)
 
     async def list(
         self, *, state: str = "", name: str = "", limit: int = 100
@@ -217,7 +223,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
             flows += fitting
         return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 
-    async def progress(self, flow_id: str) -> FlowProgress:
+    async def progress(self, flow_id: Id) -> FlowProgress:
         """Returns running tasks and how far they are, milestones, and the expected end.
 
         Raises:
@@ -226,7 +232,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         view = await self.get(flow_id)
         return await read_flow_progress(self._engine, view)
 
-    def follow(self, flow_id: str, *, timeout: float | None = None) -> AsyncIterator[FlowProgress]:
+    def follow(self, flow_id: Id, *, timeout: float | None = None) -> AsyncIterator[FlowProgress]:
         """Yields the `progress` of a flow now, and whenever a node's state or progress has changed.
 
         In the last one the flow has ended. All flows that a client follows are read on one
@@ -244,10 +250,10 @@ class AsyncFlowsAPI(AsyncAPIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
 
-    async def graph(self, flow: str | Flow | CompiledFlow, *, format: str = "text") -> str:  # noqa: A002
+    async def graph(self, flow: Id | Flow | CompiledFlow, *, format: str = "text") -> str:  # noqa: A002
         """Draws a flow: one that runs, by its id, or one that is not run yet.
 
         Args:
@@ -260,12 +266,12 @@ class AsyncFlowsAPI(AsyncAPIBase):
         from coordq.work.flows.render.graph import graph_of_compiled, graph_of_view
 
         check_choice("format", format, FORMATS)
-        if isinstance(flow, str):
-            view = await get_flow_view(self._engine, flow, nodes=True)
+        if isinstance(flow, Id):
+            view = await get_flow_view(self._engine, as_id(flow), nodes=True)
             return render(graph_of_view(view), format)
         return render(graph_of_compiled(to_compiled(flow, 1)), format)
 
-    async def add_tasks(self, flow_id: str, flow: Flow, *, after: Any = ()) -> dict[str, str]:
+    async def add_tasks(self, flow_id: Id, flow: Flow, *, after: Any = ()) -> dict[str, str]:
         """Adds the tasks of another flow to a running one. Returns their ids by key.
 
         Args:
@@ -277,9 +283,10 @@ class AsyncFlowsAPI(AsyncAPIBase):
             FlowNotFound: There is no such flow, or it has expired.
             InvalidFlow: One of the keys exists already.
         """
+        flow_id = check_id(flow_id)
         view = await get_flow_view(self._engine, flow_id, nodes=True)
         compiled = flow.compile(shard_of(flow_id))
-        parents = (after,) if isinstance(after, str) else after
+        parents = (after,) if isinstance(after, Id) else after
         roots = tuple(Edge(_member(view, parent)) for parent in parents)
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
@@ -303,7 +310,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
             await self._engine.run(call)
         return {node.key: node.id for node in nodes}
 
-    async def cancel(self, flow_id: str, *, reason: str = "cancelled by request") -> FlowView:
+    async def cancel(self, flow_id: Id, *, reason: str = "cancelled by request") -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
 
         Raises:
@@ -311,19 +318,20 @@ class AsyncFlowsAPI(AsyncAPIBase):
             Refused: The flow has ended (`flow-ended`).
         """
         reason = check_is_text("reason", reason)
-        done = await self._engine.run(calls.cancel(check_id(flow_id), reason=reason))
+        flow_id = check_id(flow_id)
+        done = await self._engine.run(calls.cancel(flow_id, reason=reason))
         while done.more:
             done = await self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
         return await get_flow_view(self._engine, flow_id, nodes=False)
 
-    async def retry(self, flow_id: str) -> FlowView:
+    async def retry(self, flow_id: Id) -> FlowView:
         """Runs again what failed, was cancelled or never ran. What succeeded stays.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
             Conflict: The flow is still running.
         """
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         nonce = new_id()
         more = True
         while more:
@@ -331,19 +339,19 @@ class AsyncFlowsAPI(AsyncAPIBase):
             more = done.more
         return await get_flow_view(self._engine, flow_id, nodes=False)
 
-    async def delete(self, flow_id: str) -> None:
+    async def delete(self, flow_id: Id) -> None:
         """Deletes a flow that has ended, with its tasks. Raises FlowNotFound, Conflict."""
-        await delete_flow(self._engine, flow_id)
+        await delete_flow(self._engine, check_id(flow_id))
 
     async def close(self) -> None:
         """Stops waiting for results."""
         await self._completions.close()
 
 
-def _member(view: FlowView, which: str) -> str:
+def _member(view: FlowView, which: Id) -> str:
     """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
     for node in view.nodes:
-        if which in (node.key, node.id):
+        if which == node.key or as_id(which) == node.id:
             if node.is_callback:
                 raise InvalidFlow(
                     f"Nothing can come after the callback {node.key!r}.", flow=view.name, node=which

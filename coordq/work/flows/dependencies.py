@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import Id, as_id, is_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import with_ids
@@ -93,10 +93,11 @@ def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[Enque
 
 def _ids(depends_on: Any) -> list[str]:
     """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
-    alone = isinstance(depends_on, str) or hasattr(depends_on, "id")
+    alone = isinstance(depends_on, Id) or hasattr(depends_on, "id")
     if not alone and not isinstance(depends_on, Iterable):
         raise InvalidOption(f"{OPTION}={depends_on!r:.60}: give ids or handles.", option=OPTION)
-    task_ids = [getattr(task, "id", task) for task in ((depends_on,) if alone else depends_on)]
+    tasks = (depends_on,) if alone else depends_on
+    task_ids = [as_id(getattr(task, "id", task)) for task in tasks]
     for task_id in task_ids:
         if not isinstance(task_id, str) or not is_id(task_id):
             raise InvalidOption(f"{OPTION}: {task_id!r:.60} is neither a task's id nor a handle.")

@@ -31,12 +31,13 @@ from typing import (
     Unpack,
     overload,
 )
+from uuid import UUID
 from weakref import WeakSet
 
 from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
-from coordq.base.ids import is_id
+from coordq.base.ids import Id, as_id, id_to_uuid, is_id
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
@@ -228,6 +229,11 @@ class Context(Generic[ClientT]):
     def task_id(self) -> str:
         """The task's id. The same in every attempt."""
         return self._claim.id
+
+    @property
+    def uuid(self) -> UUID:
+        """The task's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.task_id)
 
     @property
     def fence(self) -> int:
@@ -516,7 +522,7 @@ class Context(Generic[ClientT]):
         /,
         *,
         key: str = "",
-        after: Iterable[str | HasTaskId] = (),
+        after: Iterable[Id | HasTaskId] = (),
         detached: bool = False,
         **options: Unpack[TaskOptionsDict],
     ) -> Coroutine[Any, Any, str]: ...
@@ -528,7 +534,7 @@ class Context(Generic[ClientT]):
         /,
         *,
         key: str = "",
-        after: Iterable[str | HasTaskId] = (),
+        after: Iterable[Id | HasTaskId] = (),
         detached: bool = False,
         **options: Unpack[TaskOptionsDict],
     ) -> str: ...
@@ -539,7 +545,7 @@ class Context(Generic[ClientT]):
         /,
         *,
         key: str = "",
-        after: Iterable[str | HasTaskId] = (),
+        after: Iterable[Id | HasTaskId] = (),
         detached: bool = False,
         **options: Unpack[TaskOptionsDict],
     ) -> Any:
@@ -588,7 +594,7 @@ class Context(Generic[ClientT]):
     @overload
     def wait_for(
         self: Context[AsyncClient],
-        tasks: str | HasTaskId | Iterable[str | HasTaskId],
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
         timeout: float | timedelta | None = None,
         key: str = "",
@@ -597,7 +603,7 @@ class Context(Generic[ClientT]):
     @overload
     def wait_for(
         self: Context[Client],
-        tasks: str | HasTaskId | Iterable[str | HasTaskId],
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
         timeout: float | timedelta | None = None,
         key: str = "",
@@ -605,7 +611,7 @@ class Context(Generic[ClientT]):
     ) -> Any: ...
     def wait_for(
         self,
-        tasks: str | HasTaskId | Iterable[str | HasTaskId],
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
         timeout: float | timedelta | None = None,
         key: str = "",
@@ -716,7 +722,7 @@ class Context(Generic[ClientT]):
         *,
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
-        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
         timeout: float | timedelta | None = None,
         key: str = "",
     ) -> Coroutine[Any, Any, Winner]: ...
@@ -726,7 +732,7 @@ class Context(Generic[ClientT]):
         *,
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
-        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
         timeout: float | timedelta | None = None,
         key: str = "",
     ) -> Winner: ...
@@ -735,7 +741,7 @@ class Context(Generic[ClientT]):
         *,
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
-        tasks: str | HasTaskId | Iterable[str | HasTaskId] = (),
+        tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
         timeout: float | timedelta | None = None,
         key: str = "",
     ) -> Any:
@@ -1217,7 +1223,7 @@ def _as_list(value: Any) -> list[Any]:
 def _id_of(task: Any) -> str:
     if isinstance(task, Coroutine):
         raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
-    task_id = task if isinstance(task, str) else getattr(task, "id", None)
+    task_id = as_id(task) if isinstance(task, Id) else getattr(task, "id", None)
     if not isinstance(task_id, str) or not is_id(task_id):
         raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")
     return task_id

@@ -22,8 +22,10 @@ from collections.abc import (
     Mapping,
 )
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
+from uuid import UUID
 
 from coordq.base import inline
+from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
@@ -74,6 +76,11 @@ class _Typed(Generic[H]):
     def id(self) -> str:
         """The task's id."""
         return self._raw.id
+
+    @property
+    def uuid(self) -> UUID:
+        """The task's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.id)
 
     @property
     def created(self) -> bool:

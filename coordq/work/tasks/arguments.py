@@ -55,7 +55,7 @@ def claimant(name: object) -> str:
     return name
 
 
-def chosen(ids: tuple[str, ...], *, any_filter: bool, everything: bool) -> None:
+def chosen(ids: tuple[object, ...], *, any_filter: bool, everything: bool) -> None:
     """Raises InvalidOption without a selection, or with both ids and a filter.
 
     An empty list of ids must not mean all dead letters.

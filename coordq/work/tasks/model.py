@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, ClassVar, Final
+from uuid import UUID
 
-from coordq.base.ids import created_ms
+from coordq.base.ids import created_ms, id_to_uuid
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.engine.codes import FLAG, STATE
@@ -94,6 +95,11 @@ class Task(JSONFields):
     due_in_ms: int | None = None
     raw: str | None = field(default=None, repr=False)
     """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
+
+    @property
+    def uuid(self) -> UUID:
+        """The task's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.id)
 
     @property
     def priority(self) -> str:

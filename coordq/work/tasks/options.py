@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
-from coordq.base.ids import is_id
+from coordq.base.ids import Id, as_id, is_id, is_uuid
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
@@ -98,10 +98,10 @@ class TaskOptions:
     with QueueFull, `shed` the least urgent task, or `force` the task in."""
     on_full_timeout: Seconds = 30
     """How long `on_full="wait"` waits before it raises QueueFull."""
-    id: str | None = None
-    """The task's id, from `coordq.new_id()`, as an idempotency key. Enqueueing it again has no
-    effect until a day after the task has expired. With another name or other arguments, that raises
-    InvalidInput (id-conflict)."""
+    id: Id | None = None
+    """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`, as an idempotency key.
+    Enqueueing it again has no effect until a day after the task has expired. With another name or
+    other arguments, that raises InvalidInput (id-conflict)."""
     headers: Mapping[str, str] | None = None
     """Short strings that travel with the task, such as a request id."""
     force: bool = False
@@ -193,13 +193,26 @@ def _check(options: TaskOptions) -> None:
     backoff: object = options.backoff
     if isinstance(backoff, str) or not (backoff is None or hasattr(backoff, "encode")):
         raise InvalidOption(f"backoff={backoff!r}: give a coordq.Backoff.", option="backoff")
-    if options.id is not None and not (isinstance(options.id, str) and is_id(options.id)):
-        raise InvalidOption(f"id={options.id!r}: make ids with coordq.new_id().", option="id")
+    if options.id is not None:
+        _check_id(options.id)
     _check_headers(options.headers)
     if options.limits != () or options.cost != 1 or options.cost is True:
         check_limits(options.limits, options.cost)
     if options.budget is not None:
         check_units("budget", options.budget)
+
+
+def _check_id(given: object) -> None:
+    task_id = as_id(given)
+    if isinstance(task_id, str) and is_id(task_id):
+        return
+    advice = "make ids with coordq.new_id()"
+    if is_uuid(given):
+        advice = (
+            "make the UUID with coordq.new_uuid(), since an id contains its time and its shard. To"
+            " enqueue a task once for a key of your own, use unique="
+        )
+    raise InvalidOption(f"id={given!r}: {advice}.", option="id")
 
 
 def _check_times(options: TaskOptions) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import digest
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import Id, as_id, new_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
 from coordq.errors import InvalidArguments, InvalidOption
@@ -57,7 +57,7 @@ class TaskBuilder:
         self,
         template: TaskTemplate,
         args: Any,
-        task_id: str | None,
+        task_id: Id | None,
         mailbox: str = "",
         near: str = "",
     ) -> TaskRequest:
@@ -74,6 +74,7 @@ class TaskBuilder:
         if not task_id and self.shards == 1:
             return TaskRequest(new_id(0), template, text, mailbox)
         if task_id:
+            task_id = as_id(task_id)
             check_given_id(task_id, template.spec, self.shards)
             line = f"{template.spec_line} I={digest(name, read_json(text))}"
             template = replace(template, spec_line=line)

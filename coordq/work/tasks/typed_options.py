@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
 
+from coordq.base.ids import Id
+
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
 
@@ -73,10 +75,10 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
     """All fields of `TaskOptions`, as the type of a dictionary that is passed with `**`."""
 
     at: datetime | float | None
-    id: str | None
+    id: Id | None
 
 
 class EnqueueOptionsDict(TaskOptionsDict, total=False):
     """The options of `client.tasks.enqueue`."""
 
-    depends_on: str | HasTaskId | Iterable[str | HasTaskId]
+    depends_on: Id | HasTaskId | Iterable[Id | HasTaskId]

@@ -43,6 +43,19 @@ async def test_a_task_is_enqueued_as_declared_and_its_result_is_awaited(url: str
     assert (spec.queue, spec.budget, spec.tenant) == ("sums", 5, "acme")
 
 
+async def test_a_task_is_found_by_its_uuid_only_by_who_may_see_it(url: str) -> None:
+    """The policy checks the task itself, whichever form its id has."""
+    async with mounted(url) as (http, client):
+        handle = await client.tasks.enqueue("chat")
+        run_burst(client, agent)
+        path = f"/tasks/{handle.uuid}"
+
+        assert (await http.get(path)).json()["id"] == handle.id
+        assert (await http.get(path, headers=bearer("acme"))).status_code == 404
+        assert (await http.post(f"{path}/signals/reply", json={"value": 1})).is_success
+        assert (await http.post(f"{path}/cancel", json={})).is_success
+
+
 async def test_large_results_arrive_whole(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,17 @@ async def test_the_tools_are_those_of_the_guide_and_none_approves(
     assert all(one.description for one in tools)
 
 
+async def test_a_task_with_a_module_path_is_found_by_its_uuid(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """An application may know only the UUID that it has stored."""
+    handle = client.tasks.enqueue("shop.exports.start", queue="by-uuid")
+
+    async with server.connect() as call:
+        assert (await call("task_result", id=str(handle.uuid)))["state"] == "ready"
+        assert (await call("task_cancel", id=str(handle.uuid)))["state"] == "cancelled"
+
+
 async def test_memory_is_stored_found_and_forgotten(
     server: MCPServerProcess, client: Client
 ) -> None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base import clock
+from coordq.base.ids import Id, as_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import log_unreadable
@@ -131,7 +132,7 @@ class VerdictsAPI(APIBase):
         choose_judges(judge_list, {}, request_id="", faults=quorum.faults)  # refuses too few
         return VerdictHandle(self._tasks.enqueue(name, args, **options), self, request)
 
-    def get(self, task_id: str) -> Verdict:
+    def get(self, task_id: Id) -> Verdict:
         """Returns the verdict of a task, for an hour also with the dissent that came late.
 
         The certificate is checked against the task as Redis holds it, which a worker can rewrite. A
@@ -145,6 +146,7 @@ class VerdictsAPI(APIBase):
             InvalidOption: The task has no quorum.
             Conflict: The task has not ended.
         """
+        task_id = queries.check_task_id(task_id)
         task = (self._engine.run(queries.get_task(task_id))).task
         task = blobs.load_task(self._engine, task)
         # Arguments that are results of other tasks of a flow are not stored with this task.
@@ -166,7 +168,7 @@ class VerdictsAPI(APIBase):
         args: Mapping[str, Any] | None = None,
         *,
         quorum: Quorum | None = None,
-        task_id: str | None = None,
+        task_id: Id | None = None,
     ) -> Verdict:
         """Checks that a verdict in JSON, as a flow or a spawned task gives it, answers a call.
 
@@ -181,7 +183,7 @@ class VerdictsAPI(APIBase):
         """
         headers = write_header(task, quorum or Quorum())
         request = VerdictRequest.of(headers, read_json(dump_args(task, args)))
-        return self.check_result(result, request, task_id)
+        return self.check_result(result, request, as_id(task_id))
 
     def records(self, group: str = "default") -> dict[str, JudgeRecord]:
         """Returns how each listed judge has behaved, by name, as the workers counted it."""

@@ -13,6 +13,7 @@ from coordq.errors import InvalidOption
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.views.table import Column, Columns
 from coordq.interfaces.cli.views.verdict import verdict_fields
 
@@ -21,7 +22,7 @@ _group_option = option("--group NAME", "The group of judges.", default="default"
 
 
 @click.command("verdict", cls=CLICommand)
-@click.argument("task_id", metavar="ID")
+@click.argument("task_id", type=ID, metavar="ID")
 @option("--certificate FILE", "Save the certificate, for `coordq judges verify`.")
 @consensus_option
 def verdict_command(cli: GlobalOptions, *, task_id: str, certificate: str | None) -> None:

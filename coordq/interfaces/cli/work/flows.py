@@ -12,7 +12,7 @@ from coordq.errors import InvalidArguments
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_flow_waits
-from coordq.interfaces.cli.param_types import DURATION, PAIR
+from coordq.interfaces.cli.param_types import DURATION, ID, PAIR
 from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
 from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.views.flows import (
@@ -44,7 +44,7 @@ Examples:
   coordq flow graph audit.yaml --format mermaid
 """
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
-_id_argument = click.argument("flow_id", metavar="ID")
+_id_argument = click.argument("flow_id", type=ID, metavar="ID")
 _file_argument = click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 _set_option = option("--set", "Value of a ${name} in the file.", multiple=True, type=PAIR)
 _wait_options = option_group(
@@ -166,9 +166,9 @@ def flow_graph(
     cli: GlobalOptions, *, flow: str, set: tuple[tuple[str, str], ...], format: str
 ) -> None:
     """Draw a flow, given by its id or by its file."""
-    from coordq.base.ids import is_id
+    from coordq.base.ids import as_id, is_id
 
-    if is_id(flow):
+    if is_id(as_id(flow)):
         drawing = cli.client.flows.graph(flow, format=format)
     else:
         from coordq.work.flows.api import render

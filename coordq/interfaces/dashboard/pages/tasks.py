@@ -8,6 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import redis_now_ms
+from coordq.base.ids import as_id
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces import rq_jobs
@@ -137,7 +138,7 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
 
 def _task_as_json(visit: Visit) -> Context:
     tasks = visit.client.tasks
-    task_id = visit.params["id"]
+    task_id = as_id(visit.params["id"])
     mask = TaskMask(visit.client, tasks.get(task_id, load_blobs=False))
     steps = mask.steps(tasks.steps(task_id, load_blobs=False))
     return mask.task().to_json() | {"steps": steps, "log": mask.value(tasks.logs(task_id))}

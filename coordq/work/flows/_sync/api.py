@@ -7,10 +7,11 @@ import builtins
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -64,6 +65,11 @@ class FlowHandle:
         self.id = flow_id
         self.created = created
         """False when `compiled.start` found that its item had this flow already."""
+
+    @property
+    def uuid(self) -> UUID:
+        """The flow's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.id)
 
     def result(self, timeout: float | None = None) -> Any:
         """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.
@@ -143,9 +149,9 @@ class FlowsAPI(APIBase):
             inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
 
-    def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
+    def result(self, flow_id: Id, *, timeout: float | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         limit = arguments.timeout("timeout", timeout)
         deadline = None if limit is None else monotonic() + limit
         while True:
@@ -183,9 +189,9 @@ class FlowsAPI(APIBase):
             results[key] = blobs.load_value(self._engine, read_task(task_id, record).result)
         return (results,)
 
-    def get(self, flow_id: str, *, nodes: bool = True) -> FlowView:
+    def get(self, flow_id: Id, *, nodes: bool = True) -> FlowView:
         """Returns a flow as it is now, with its nodes or without. Raises FlowNotFound."""
-        return get_flow_view(self._engine, flow_id, nodes=nodes)
+        return get_flow_view(self._engine, check_id(flow_id), nodes=nodes)
 
     def list(self, *, state: str = "", name: str = "", limit: int = 100) -> builtins.list[FlowView]:
         """Returns flows without their nodes, newest first, optionally of one state or name.
@@ -214,7 +220,7 @@ class FlowsAPI(APIBase):
             flows += fitting
         return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 
-    def progress(self, flow_id: str) -> FlowProgress:
+    def progress(self, flow_id: Id) -> FlowProgress:
         """Returns running tasks and how far they are, milestones, and the expected end.
 
         Raises:
@@ -223,7 +229,7 @@ class FlowsAPI(APIBase):
         view = self.get(flow_id)
         return read_flow_progress(self._engine, view)
 
-    def follow(self, flow_id: str, *, timeout: float | None = None) -> Iterator[FlowProgress]:
+    def follow(self, flow_id: Id, *, timeout: float | None = None) -> Iterator[FlowProgress]:
         """Yields the `progress` of a flow now, and whenever a node's state or progress has changed.
 
         In the last one the flow has ended. All flows that a client follows are read on one
@@ -241,10 +247,10 @@ class FlowsAPI(APIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
 
-    def graph(self, flow: str | Flow | CompiledFlow, *, format: str = "text") -> str:  # noqa: A002
+    def graph(self, flow: Id | Flow | CompiledFlow, *, format: str = "text") -> str:  # noqa: A002
         """Draws a flow: one that runs, by its id, or one that is not run yet.
 
         Args:
@@ -257,12 +263,12 @@ class FlowsAPI(APIBase):
         from coordq.work.flows.render.graph import graph_of_compiled, graph_of_view
 
         check_choice("format", format, FORMATS)
-        if isinstance(flow, str):
-            view = get_flow_view(self._engine, flow, nodes=True)
+        if isinstance(flow, Id):
+            view = get_flow_view(self._engine, as_id(flow), nodes=True)
             return render(graph_of_view(view), format)
         return render(graph_of_compiled(to_compiled(flow, 1)), format)
 
-    def add_tasks(self, flow_id: str, flow: Flow, *, after: Any = ()) -> dict[str, str]:
+    def add_tasks(self, flow_id: Id, flow: Flow, *, after: Any = ()) -> dict[str, str]:
         """Adds the tasks of another flow to a running one. Returns their ids by key.
 
         Args:
@@ -274,9 +280,10 @@ class FlowsAPI(APIBase):
             FlowNotFound: There is no such flow, or it has expired.
             InvalidFlow: One of the keys exists already.
         """
+        flow_id = check_id(flow_id)
         view = get_flow_view(self._engine, flow_id, nodes=True)
         compiled = flow.compile(shard_of(flow_id))
-        parents = (after,) if isinstance(after, str) else after
+        parents = (after,) if isinstance(after, Id) else after
         roots = tuple(Edge(_member(view, parent)) for parent in parents)
         if len(roots) > AFTER_MAX:
             raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
@@ -300,7 +307,7 @@ class FlowsAPI(APIBase):
             self._engine.run(call)
         return {node.key: node.id for node in nodes}
 
-    def cancel(self, flow_id: str, *, reason: str = "cancelled by request") -> FlowView:
+    def cancel(self, flow_id: Id, *, reason: str = "cancelled by request") -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
 
         Raises:
@@ -308,19 +315,20 @@ class FlowsAPI(APIBase):
             Refused: The flow has ended (`flow-ended`).
         """
         reason = check_is_text("reason", reason)
-        done = self._engine.run(calls.cancel(check_id(flow_id), reason=reason))
+        flow_id = check_id(flow_id)
+        done = self._engine.run(calls.cancel(flow_id, reason=reason))
         while done.more:
             done = self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
         return get_flow_view(self._engine, flow_id, nodes=False)
 
-    def retry(self, flow_id: str) -> FlowView:
+    def retry(self, flow_id: Id) -> FlowView:
         """Runs again what failed, was cancelled or never ran. What succeeded stays.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
             Conflict: The flow is still running.
         """
-        check_id(flow_id)
+        flow_id = check_id(flow_id)
         nonce = new_id()
         more = True
         while more:
@@ -328,19 +336,19 @@ class FlowsAPI(APIBase):
             more = done.more
         return get_flow_view(self._engine, flow_id, nodes=False)
 
-    def delete(self, flow_id: str) -> None:
+    def delete(self, flow_id: Id) -> None:
         """Deletes a flow that has ended, with its tasks. Raises FlowNotFound, Conflict."""
-        delete_flow(self._engine, flow_id)
+        delete_flow(self._engine, check_id(flow_id))
 
     def close(self) -> None:
         """Stops waiting for results."""
         self._completions.close()
 
 
-def _member(view: FlowView, which: str) -> str:
+def _member(view: FlowView, which: Id) -> str:
     """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
     for node in view.nodes:
-        if which in (node.key, node.id):
+        if which == node.key or as_id(which) == node.id:
             if node.is_callback:
                 raise InvalidFlow(
                     f"Nothing can come after the callback {node.key!r}.", flow=view.name, node=which

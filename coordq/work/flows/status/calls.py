@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.clock import redis_now_ms
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import as_id, describe_wrong_id, is_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
 from coordq.engine.call import SMALL_PAGE, Argument, Call
@@ -134,11 +134,12 @@ def not_started(flow_id: str) -> FlowNotFound:
 
 
 def check_id(flow_id: object) -> str:
-    """Returns `flow_id` if it has the form of an id. Raises FlowNotFound."""
-    if isinstance(flow_id, str) and is_id(flow_id):
-        return flow_id
+    """Returns an id, or the id of its UUID. Raises FlowNotFound for anything else."""
+    converted = as_id(flow_id)
+    if isinstance(converted, str) and is_id(converted):
+        return converted
     raise FlowNotFound(
-        f"{flow_id!r} is not a flow's id: ids are 22 characters of 0-9 and a-v.", id=flow_id
+        f"{converted!r} is not a flow's id: {describe_wrong_id(converted)}.", id=converted
     )
 
 

@@ -10,11 +10,11 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import check_may_wait
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
@@ -90,6 +90,11 @@ class TaskHandle(Generic[R]):
         self.created = enqueued.created
         """False when another task held the unique key: then this is that task's handle."""
 
+    @property
+    def uuid(self) -> UUID:
+        """The task's id as a UUID, which is accepted wherever the id is."""
+        return id_to_uuid(self.id)
+
     def result(self, timeout: float | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None means no limit.
 
@@ -158,8 +163,8 @@ class TasksAPI(APIBase):
         The task gets the options of its decorator from `client.catalog`; those of the call win. If
         no worker has declared it yet, it gets them when one does.
 
-        `depends_on` takes ids or handles of tasks that must succeed first. When one of them fails
-        or is cancelled, this task is cancelled. To pass results on, use `client.flows`.
+        `depends_on` takes ids, UUIDs or handles of tasks that must succeed first. When one of them
+        fails or is cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
         Raises:
             InvalidInput: The name, the arguments or an option is not valid.
@@ -327,7 +332,7 @@ class TasksAPI(APIBase):
                 return blobs.load_value(self._engine, result_of(wait(limit)))
         return self.result(enqueued.id, timeout=limit)
 
-    def result(self, task_id: str, *, timeout: float | None = None) -> Any:
+    def result(self, task_id: Id, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None means no limit.
 
         The result of a task that asks for a verdict is that of `client.verdicts.get`.
@@ -340,6 +345,7 @@ class TasksAPI(APIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
+        task_id = queries.check_task_id(task_id)
         task = self._wait(task_id, timeout)
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
@@ -347,12 +353,11 @@ class TasksAPI(APIBase):
         return blobs.load_value(self._engine, result)
 
     def _wait(self, task_id: str, timeout: float | None) -> Task:
-        queries.check_task_id(task_id)
         return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 
-    def get(self, task_id: str, *, load_blobs: bool = True) -> Task:
+    def get(self, task_id: Id, *, load_blobs: bool = True) -> Task:
         """Returns a task as it is now.
 
         Args:
@@ -369,7 +374,7 @@ class TasksAPI(APIBase):
         task = (self._engine.run(get_task(task_id))).task
         return blobs.load_task(self._engine, task, from_store=load_blobs)
 
-    def why(self, task_id: str) -> str:
+    def why(self, task_id: Id) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
 
         Raises:
@@ -377,9 +382,9 @@ class TasksAPI(APIBase):
         """
         with features.loading:
             from coordq.integrations.rq.views._sync.explain import explain_task_or_job
-        return explain_task_or_job(self._engine, task_id)
+        return explain_task_or_job(self._engine, as_id(task_id))
 
-    def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
+    def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps of a task that have ended or are being retried, oldest first.
 
         `load_blobs` and the errors are those of `get`.
@@ -390,32 +395,33 @@ class TasksAPI(APIBase):
 
         return get_steps(self._engine, task_id, load_blobs=load_blobs)
 
-    def children(self, task_id: str) -> dict[str, str]:
+    def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         with features.loading:
             from coordq.work.tasks.journal._sync.api import get_children
 
         return get_children(self._engine, queries.check_task_id(task_id))
 
-    def budgets(self, task_id: str) -> builtins.list[Budget]:
+    def budgets(self, task_id: Id) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
         with features.loading:
             from coordq.work.tasks._sync import budgets
 
         return budgets.get_budgets(self._engine, self.get(task_id, load_blobs=False))
 
-    def logs(self, task_id: str) -> builtins.list[str]:
+    def logs(self, task_id: Id) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
-        shard = shard_of(queries.check_task_id(task_id))
+        task_id = queries.check_task_id(task_id)
+        shard = shard_of(task_id)
         key = keys.log(keys.root(self._namespace, shard), task_id)
         lines: builtins.list[bytes] = self._engine.execute(shard, "LRANGE", key, 0, -1)
         return [line.decode(errors="replace") for line in lines]
 
-    def progress(self, task_id: str) -> dict[str, Any] | None:
+    def progress(self, task_id: Id) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
         return (self.get(task_id, load_blobs=False)).progress
 
-    def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
+    def follow(self, task_id: Id, *, timeout: float | None = None) -> Iterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.
 
         The last one has ended, and has its `result` or `error`. All tasks that a client follows are
@@ -433,12 +439,12 @@ class TasksAPI(APIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        queries.check_task_id(task_id)
+        task_id = queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
 
     def stream(
         self,
-        task_id: str,
+        task_id: Id,
         *,
         after: str | None = None,
         children: bool = False,
@@ -464,7 +470,8 @@ class TasksAPI(APIBase):
         """
         from coordq.work.tasks.output._sync.streams import OutputStreams
 
-        check_shards_exist([queries.check_task_id(task_id)], self._shards)
+        task_id = queries.check_task_id(task_id)
+        check_shards_exist([task_id], self._shards)
         if (streams := self._streams.get("output")) is None:
             streams = self._streams.setdefault("output", OutputStreams(self._engine))
         limit = arguments.timeout("timeout", timeout)
@@ -561,7 +568,7 @@ class TasksAPI(APIBase):
                 break
         return len(done)
 
-    def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
+    def cancel(self, task_id: Id, *, reason: str = "cancelled by request") -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
         What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
@@ -569,7 +576,7 @@ class TasksAPI(APIBase):
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
-        queries.check_task_id(task_id)
+        task_id = queries.check_task_id(task_id)
         return self._cancel(task_id, check_is_text("reason", reason))
 
     def _cancel(self, task_id: str, reason: str, state: TaskState | None = None) -> Cancellation:
@@ -586,15 +593,15 @@ class TasksAPI(APIBase):
 
     # -- change --------------------------------------------------------------------------------
 
-    def preview_retry(self, task_id: str, *, from_step: str) -> RewindPreview:
+    def preview_retry(self, task_id: Id, *, from_step: str) -> RewindPreview:
         """Returns what `retry` with this `from_step` would do, or raises its errors."""
         with features.loading:
             from coordq.work.tasks.rewind._sync.api import plan_rewind
-        return (plan_rewind(self._client, task_id, from_step)).preview
+        return (plan_rewind(self._client, as_id(task_id), from_step)).preview
 
     def retry(
         self,
-        task_id: str,
+        task_id: Id,
         *,
         budget: float | None = None,
         from_step: str | None = None,
@@ -626,7 +633,7 @@ class TasksAPI(APIBase):
             from coordq.work.tasks.dead_letters.calls import RETRYABLE
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
-        queries.check_task_id(task_id)
+        task_id = queries.check_task_id(task_id)
         if from_step is not None:
             rewind(self._client, task_id, from_step, version=expected_version, budget=budget)
             return self.get(task_id, load_blobs=False)
@@ -641,7 +648,7 @@ class TasksAPI(APIBase):
             with suppress(FlowNotFound):
                 with features.loading:
                     from coordq.work.flows._sync.lookup import get_flow_view
-                flow = get_flow_view(self._engine, task_id, nodes=False)
+                flow = get_flow_view(self._engine, as_id(task_id), nodes=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -659,7 +666,7 @@ class TasksAPI(APIBase):
         return self.get(task_id, load_blobs=False)
 
     @overload
-    def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...
+    def claim(self, task_id: Id, *, expected_version: int | None = None, me: str) -> Claim: ...
 
     @overload
     def claim(
@@ -677,7 +684,7 @@ class TasksAPI(APIBase):
 
     def claim(
         self,
-        task_id: str | EllipsisType = ...,
+        task_id: Id | EllipsisType = ...,
         *,
         expected_version: int | None = None,
         me: str,
@@ -729,7 +736,7 @@ class TasksAPI(APIBase):
             raise InvalidOption(
                 "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
             )
-        queries.check_task_id(task_id)
+        task_id = queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
         arguments.claimant(me)
         return self._engine.run(
@@ -754,13 +761,13 @@ class TasksAPI(APIBase):
 
     # -- approvals and signals -----------------------------------------------------------------
 
-    def approvals(self, task_id: str = "") -> builtins.list[ApprovalRequest]:
+    def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
         """Returns the pending approvals, oldest first. With `task_id`, only that of this task."""
-        return operations.list_approvals(self._engine, task_id)
+        return operations.list_approvals(self._engine, as_id(task_id))
 
     def approve(
         self,
-        task_id: str,
+        task_id: Id,
         node: str = "",
         *,
         by: str = "",
@@ -786,11 +793,11 @@ class TasksAPI(APIBase):
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
-        answer_approval(self._engine, task_id, node, approved=True, **answer)
+        answer_approval(self._engine, as_id(task_id), node, approved=True, **answer)
 
     def reject(
         self,
-        task_id: str,
+        task_id: Id,
         node: str = "",
         *,
         by: str = "",
@@ -805,7 +812,14 @@ class TasksAPI(APIBase):
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
         answer_approval(
-            self._engine, task_id, node, approved=False, by=by, note=note, key=key, request=request
+            self._engine,
+            as_id(task_id),
+            node,
+            approved=False,
+            by=by,
+            note=note,
+            key=key,
+            request=request,
         )
 
     def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:

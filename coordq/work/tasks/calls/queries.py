@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import Id, as_id, describe_wrong_id, is_id, shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, chunks
 from coordq.engine.codes import FLAG
@@ -84,17 +84,20 @@ class TaskDetails:
 
 
 def check_task_id(task_id: object) -> str:
-    """Returns `task_id` if it has the form of an id. Raises TaskNotFound if not."""
+    """Returns an id, or the id of its UUID. Raises TaskNotFound for anything else."""
     if isinstance(task_id, str) and is_id(task_id):
         return task_id
+    converted = as_id(task_id)
+    if isinstance(converted, str) and is_id(converted):
+        return converted
     raise TaskNotFound(
-        f"{task_id!r} is not a task id: ids are 22 characters of 0-9 and a-v.", id=task_id
+        f"{converted!r} is not a task id: {describe_wrong_id(converted)}.", id=converted
     )
 
 
-def get_task(task_id: str) -> Call[TaskDetails]:
+def get_task(task_id: Id) -> Call[TaskDetails]:
     """Reads everything about one task. The reply raises TaskNotFound, UnrecognizedData."""
-    check_task_id(task_id)
+    task_id = check_task_id(task_id)
 
     def read(reply: Any) -> TaskDetails:
         if not reply:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Unpack
 
 from coordq.base import features
+from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
@@ -76,7 +77,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
 
     async def requeue(
         self,
-        *ids: str,
+        *ids: Id,
         everything: bool = False,
         limit: int | None = None,
         **filters: Unpack[DeadLetterFilters],
@@ -100,7 +101,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
 
     async def purge(
         self,
-        *ids: str,
+        *ids: Id,
         older_than: float = 0,
         everything: bool = False,
         limit: int | None = None,
@@ -135,11 +136,11 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         return done
 
     async def _choose(
-        self, ids: tuple[str, ...], wanted: Selection, *, everything: bool, limit: int | None
+        self, ids: tuple[Id, ...], wanted: Selection, *, everything: bool, limit: int | None
     ) -> builtins.list[str]:
         arguments.chosen(ids, any_filter=wanted != select_dead_letters(), everything=everything)
         if ids:
-            return [*ids]
+            return [as_id(task_id) for task_id in ids]
         checked_limit = None if limit is None else whole("limit", limit)
         rows = await AsyncTaskSearch(self._engine, wanted).rows()
         return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]

@@ -12,14 +12,14 @@ from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import note_number_as_text
-from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.param_types import DURATION, ID
 from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_json, print_text
 from coordq.interfaces.cli.views.tasks import print_approval
 
 _answer_options = option_group(
-    click.argument("task_id", metavar="ID"),
+    click.argument("task_id", type=ID, metavar="ID"),
     click.argument("node", metavar="[NODE]", default=""),
     option(
         "--by NAME",
@@ -34,7 +34,7 @@ _answer_options = option_group(
 
 
 @click.command("approvals", cls=CLICommand)
-@click.argument("task_id", metavar="[ID]", default="")
+@click.argument("task_id", type=ID, metavar="[ID]", default="")
 def approvals_command(cli: GlobalOptions, *, task_id: str) -> None:
     """List the approvals that tasks wait for.
 

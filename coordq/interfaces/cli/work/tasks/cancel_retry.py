@@ -15,6 +15,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
+from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import (
     confirm,
     confirm_count,
@@ -99,7 +100,7 @@ def cancel_command(
 
 
 @click.command("retry", cls=CLICommand)
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
 @option(
     "--budget UNITS", "Set a new budget, and retry the descendants that ran out of it.", type=float
 )

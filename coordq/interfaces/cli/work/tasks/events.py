@@ -11,7 +11,7 @@ import click
 from coordq.base.clock import redis_now_ms
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.param_types import DURATION, ID
 from coordq.interfaces.cli.views.table import on_terminal, print_json_line, print_text
 from coordq.interfaces.cli.views.tasks import event_columns, state_cell
 
@@ -31,7 +31,7 @@ Positions = dict[int, tuple[int, int]]
 @option("--kind KIND", "Only this kind, such as failed.", multiple=True)
 @option("--queue -q NAME", "Only tasks of this queue.", default="")
 @option("--name NAME", "Only tasks with this name.", default="")
-@option("--id ID", "Only the task, worker or other subject ID.", default="")
+@option("--id ID", "Only the task, worker or other subject ID.", type=ID, default="")
 def events_command(
     cli: GlobalOptions,
     *,

@@ -16,7 +16,7 @@ from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, pointing_to_flow, why_task_waits
-from coordq.interfaces.cli.param_types import DURATION, PAST_TIME
+from coordq.interfaces.cli.param_types import DURATION, ID, PAST_TIME
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.cli.views.table import (
     print_block,
@@ -46,7 +46,7 @@ STATES: Final = (*UNFINISHED, "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
 LIMIT_MAX: Final = 100_000
 FOLLOW_INTERVAL_S: Final = 0.3
-_id_argument = click.argument("task_id", metavar="ID")
+_id_argument = click.argument("task_id", type=ID, metavar="ID")
 state_option = option("--state -s", "Only tasks in this state.", choices=STATES)
 cursor_option = option("--cursor TEXT", "Continue a list where its previous page ended.")
 filter_options = option_group(

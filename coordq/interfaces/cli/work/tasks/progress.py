@@ -11,6 +11,7 @@ import click
 from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import live_options
 from coordq.interfaces.cli.views.progress import Bar, draw, flow_bars, task_bars
 from coordq.interfaces.cli.views.table import on_terminal, print_json, print_text
@@ -27,7 +28,7 @@ _EMPTY: Final = "No flow and no task is running."
 
 
 @click.command("progress", cls=CLICommand)
-@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.argument("ids", type=ID, nargs=-1, metavar="[ID]...")
 @live_options
 def progress_command(
     cli: GlobalOptions, *, ids: tuple[str, ...], interval: float, once: bool

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Unpack
 
 from coordq.base import features
+from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import SMALL_PAGE
@@ -75,7 +76,7 @@ class DeadLettersAPI(APIBase):
 
     def requeue(
         self,
-        *ids: str,
+        *ids: Id,
         everything: bool = False,
         limit: int | None = None,
         **filters: Unpack[DeadLetterFilters],
@@ -97,7 +98,7 @@ class DeadLettersAPI(APIBase):
 
     def purge(
         self,
-        *ids: str,
+        *ids: Id,
         older_than: float = 0,
         everything: bool = False,
         limit: int | None = None,
@@ -132,11 +133,11 @@ class DeadLettersAPI(APIBase):
         return done
 
     def _choose(
-        self, ids: tuple[str, ...], wanted: Selection, *, everything: bool, limit: int | None
+        self, ids: tuple[Id, ...], wanted: Selection, *, everything: bool, limit: int | None
     ) -> builtins.list[str]:
         arguments.chosen(ids, any_filter=wanted != select_dead_letters(), everything=everything)
         if ids:
-            return [*ids]
+            return [as_id(task_id) for task_id in ids]
         checked_limit = None if limit is None else whole("limit", limit)
         rows = TaskSearch(self._engine, wanted).rows()
         return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]

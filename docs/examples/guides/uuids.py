@@ -1,0 +1,15 @@
+import coordq
+
+agent = coordq.Agent("exports")
+
+
+@agent.task
+def export(user_id: int) -> str:
+    return f"user-{user_id}.zip"
+
+
+if __name__ == "__main__":
+    with coordq.connect() as client:
+        task_uuid = export.enqueue(client, 7).uuid  # save it with the user's request
+        print(type(task_uuid).__name__)
+        print(client.tasks.result(task_uuid))
