@@ -168,6 +168,8 @@ class OPTION:
     """Its tenant."""
     LIMITS: Final = "l"
     """Its limits: `<limit>[:<key>],...`."""
+    LIMIT_TEMPLATES: Final = "V"
+    """Limits whose keys a worker has yet to fill from the arguments, as percent-encoded JSON."""
     COST: Final = "C"
     """The units that its start takes from its limits. Defaults to 1."""
     BUDGET: Final = "M"
@@ -245,6 +247,8 @@ class OUTCOME:
     """A snooze that also pauses a limit for all workers."""
     REROUTE: Final = "h"
     """A snooze that workers with other code may cut short, see `tasks/lib/reroute`."""
+    SET_LIMITS: Final = "m"
+    """A release by which a task gets the limits that its `OPTION.LIMIT_TEMPLATES` stood for."""
 
 
 class ENQUEUED:

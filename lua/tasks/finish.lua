@@ -22,6 +22,7 @@ ARGV[7...] outcomes  of about 256 KiB with their records, each:
                    SUSPEND: the wait as JSON, see tasks/lib/suspend
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
+                   SET_LIMITS: the value for OPTION.LIMITS
                    SNOOZE, RELEASE: the reason as text, see tasks/lib/put_backs
 
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
@@ -174,6 +175,11 @@ local function finish()
     put_back(ended_run, STATE.READY, 0, nil, 'continued')
   end
 
+  local function replace_templates(claimed, filled)
+    --- @include limits/lib/set_filled_limits
+    set_filled_limits(claimed, filled)
+  end
+
   -- Gives a task the state that follows from an outcome, and returns the status.
   local function change_state(task, kind, delay_ms, body)
     if kind == OUTCOME.SUCCEEDED then
@@ -214,6 +220,11 @@ local function finish()
     local is_rate_limited = kind == OUTCOME.RATE_LIMITED
     if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
       get_limits().end_claim(task, kind, units)
+    end
+    if kind == OUTCOME.SET_LIMITS then
+      replace_templates(task, body)
+      kind = OUTCOME.RELEASE
+      body = 'the keys of its limits had to be filled from its arguments'
     end
     if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
       local next_kind = get_clean_up_run().after_run(task, kind)

@@ -35,6 +35,7 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import choose
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import merge_options
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
@@ -126,7 +127,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         elif declarations := await AsyncCatalogCache(self._engine).declarations(task):
             declared = choose(declarations, options).options
         inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
-        options = merge_options(inherited, options)
+        merged = merge_options(inherited, options)
+        options = dict(fill_keys(str(task), args, merged))
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = await self.trusted_list(quorum.group)

@@ -17,6 +17,7 @@ from coordq.interfaces.http.model import EnqueueBody, SignalBody
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.tasks.calls.approvals_and_signals import send_signal
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import DEFAULTS, make_template, merge_options, options_from_json
 from coordq.work.tasks.shards.placement import shard_of_task
 
@@ -69,7 +70,7 @@ async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given
     try:
         # A request that is not valid must not use up its key, so it is checked first.
         options = await policy.prepare(name, body.args, body.options)
-        shard = await _choose_shard(policy, name, options)
+        shard = await _choose_shard(policy, name, body.args, options)
     except (InvalidInput, NotFound, Refused):
         # It may have passed earlier: before a deploy, or before its own task filled the queue.
         earlier = await engine.run(reserve_task(key, _NO_RESERVATION, engine.shards))
@@ -126,10 +127,12 @@ async def _was_enqueued(policy: CallerPolicy, reservation: KeyReservation) -> bo
     return True
 
 
-async def _choose_shard(policy: CallerPolicy, name: str, options: Mapping[str, Any]) -> int:
+async def _choose_shard(
+    policy: CallerPolicy, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
+) -> int:
     """Returns the shard that the client would choose. Raises InvalidOption."""
     definition = await policy.client.catalog.find(name, options)
     effective = merge_options(options_from_json(definition.options) if definition else {}, options)
     effective.pop("depends_on", None)
-    spec = make_template(name, DEFAULTS.merge(**effective)).spec
+    spec = make_template(name, DEFAULTS.merge(**fill_keys(name, args, effective))).spec
     return shard_of_task(spec, policy.client.engine.shards)

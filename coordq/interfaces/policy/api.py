@@ -20,6 +20,7 @@ from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import Task, task_not_found
 from coordq.work.tasks.options import DEFAULTS, TaskOptions
 from coordq.work.tasks.payload import dump_args
@@ -123,6 +124,8 @@ class CallerPolicy:
             await self._check_dependencies(options["depends_on"])
             queue = {**declared, **options, **server_options}.get("queue", DEFAULTS.queue)
             await self.check_room(queue, tasks=1, size=len(dump_args(name, args, VALUE_MAX)))
+        # A tenant's prefix goes before the filled key: as a given option, it is no template.
+        declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, {**options, **server_options}, declared)
 
     async def check_task(

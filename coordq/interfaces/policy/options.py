@@ -11,6 +11,7 @@ from coordq.base.number_validation import is_number
 from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.key_templates import templates_in
 from coordq.work.tasks.options import DEFAULTS, NAMES
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
@@ -71,7 +72,9 @@ def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
     if option in _FREE or (option, value) == ("on_full", "reject"):
         return ""
     own_value = declared.get(option, getattr(DEFAULTS, option))
-    if option != "backoff" and plain(value) == plain(own_value):
+    # A caller who repeats the text of a template would get a literal key, and so another limit.
+    is_comparable = option != "backoff" and not templates_in({option: own_value})
+    if is_comparable and plain(value) == plain(own_value):
         return ""
     if option in _CEILINGS:
         return _ceiling_problem(option, value, declared.get(option))

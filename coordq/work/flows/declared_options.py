@@ -19,7 +19,9 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
+from coordq.work.tasks.key_templates import filled_limits
 from coordq.work.tasks.options import TaskTemplate, to_seconds
+from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.tasks.spec import TaskSpec, read_spec, write_spec
 
 
@@ -30,6 +32,7 @@ async def prepare_nodes(
 
     Raises:
         InvalidFlow: A task declares a unique key.
+        InvalidArguments: The key of a limit cannot be filled from a node's arguments.
         CoordqError: Any error of `blobs.store_flow_args`.
     """
     catalog = AsyncCatalogCache(engine)
@@ -44,6 +47,8 @@ async def prepare_nodes(
                 spec, delay_ms = await _declared(catalog, node.key, node.template.spec)
                 by_spec_line[line] = _with_spec(node.template, spec), delay_ms
             template, delay_ms = by_spec_line[line]
+            if template.spec.limit_templates:
+                template = _with_filled_limits(template, node.args)
             if template.spec.given_options is None:
                 prepared[index] = replace(
                     node, template=template, delay_ms=delay_ms or node.delay_ms
@@ -80,6 +85,15 @@ async def _declared(catalog: AsyncCatalogCache, key: str, spec: TaskSpec) -> tup
         )
     delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
     return with_declared_options(spec, declared), math.ceil(to_seconds("delay", delay) * 1000)
+
+
+def _with_filled_limits(template: TaskTemplate, stored_args: bytes) -> TaskTemplate:
+    """Fills the keys of a node's limits, unless they need the result of another node."""
+    args, inputs = split_inputs(stored_args)
+    limits = filled_limits(template.spec, args, deferred=inputs)
+    if limits is None:
+        return template
+    return _with_spec(template, replace(template.spec, limits=limits, limit_templates=""))
 
 
 def _with_spec(template: TaskTemplate, spec: TaskSpec) -> TaskTemplate:

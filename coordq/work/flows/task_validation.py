@@ -15,11 +15,13 @@ from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
+from coordq.work.tasks.key_templates import fill_keys, has_templates
 from coordq.work.tasks.options import (
     TaskTemplate,
     TaskTemplateCache,
     is_by_name,
     merge_options,
+    template_of_call,
     to_seconds,
 )
 from coordq.work.tasks.payload import FLAT, dump_args
@@ -116,6 +118,9 @@ class CheckedTaskBuilder:
             values, options = reveal(values, options)
         if AmbiguousValue in map(type, values.values()):
             values, options = split_readings(values, options)
+        if options.get("unique") is None:  # a unique key is refused, whatever its arguments are
+            not_final = [*inputs, deferred] if deferred else inputs
+            options = fill_keys(name, values, options, deferred=not_final)
         template, delay_ms = self.template(key, name, options)
         return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
 
@@ -154,7 +159,9 @@ class CheckedTaskBuilder:
         delay = options.get("delay", 0)
         if delay:
             options = {name: value for name, value in options.items() if name != "delay"}
-        return self._templates.get(name, options), math.ceil(to_seconds("delay", delay) * 1000)
+        # The cache would take a template for the same text that another call has given.
+        make = template_of_call if has_templates(options.get("limits")) else self._templates.get
+        return make(name, options), math.ceil(to_seconds("delay", delay) * 1000)
 
     def _split_args(
         self, key: str, args: Any, error_of: Node | None

@@ -212,7 +212,8 @@ class Agent:
                 task `validate(task, args, result)` returns true, false, or {"ok": ..., "note":
                 ...}. Otherwise the attempt fails with CoordqError (result-rejected).
             **options: As in coordq.TaskOptions (queue, priority, timeout, max_attempts, backoff,
-                ...); those of a producer override them.
+                ...); those of a producer override them. `unique` and `limits` may name parameters,
+                as in `unique="user:{user_id}"`.
 
         Raises:
             InvalidInput: The definition is not valid (`invalid-agent`).
@@ -246,7 +247,7 @@ class Agent:
                 names=_local_names(fn, inspect.currentframe(), bare=bare),
                 **settings,
             )
-            return self._add_task(TaskFunction(handler, declared), schedule)
+            return self._add_task(TaskFunction(handler, handler.declared_options), schedule)
 
         bare = fn is not None
         self._refuse_single_task_options(options)

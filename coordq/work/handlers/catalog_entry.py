@@ -20,6 +20,7 @@ from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.catalog.calls import CatalogEntry
 from coordq.work.tasks.catalog.validation import portable_schema
+from coordq.work.tasks.key_templates import fields_of, templates_in
 from coordq.work.tasks.options import options_to_json
 from coordq.work.tasks.secret_arguments import with_header
 from coordq.work.tasks.type_adapter import make_adapter
@@ -44,13 +45,15 @@ def describe_handler(handler: Handler) -> CatalogEntry:
     agent = handler.agent
     signature = handler.signature
     signature.prepare()
-    declaration = {
+    declaration: dict[str, Any] = {
         "agent": agent.name,
         "role": agent.role or "",
         "capabilities": sorted(agent.capabilities),
         "module": module_of(handler),
         "options": options_to_json(published_options(handler)),
     }
+    if templates := templates_in(handler.declared_options):
+        declaration["key_fields"] = fields_of(templates)
     schemas = {
         "description": inspect.getdoc(named_layer(handler.fn)) or "",
         "signature": _format_signature(signature),

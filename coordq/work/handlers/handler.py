@@ -20,6 +20,7 @@ from typing import (
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.decorated import original_of
+from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
@@ -124,8 +125,6 @@ class Handler:
         """The function behind the decorators of `fn`."""
         self.name = name
         self.options = options
-        self.declared_options = dict(declared_options or {})
-        """Those of `options` that the decorator or the defaults of the agent name."""
         self.isolation = isolation
         self.batch = batch
         """How tasks are collected for one call; None: each has its own call."""
@@ -148,6 +147,10 @@ class Handler:
         self.is_async = _is_async(fn) or awaits_context
         self.call = make_caller(self.signature.shape)
         """Calls `fn`. It takes the context, if `fn` wants it, and all other values by name."""
+        self.declared_options = with_key_templates(
+            declared_options or {}, self.signature, names or {}
+        )
+        """Those of `options` that the decorator or the agent names. Keys may be templates."""
         self.bind_json: Callable[[bytes], dict[str, Any]] = self.signature.bind_json
         """Reads and validates arguments. Raises InvalidArguments."""
         self.dump_result: Callable[[Any], bytes] = self.signature.dump_result

@@ -30,6 +30,7 @@ from coordq.errors import CoordqError, InvalidArguments
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import DEFAULTS, NAMES, FunctionName, merge_options
 from coordq.work.tasks.secret_arguments import with_header
 
@@ -215,7 +216,7 @@ class TaskFunction(Generic[P, R]):
             InvalidArguments: The arguments do not fit the handler.
             Exception: Whatever a `before_enqueue` hook raises.
         """
-        task = self._make_task((), arguments, deferred=deferred, by_name=True)
+        task = self._make_task((), arguments, deferred=deferred, in_flow=True)
         return task.name, task.arguments, task.options
 
     def schedule_item(self, arguments: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
@@ -227,7 +228,8 @@ class TaskFunction(Generic[P, R]):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
         signature = self.handler.signature
         options = with_header(self._options, signature.secret_names)
-        return self.name, signature.bind((), arguments, by_name=True), options
+        bound = signature.bind((), arguments, by_name=True)
+        return self.name, bound, dict(fill_keys(self.name, bound, options))
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
         """Enqueues a call with these arguments, using [the default client][coordq.get_client].
@@ -318,17 +320,21 @@ class TaskFunction(Generic[P, R]):
             )
         return tasks_api
 
-    def _make_task(self, args: Any, kwargs: Any, **how: Any) -> OutgoingTask:
+    def _make_task(
+        self, args: Any, kwargs: Any, *, deferred: Collection[str] = (), in_flow: bool = False
+    ) -> OutgoingTask:
         signature = self.handler.signature
         try:
-            arguments = signature.bind(args, kwargs, **how)
+            arguments = signature.bind(args, kwargs, deferred=deferred, by_name=in_flow)
         except InvalidArguments as error:
             name = error.facts.get("parameter")
             if name not in NAMES or name not in kwargs or name in signature.parameters:
                 raise
             advice = f"For the option, write {self.__name__}.options({name}=...).delay(...)."
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
-        task = OutgoingTask(FunctionName(self.name), arguments, dict(self._options))
+        # A flow fills the keys itself, since only it knows which arguments are final.
+        options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
+        task = OutgoingTask(FunctionName(self.name), arguments, dict(options))
         self.handler.hooks.before_enqueue(task)
         if signature.secret_names:
             task.options.update(with_header(task.options, signature.secret_names))

@@ -4,18 +4,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from coordq.base import features
 from coordq.base.names import check_name
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import Conflict, InvalidInput, NotFound, UnrecognizedData
+from coordq.errors import Conflict, InvalidArguments, InvalidInput, NotFound, UnrecognizedData
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.changes import anchor_of, change_call, still_due
 from coordq.work.schedules.model import Schedule, inherited_options
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 OVERDUE_MS: Final = 10_000
@@ -46,7 +49,10 @@ async def with_declared_options(engine: AsyncEngine, view: ScheduleView) -> Sche
     if schedule.declared_by:  # its worker has stored them
         return view
     options = await AsyncCatalogCache(engine).resolve(schedule.task, schedule.options)
-    return replace(view, schedule=replace(schedule, options=inherited_options(options)))
+    inherited: Mapping[str, Any] = inherited_options(options)
+    with suppress(InvalidArguments):  # the run becomes a dead letter, as for any wrong argument
+        inherited = fill_keys(schedule.task, schedule.args, inherited)
+    return replace(view, schedule=replace(schedule, options=inherited))
 
 
 async def with_warnings(engine: AsyncEngine, page: SchedulePage) -> list[ScheduleView]:

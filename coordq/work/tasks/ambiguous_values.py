@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.file_reader import UnquotedScalar, as_value, scalar_value
 from coordq.base.json_fields import read_json
-from coordq.work.tasks.options import HEADERS_MAX
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.work.tasks.spec import HEADERS_MAX
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -97,6 +99,16 @@ def with_other_readings(args: bytes, header: str, errors: Iterable[ErrorDetails]
     for parent, key, other in changes:
         parent[key] = other
     return json.dumps(values).encode()
+
+
+def text_reading(name: str, value: Any, headers: object) -> Any:
+    """Returns what a parameter of type `str` gets for an argument: its text, if it is ambiguous."""
+    header = headers.get(HEADER) if isinstance(headers, Mapping) else None
+    with suppress(*READ_ERRORS):
+        text = read_json(header or "{}")[name].get("", json.dumps(value))
+        if isinstance(value, int | float) and _is_spelling_of(text, value):
+            return text
+    return value
 
 
 def _is_spelling_of(text: Any, value: Any) -> bool:

@@ -19,7 +19,8 @@ from coordq.engine.codes import OPTION, UNIQUE_MODE
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
-from coordq.work.tasks.spec import PRIORITIES, TaskSpec, write_headers, write_spec
+from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
+from coordq.work.tasks.spec import HEADERS_MAX, PRIORITIES, TaskSpec, write_headers, write_spec
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 DURATION_MAX_S: Final = 10 * 366 * 86400.0
 """Ten years: a longer time means that somebody used the wrong unit."""
 ATTEMPTS_MAX: Final = 10_000
-HEADERS_MAX: Final = 4096
 CAPABILITIES_MAX: Final = 32
 ON_FULL: Final = ("wait", "reject", "shed", "force")
 ON_DUPLICATE: Final = {
@@ -60,7 +60,8 @@ class TaskOptions:
     at: datetime | float | None = None
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
     unique: str | None = None
-    """A deduplication key. Only one task holds it, until that task ends or for `unique_for`."""
+    """A deduplication key. Only one task holds it, until that task ends or for `unique_for`. In
+    a decorator, it may name parameters, as in `user:{user_id}`."""
     unique_for: Seconds = 0
     """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
     ended. With 0, it holds the key until it ends."""
@@ -108,7 +109,8 @@ class TaskOptions:
     """Enqueue even while the fleet is read-only. The task starts when that has ended."""
     limits: tuple[str, ...] = ()
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
-    a name such as `openai`, or a name with a key, such as `openai:gpt-4`."""
+    a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
+    may name parameters, as in `openai:{model}`."""
     cost: float = 1
     """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None = None
@@ -465,7 +467,9 @@ def make_template(
             name=name,
         )
     check_name("task", name)
+    assert type(options.unique) is not KeyTemplate, "call fill_keys first"
     unique = unique_digest(name, options.unique) if options.unique is not None else ""
+    is_unfilled = has_templates(options.limits)
     spec = TaskSpec(
         queue=options.queue,
         name=str(name) if isinstance(name, FunctionName) else name,
@@ -483,7 +487,8 @@ def make_template(
         unique_ms=_ms(_unique_duration(options)),
         headers=dict(options.headers or {}),
         tenant=options.tenant or "",
-        limits=_limit_slots(options, unique),
+        limits=_limit_slots(() if is_unfilled else options.limits, options.on_duplicate, unique),
+        limit_templates=write_limit_templates(options.limits) if is_unfilled else "",
         cost=float(options.cost),
         budget=options.budget,
         given_options=given_options,
@@ -507,9 +512,9 @@ def _unique_duration(options: TaskOptions) -> Seconds:
     return min(DURATION_MAX_S, DEBOUNCE_DELAYS_MAX * to_seconds("delay", options.delay))
 
 
-def _limit_slots(options: TaskOptions, unique: str) -> tuple[str, ...]:
-    slots = tuple(encode_limit_name(limit) for limit in options.limits)
-    if unique and options.on_duplicate == "keep-last":
+def _limit_slots(limits: tuple[str, ...], on_duplicate: str, unique: str) -> tuple[str, ...]:
+    slots = tuple(encode_limit_name(limit) for limit in limits)
+    if unique and on_duplicate == "keep-last":
         # The task that waits must not start while another one with its key is still running.
         return (*slots, f"{UNIQUE_KEY_LIMIT}:{unique}")
     return slots

@@ -33,6 +33,8 @@ MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
 MAX_CRASHES: Final = 3
 """The default, as in lua/tasks/lib/release_claim.lua."""
+HEADERS_MAX: Final = 4096
+"""Characters in all headers of a task."""
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
 
@@ -67,6 +69,8 @@ class TaskSpec:
     """The tenant whose task it is."""
     limits: tuple[str, ...] = ()
     """The limits that it names itself; keys are percent-encoded."""
+    limit_templates: str = ""
+    """Instead of `limits`, until a worker has filled their keys from the arguments."""
     cost: float = 1
     """Units that it takes from quotas."""
     budget: float | None = None
@@ -148,6 +152,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.SCHEDULE: f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
         OPTION.TENANT: spec.tenant,
         OPTION.LIMITS: ",".join(spec.limits),
+        OPTION.LIMIT_TEMPLATES: spec.limit_templates,
         OPTION.COST: "" if spec.cost == 1 else format_decimal(spec.cost),
         OPTION.BUDGET: "" if spec.budget is None else format_decimal(spec.budget),
         OPTION.INHERITED_BUDGETS: ",".join(spec.inherited_budgets),
@@ -208,6 +213,7 @@ def _parse(line: bytes) -> TaskSpec:
         occurrence_ms=read_ms(occurrence or 0),
         tenant=options.get(OPTION.TENANT, ""),
         limits=tuple(filter(None, options.get(OPTION.LIMITS, "").split(","))),
+        limit_templates=options.get(OPTION.LIMIT_TEMPLATES, ""),
         cost=1.0 if cost is None else check_shape(float(cost), float),
         budget=None if budget is None else check_shape(float(budget), float),
         inherited_budgets=tuple(

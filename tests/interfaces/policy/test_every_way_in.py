@@ -49,17 +49,21 @@ OPTIONS: dict[str, Any] = {
     "on_full_timeout": 4,
     "headers": {"team": "post"},
     "force": True,
-    "limits": ("smtp", "domain:example.org"),
+    "limits": ("smtp", "domain:{domain}", "user:{user}"),
     "cost": 2,
     "tenant": "acme",
     "budget": 500,
 }
-UNIQUE: dict[str, Any] = {"unique": "key", "unique_for": 900, "on_duplicate": "reject"}
+UNIQUE: dict[str, Any] = {"unique": "key:{user}", "unique_for": 900, "on_duplicate": "reject"}
 office = Agent("office", role="clerk", capabilities=["smtp"])
 starter = Agent("starter")
 
 
-def _deliver() -> None: ...
+def _deliver(user: int, domain: str = "example.org") -> None: ...
+
+
+ARGS = {"user": "07"}
+"""Each way in has to fill the keys with the number that the handler will get."""
 
 
 FUNCTIONS = {
@@ -70,12 +74,12 @@ FUNCTIONS = {
 
 @starter.task(max_attempts=1)
 async def spawn(ctx: Context, name: str) -> None:
-    await ctx.spawn(name, {}, key="child")
+    await ctx.spawn(name, ARGS, key="child")
 
 
 @starter.task
 async def one_item() -> list[Any]:
-    return [{}]
+    return [ARGS]
 
 
 @dataclass
@@ -89,26 +93,26 @@ class Entrances:
     _folder: Path
 
     def client(self, name: str) -> None:
-        self._client.tasks.enqueue(name)
+        self._client.tasks.enqueue(name, ARGS)
 
     def async_client(self, name: str) -> None:
         async def enqueue() -> None:
             async with coordq.connect_async(self._url) as client:
-                await client.tasks.enqueue(name)
+                await client.tasks.enqueue(name, ARGS)
 
         asyncio.run(enqueue())
 
     def bulk(self, name: str) -> None:
-        self._client.tasks.enqueue_many([(name, {})])
+        self._client.tasks.enqueue_many([(name, ARGS)])
 
     def depends_on(self, name: str) -> None:
-        self._client.tasks.enqueue(name, depends_on=[one_item.enqueue(self._client).id])
+        self._client.tasks.enqueue(name, ARGS, depends_on=[one_item.enqueue(self._client).id])
 
     def command(self, name: str) -> str:
-        return self._shell("enqueue", name).stderr
+        return self._shell("enqueue", name, "user=7").stderr
 
     def command_with_file(self, name: str) -> str:
-        return self._shell("enqueue", name, "--file", "-", input="{}\n").stderr
+        return self._shell("enqueue", name, "--file", "-", input=json.dumps(ARGS)).stderr
 
     def spawn(self, name: str) -> None:
         spawn.run(self._client, name)
@@ -121,7 +125,7 @@ class Entrances:
 
     def flow(self, name: str) -> None:
         flow = Flow("f", queue="overruled")
-        flow.task(name)
+        flow.task(name, ARGS)
         self._client.flows.run(flow)
 
     def map_over_result(self, name: str) -> None:
@@ -131,33 +135,33 @@ class Entrances:
 
     def flow_file(self, name: str) -> str:
         path = self._folder / "flow.json"
-        path.write_text(json.dumps({"name": "f", "tasks": {name: {}}}))
+        path.write_text(json.dumps({"name": "f", "tasks": {name: {"args": ARGS}}}))
         return self._shell("flow", "run", str(path)).stderr
 
     def schedule(self, name: str) -> None:
-        self._client.schedules.add(name, name, every="1h")
+        self._client.schedules.add(name, name, ARGS, every="1h")
         self._client.schedules.trigger(name)
 
     def plan(self, name: str) -> None:
         with self._client.plans.open(name, me="operator") as plan:
-            plan.update({"item": {"task": name}})
+            plan.update({"item": {"task": name, "args": ARGS}})
             plan.start("item")
 
     def mcp(self, name: str) -> str:
-        return self._caller.mcp("task_enqueue", name=name, args={})
+        return self._caller.mcp("task_enqueue", name=name, args=ARGS)
 
     def mcp_flow(self, name: str) -> str:
-        return self._caller.flow({name: {}})
+        return self._caller.flow({name: {"args": ARGS}})
 
     def mcp_plan(self, name: str) -> str:
-        items = {"item": {"task": name}}
+        items = {"item": {"task": name, "args": ARGS}}
         return self._caller.mcp("plan_edit", plan=f"mcp-{name}", items=items, start=["item"])
 
     def a2a(self, name: str) -> str:
-        return self._caller.message(name, {})
+        return self._caller.message(name, ARGS)
 
     def http(self, name: str) -> str:
-        return self._caller.post(f"/tasks/{name}", args={})
+        return self._caller.post(f"/tasks/{name}", args=ARGS)
 
 
 WAYS = [name for name in vars(Entrances) if not name.startswith("_")]
@@ -214,7 +218,8 @@ def test_every_way_in_stores_the_same_task(
     """Where a unique key cannot be held, the call is refused with the option's name."""
     client, entrances = fleet
     release_unique_keys(client)
-    expected = FUNCTIONS[name].enqueue(client).get()
+    expected = FUNCTIONS[name].enqueue(client, 7).get()
+    assert expected.spec.limits == ("smtp", "domain:example.org", "user:7")
     release_unique_keys(client)
     earlier = {task.id for task in client.tasks.list(name=name, limit=1000)}
 

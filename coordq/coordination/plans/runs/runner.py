@@ -43,6 +43,7 @@ from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import StatusWord
 from coordq.work.tasks.options import TaskOptions, template_of_call
 from coordq.work.tasks.payload import dump_args
@@ -84,7 +85,7 @@ class ItemRuns:
                     f"The task of an item cannot have {option}={value!r}: leave it out.",
                     option=option,
                 )
-        template = template_of_call(name, options)
+        template = template_of_call(name, fill_keys(name, args, options))
         template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 

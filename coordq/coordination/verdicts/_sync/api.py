@@ -34,6 +34,7 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import merge_options
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
@@ -125,7 +126,8 @@ class VerdictsAPI(APIBase):
         elif declarations := CatalogCache(self._engine).declarations(task):
             declared = choose(declarations, options).options
         inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
-        options = merge_options(inherited, options)
+        merged = merge_options(inherited, options)
+        options = dict(fill_keys(str(task), args, merged))
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = self.trusted_list(quorum.group)

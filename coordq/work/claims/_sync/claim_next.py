@@ -74,7 +74,7 @@ from coordq.work.tasks.calls.claim import (
     join_routes,
     read_route,
 )
-from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.finish import TaskOutcome, finish, with_filled_limits
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -245,10 +245,13 @@ def _prepare(engine: Engine, granted: Claim) -> Claim | None:
     ended = partial(TaskOutcome, id=granted.id, fence=granted.fence)
     try:
         ready = with_inputs(engine, granted)
-        if ready.name not in FLOW_NODES:
+        if ready.spec.limit_templates:  # its limits have yet to admit it
+            outcome = with_filled_limits(ready)
+        elif ready.name in FLOW_NODES:
+            body = dump_result(ready, _run_flow_node(engine, ready))
+            outcome = store_result(engine, ready, ended("succeeded", body=body))
+        else:
             return ready
-        body = dump_result(ready, _run_flow_node(engine, ready))
-        outcome = store_result(engine, ready, ended("succeeded", body=body))
     except (RedisFull, QueueFull, BlobStoreUnavailable) as error:
         _log.warning("task %s (%s) is put off: %s", granted.id, granted.name, error)
         reason = f"it could not be prepared for an agent: {error}"

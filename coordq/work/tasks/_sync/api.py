@@ -41,6 +41,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import TaskTemplate, options_key
@@ -276,7 +277,10 @@ class TasksAPI(APIBase):
                 template = key = None
             if template is None:
                 options = self._catalog.resolve(name, {**common, **own})
-                template = templates[key] = self._builder.template(name, options)
+                filled = fill_keys(name, args, options)
+                template = self._builder.template(name, filled)
+                if filled is options:  # otherwise each item has keys of its own
+                    templates[key] = template
             requests.append(self._builder.request(template, args, own.get("id", common_id)))
         return requests
 

@@ -6,10 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from coordq.base.json_fields import read_json
 from coordq.base.wording import format_decimal
 from coordq.engine.call import Argument, Call
 from coordq.engine.codes import OUTCOME
-from coordq.work.tasks.calls.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
+from coordq.work.tasks.calls.claim import (
+    NO_CLAIM,
+    Claim,
+    ClaimRequest,
+    ClaimResult,
+    read_claim_result,
+)
+from coordq.work.tasks.key_templates import filled_limits
 
 OUTCOMES_MAX: Final = 64
 """How many outcomes a worker sends in one call. It sends fewer if they cost Redis more."""
@@ -26,6 +34,7 @@ LETTERS: Final = {
     "continue": OUTCOME.CONTINUE,
     "rate-limited": OUTCOME.RATE_LIMITED,
     "reroute": OUTCOME.REROUTE,
+    "set-limits": OUTCOME.SET_LIMITS,
 }
 
 
@@ -39,7 +48,7 @@ class TaskOutcome:
     count as an attempt. rate-limited is a snooze that also pauses a limit for the whole fleet;
     `body` names the limit. reroute is a snooze that workers of one code version may cut short;
     `body` is an error that names it in "rerouted_to". continue starts the task again, with `body`
-    as its arguments."""
+    as its arguments. set-limits is a release that gives the task the limits in `body`."""
     id: str
     fence: int
     body: bytes = b""
@@ -59,6 +68,17 @@ class TaskOutcome:
     """For retry: whether a step has failed, which uses none of the task's attempts."""
     has_clean_up: bool | None = None
     """Whether the handler has clean-up steps left; None: as after its previous run."""
+
+
+def with_filled_limits(claim: Claim) -> TaskOutcome:
+    """Returns an outcome by which a task gets the keys of its limits instead of running.
+
+    Raises:
+        InvalidArguments: An argument is missing, or cannot be part of a key.
+        Exception: One of READ_ERRORS, if the arguments or the templates are damaged.
+    """
+    limits = filled_limits(claim.spec, read_json(claim.args)) or ()
+    return TaskOutcome("set-limits", claim.id, claim.fence, ",".join(limits).encode())
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput
+from coordq.work.tasks.key_templates import read_fields, with_templates
 from coordq.work.tasks.options import (
     DEFAULTS,
     UNDECLARED,
@@ -66,16 +67,19 @@ def _read_declarations(reply: Any) -> list[Declaration]:
         # Without a readable version, tasks are marked and get their options from a worker.
         with suppress(*READ_ERRORS, InvalidInput):
             stored = read_json(text)
+            options = options_from_json(stored["options"])
+            DEFAULTS.merge(**options)
+            if "key_fields" in stored:
+                options = with_templates(options, read_fields(stored["key_fields"]))
             declaration = Declaration(
                 version=version.decode(),
                 agent=check_shape(stored["agent"], str),
                 role=check_shape(stored["role"], str),
                 capabilities=tuple(check_shape(stored["capabilities"], [str])),
-                options=options_from_json(stored["options"]),
+                options=options,
                 is_live=bool(is_live),
                 started_ms=int(started_ms),
             )
-            DEFAULTS.merge(**declaration.options)
             declarations.append(declaration)
     return sorted(declarations, key=lambda one: (one.is_live, one.started_ms), reverse=True)
 
@@ -131,6 +135,8 @@ def with_declared_options(spec: TaskSpec, declared: Mapping[str, Any]) -> TaskSp
     source = make_template(spec.name, DEFAULTS.merge(**options)).spec
     fields = [_SPEC_FIELDS[option] for option, value in options.items() if value is not None]
     changes = {field: getattr(source, field) for field in fields}
+    if "limits" in changes:
+        changes["limit_templates"] = source.limit_templates
     if "limits" in changes and spec.unique:
         changes["limits"] += spec.limits  # on_duplicate="keep-last" adds a limit of its own
     headers = {**(declared.get("headers") or {}), **spec.headers}

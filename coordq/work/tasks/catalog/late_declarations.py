@@ -28,6 +28,7 @@ OPTIONS_BY_LETTER: Final = {
     OPTION.HEADERS: "headers",
     OPTION.TENANT: "tenant",
     OPTION.LIMITS: "limits",
+    OPTION.LIMIT_TEMPLATES: "limits",
     OPTION.COST: "cost",
     OPTION.BUDGET: "budget",
 }
@@ -74,7 +75,7 @@ def make_declaration(
         "words": [
             (option, letter, values.get(letter, ""))
             for letter, option in OPTIONS_BY_LETTER.items()
-            if letter in values or option in named
+            if letter in values or (option in named and letter != OPTION.LIMIT_TEMPLATES)
         ],
         "too_late": [
             option for option in TOO_LATE if getattr(options, option) != getattr(DEFAULTS, option)

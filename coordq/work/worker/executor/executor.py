@@ -27,8 +27,9 @@ from coordq.base import features, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidArguments, Refused
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
 from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -42,7 +43,7 @@ from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
 from coordq.work.process import logs
 from coordq.work.process.logs import FAILURE_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
-from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Retry, StepRetry, WaitRefused
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
@@ -287,6 +288,8 @@ class Executor:
             return self._unknown(claim)
         if self.late_options is not None and self.late_options.are_missing(claim):
             return await self.late_options.give_back(claim)
+        if claim.spec.limit_templates:
+            return await self._fill_limits(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set((claim,))
         try:
@@ -312,6 +315,16 @@ class Executor:
         if run.ctx is not None:
             await self._add_writes_and_spending(run, run.ctx, outcome)
         return outcome
+
+    async def _fill_limits(self, claim: Claim) -> TaskOutcome:
+        """Gives back a task whose keys were unknown until now, so that its limits admit it."""
+        try:
+            return with_filled_limits(claim)
+        except InvalidArguments as error:
+            return await self.refuse(claim, error)
+        except (*READ_ERRORS, InvalidInput) as error:
+            damaged = UnrecognizedData(f"its limits or arguments: {error!r:.200}", id=claim.id)
+            return await self.refuse(claim, damaged)
 
     async def _add_writes_and_spending(
         self, run: Execution, ctx: Context, outcome: TaskOutcome | None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
@@ -117,7 +117,8 @@ def enqueue_file(
         parser = LineParser(name, options, builder, declared, client.catalog)
         example, common = apply_quorum(name or "any", options)
         # This raises the errors of the common options once, instead of for each line.
-        builder.build(example, {}, declared.resolve(example, common))
+        with suppress(InvalidArguments):  # only a line has the arguments for a task's keys
+            builder.build(example, {}, declared.resolve(example, common))
         checked = _check(file, parser)
         _report_invalid(checked, cli=cli, skip_invalid=skip_invalid)
         note_unknown_names(cli, checked.names)

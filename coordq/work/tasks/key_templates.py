@@ -1,0 +1,258 @@
+"""Fills the keys in a task's decorator, such as `unique="user:{user_id}"`, from its arguments.
+
+A template has a type of its own, so the plain string that a call gives is never filled. It carries
+what is needed to fill it without the task's code. `work/handlers/key_fields.py` makes templates.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import cache, cached_property
+from string import Formatter
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
+
+from pydantic_core import SchemaValidator, ValidationError
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape
+from coordq.errors import InvalidArguments, InvalidInput
+from coordq.work.limits.model import KEY_MAX, encode_limit_name
+from coordq.work.tasks.spec import TaskSpec
+
+
+class KeyField(NamedTuple):
+    """A parameter that a template names."""
+
+    kind: str
+    """`int`, `uuid` or `str`: how the handler reads the argument."""
+    default: str | None
+    """The parameter's default as it appears in a key, if it has one."""
+
+
+class KeyTemplate(str):  # noqa: SLOT000 - a subclass of str cannot have slots for its fields
+    """A declared key with fields, such as "user:{user_id}"."""
+
+    fields: Mapping[str, KeyField]
+
+    @classmethod
+    def of(cls, text: str, fields: Mapping[str, KeyField]) -> KeyTemplate:
+        """Makes a template. `fields` describes at least the parameters that `text` names."""
+        template = cls(text)
+        template.fields = {name: fields[name] for _, name in template.parts if name}
+        return template
+
+    @cached_property
+    def parts(self) -> list[tuple[str, str]]:
+        """What `split_template` returns for it."""
+        return split_template(self)
+
+    def fill(self, values: Mapping[str, str]) -> str:
+        """Returns the key. Different values always give different keys."""
+        key = ""
+        previous_value = ""
+        for literal, name in self.parts:
+            if name and previous_value:
+                # Otherwise "{a}:{b}" would be the same for ("x:y", "z") and ("x", "y:z").
+                previous_value = _escape(previous_value, separator=literal[0])
+            key += previous_value + literal
+            previous_value = values[name] if name else ""
+        return key + previous_value
+
+
+def split_template(text: str) -> list[tuple[str, str]]:
+    """Returns pairs of literal text and the field after it. The last field may be "".
+
+    Raises:
+        ValueError: The text is not a valid template.
+    """
+    parts: list[tuple[str, str]] = []
+    literal = ""
+    for more, name, format_spec, conversion in Formatter().parse(text):
+        literal += more
+        if name is None:
+            continue
+        if format_spec or conversion or not name.isidentifier():
+            raise ValueError("a field is only the name of a parameter, as in {user_id}")
+        if parts and (not literal or literal[0].isalnum() or literal[0] == "%"):
+            raise ValueError("put a separator such as ':' after each field but the last")
+        parts.append((literal, name))
+        literal = ""
+    return [*parts, (literal, "")] if literal else parts
+
+
+def _escape(value: str, *, separator: str) -> str:
+    escaped_separator = "".join(f"%{byte:02X}" for byte in separator.encode())
+    return value.replace("%", "%25").replace(separator, escaped_separator)
+
+
+def has_templates(limits: object) -> bool:
+    """Returns whether a value of the option `limits` has yet to be filled."""
+    return isinstance(limits, tuple | list) and KeyTemplate in map(type, limits)
+
+
+def templates_in(options: Mapping[str, Any]) -> list[KeyTemplate]:
+    """Returns the templates among the options of a task."""
+    unique = options.get("unique")
+    limits = options.get("limits")
+    keys = [unique, *limits] if isinstance(limits, tuple | list) else [unique]
+    return [key for key in keys if type(key) is KeyTemplate]
+
+
+# -- filling -------------------------------------------------------------------------------------
+
+
+def fill_keys(
+    task: str, args: Any, options: Mapping[str, Any], *, deferred: Collection[str] = ()
+) -> Mapping[str, Any]:
+    """Returns options with their templates filled. Without any, it returns the same object.
+
+    Args:
+        deferred: Parameters that get their values when the task runs; "*" stands for all. Limits
+            that name one of them stay templates, which a worker fills.
+
+    Raises:
+        InvalidArguments: An argument is missing, or cannot be part of a key.
+    """
+    if "unique" not in options and "limits" not in options:
+        return options
+    templates = templates_in(options)
+    fields = fields_of(templates)
+    if not templates or (deferred and not {"*", *fields}.isdisjoint(deferred)):
+        return options
+    arguments = args if isinstance(args, Mapping) else {}
+    values = {
+        name: _text_of_argument(task, name, field, arguments, options.get("headers"))
+        for name, field in fields.items()
+    }
+    filled = dict(options)
+    if type(unique := options.get("unique")) is KeyTemplate:
+        filled["unique"] = unique.fill(values)
+    if has_templates(limits := options.get("limits", ())):
+        # A transfer from an account to itself names the same limit twice.
+        filled["limits"] = tuple(dict.fromkeys(_fill_limit(task, one, values) for one in limits))
+    return filled
+
+
+def filled_limits(
+    spec: TaskSpec, args: Any, *, deferred: Collection[str] = ()
+) -> tuple[str, ...] | None:
+    """Returns the `limits` for a spec with `limit_templates`, or None if they have to wait.
+
+    Raises:
+        InvalidArguments: An argument is missing, or cannot be part of a key.
+        Exception: One of READ_ERRORS, if coordq did not write the templates.
+    """
+    options = {"limits": _read_limit_templates(spec.limit_templates), "headers": spec.headers}
+    limits = fill_keys(spec.name, args, options, deferred=deferred)["limits"]
+    if has_templates(limits):
+        return None
+    return (*map(encode_limit_name, limits), *spec.limits)
+
+
+def _fill_limit(task: str, limit: str, values: Mapping[str, str]) -> str:
+    if type(limit) is not KeyTemplate:
+        return limit
+    filled = limit.fill(values)
+    try:
+        encode_limit_name(filled)
+    except InvalidInput:
+        name = max(limit.fields, key=lambda field: len(values[field]), default="")
+        problem = f"the key of limit {limit!r} must have 1 to {KEY_MAX} characters, URL-encoded"
+        raise _invalid_argument(task, name, problem) from None
+    return filled
+
+
+def _text_of_argument(
+    task: str, name: str, field: KeyField, arguments: Mapping[str, Any], headers: object
+) -> str:
+    if name not in arguments and field.default is not None:
+        return field.default
+    if name not in arguments:
+        raise _invalid_argument(task, name, "it is missing, and the task's key is made from it")
+    value = arguments[name]
+    if headers and field.kind == "str" and not isinstance(value, str):
+        from coordq.work.tasks.ambiguous_values import text_reading
+
+        value = text_reading(name, value, headers)
+    text = key_text(value, field.kind)
+    if text is None:
+        given = "None" if value is None else type(value).__name__
+        problem = f"it is part of a key, so it must be a string, an integer or a UUID, not {given}"
+        raise _invalid_argument(task, name, problem)
+    return text
+
+
+def key_text(value: object, kind: str) -> str | None:
+    """Returns a JSON value as it appears in a key, or None if it cannot be part of one."""
+    if kind != "str" and type(value) is not int:
+        # The handler gets the same number for "07" and 7, and the same UUID for each spelling.
+        with suppress(ValidationError):
+            return str(_validator(kind).validate_python(value))
+    if isinstance(value, str):
+        return str.__str__(value)  # the member of an enum would give its name
+    if isinstance(value, int) and not isinstance(value, bool):
+        with suppress(ValueError):  # it has thousands of digits
+            return int.__repr__(value)
+    return None
+
+
+@cache
+def _validator(kind: str) -> SchemaValidator:
+    return SchemaValidator({"type": "uuid"} if kind == "uuid" else {"type": "int"})
+
+
+def _invalid_argument(task: str, name: str, problem: str) -> InvalidArguments:
+    message = f"task {task!r}, argument {name!r}: {problem}."
+    return InvalidArguments(message, task=str(task), parameter=name, problem=problem)
+
+
+# -- storing -------------------------------------------------------------------------------------
+
+
+def fields_of(templates: Iterable[KeyTemplate]) -> dict[str, KeyField]:
+    """Returns the fields of all templates by name. They can be written as JSON."""
+    return {name: field for template in templates for name, field in template.fields.items()}
+
+
+def read_fields(stored: Any) -> dict[str, KeyField]:
+    """Reads the JSON of `fields_of`. Raises one of READ_ERRORS."""
+    return {
+        name: KeyField(check_shape(kind, str), None if default is None else str(default))
+        for name, (kind, default) in dict(stored).items()
+    }
+
+
+def with_templates(options: Mapping[str, Any], fields: Mapping[str, KeyField]) -> dict[str, Any]:
+    """Returns declared options in which each key with braces is a template."""
+
+    def convert(key: str) -> str:
+        return KeyTemplate.of(key, fields) if has_braces(key) else key
+
+    converted = dict(options)
+    if options.get("unique"):
+        converted["unique"] = convert(options["unique"])
+    if any(map(has_braces, options.get("limits", ()))):
+        converted["limits"] = tuple(map(convert, options["limits"]))
+    return converted
+
+
+def has_braces(key: str) -> bool:
+    """Returns whether a declared key is meant as a template."""
+    return "{" in key or "}" in key
+
+
+def write_limit_templates(limits: Iterable[str]) -> str:
+    """Writes the value of `OPTION.LIMIT_TEMPLATES`: each limit, with its fields or null."""
+    pairs = [(limit, getattr(limit, "fields", None)) for limit in limits]
+    return quote(json.dumps(pairs, separators=(",", ":")))
+
+
+def _read_limit_templates(text: str) -> tuple[str, ...]:
+    """Reverses `write_limit_templates`. Raises one of READ_ERRORS."""
+    return tuple(
+        check_shape(limit, str) if fields is None else KeyTemplate.of(limit, read_fields(fields))
+        for limit, fields in read_json(unquote(text))
+    )

@@ -1,0 +1,18 @@
+--[[
+limits/lib/set_filled_limits: replaces the OPTION.LIMIT_TEMPLATES of a task with real limits.
+
+A key such as "account:{account}" is normally filled by the client. It cannot do that if it does not
+know the task's declaration yet, or if the argument is the result of another task. Then the worker
+that claims the task fills the key, and gives the task back so that its limits can admit it.
+]]
+-- The task must have released its slots. The caller writes the record.
+local function set_filled_limits(task, limits)
+  local both_options = ' [' .. OPTION.LIMITS .. OPTION.LIMIT_TEMPLATES .. ']=[^ ]*'
+  local others = string.gsub(task.options, both_options, '')
+  local value = string.match(limits, '^%S*') -- a space or a newline would damage the record
+  task.options = others .. ' ' .. OPTION.LIMITS .. '=' .. value
+  local spec = task.queue .. ' ' .. task.name .. task.options
+  local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
+  task.text = head .. string.sub(task.text, task.args_start)
+  task.args_start = #head + 1
+end

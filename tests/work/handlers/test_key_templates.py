@@ -1,0 +1,276 @@
+"""The keys in a decorator are filled from the arguments of each call."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import itertools
+from typing import Annotated, Any, Literal, NewType
+from uuid import UUID
+
+import pytest
+from pydantic import Field, SecretStr
+
+import coordq
+from coordq import Agent, Batch, Context, Depends, Flow
+from coordq.errors import InvalidArguments, InvalidInput, Refused, TaskFailed
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.tokens import Caller
+from coordq.testing import InProcessWorker
+from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
+from tests.waiting import wait_until
+
+SHOP = UUID("abcdef01-2345-6789-abcd-ef0123456789")
+UserId = NewType("UserId", int)
+bank = Agent("bank")
+
+
+class Region(enum.Enum):
+    NORTH = "north"
+
+
+@bank.task(unique="user:{user_id}")
+async def reindex(user_id: int, note: str = "") -> None: ...
+
+
+@bank.task(limits=["api", "account:{account}"])
+async def sync(account: str, note: str = "") -> str:
+    return account + note
+
+
+@bank.task(limits=["shop:{shop}/{number}/{region}"])
+async def order(shop: UUID, number: UserId = UserId(1), region: Region = Region.NORTH) -> None: ...
+
+
+@bank.task
+async def same(value: Any) -> Any:
+    return value
+
+
+@pytest.fixture
+def declared(client: coordq.Client) -> coordq.Client:
+    """A client of a namespace whose catalog has the tasks, and that has no worker."""
+    with InProcessWorker(client, bank):
+        wait_until(lambda: "sync" in client.catalog.names(), what="the catalog")
+    return client
+
+
+@pytest.fixture
+def paused(client: coordq.Client) -> coordq.Client:
+    """A client of a namespace in which the tasks of the account "closed" cannot start."""
+    client.limits.set("account", concurrency=1)
+    client.limits.pause("account:closed", 3600)
+    return client
+
+
+def limits_of(task: Any, *args: Any, **kwargs: Any) -> Any:
+    return task.item(*args, **kwargs)[2]["limits"]
+
+
+def wait_until_held_back(client: coordq.Client, task_id: str) -> None:
+    def has_key() -> bool:
+        return client.tasks.get(task_id).spec.limits == ("api", "account:closed")
+
+    wait_until(has_key, what="the filled key")
+    sync.run(client, "open")  # it is behind the other task in the queue
+    task = client.tasks.get(task_id)
+    assert (task.state, task.attempt, task.spec.limit_templates) == ("ready", 0, "")
+
+
+def test_each_user_has_a_unique_key_of_their_own(declared: coordq.Client) -> None:
+    """As plain text, the key would drop the tasks of all users but the first."""
+    ids = [reindex.enqueue(declared, user).id for user in (1, 2, 1)]
+    by_name = [("reindex", {"user_id": user}) for user in ("1", 2.0, "01", 3)]
+    more_ids = [handle.id for handle in declared.tasks.enqueue_many(by_name)]
+
+    assert ids[0] != ids[1]
+    assert more_ids[:3] == ids
+    assert more_ids[3] not in ids
+
+
+def test_spellings_and_defaults_give_the_key_of_the_handlers_value(declared: coordq.Client) -> None:
+    """Otherwise a caller could leave a limit by writing a UUID in capitals."""
+    expected = (f"shop:{SHOP}/1/north",)
+    assert order.enqueue(declared, SHOP).get().spec.limits == expected
+    for args in ({"shop": SHOP.hex.upper()}, {"shop": str(SHOP), "number": "1", "region": "north"}):
+        assert declared.tasks.enqueue("order", args).get().spec.limits == expected
+
+    args, options = split_readings({"account": AmbiguousValue(1.1, {"": "1.10"})}, {})
+    task = declared.tasks.enqueue("sync", args, **options).get()
+    assert task.spec.limits == ("api", "account:1.10")
+
+
+def test_a_given_key_is_never_a_template(declared: coordq.Client) -> None:
+    """It may come from a user, who must not be able to read other arguments into it."""
+    literal = reindex.options(unique="user:{user_id}")
+    first = literal.enqueue(declared, 1)
+
+    assert literal.enqueue(declared, 2).id == first.id
+    assert declared.tasks.enqueue("reindex", {"user_id": 3}, unique="user:{user_id}").id == first.id
+    assert limits_of(sync, "{note}", note="x") == ("api", "account:{note}")
+
+
+def test_different_arguments_never_share_a_key() -> None:
+    """The separator may occur in the values, and so may its escaped form."""
+
+    @Agent("a").task(unique="{{{first}:{second}-{third}}}")
+    def join(first: str, second: str, third: str) -> None: ...
+
+    values = ["", "a", ":", "-", "a:", ":a", "%3A", "%", "%2D", "}"]
+    calls = list(itertools.product(values, repeat=3))
+
+    assert len({join.item(*call)[2]["unique"] for call in calls}) == len(calls)
+    assert join.item("a", "b", "c:d")[2]["unique"] == "{a:b-c:d}"
+
+
+def test_two_templates_may_give_the_same_limit() -> None:
+    """A list that names a limit twice is refused."""
+
+    @Agent("a").task(limits=["account:{source}", "account:{target}"])
+    def transfer(source: int, target: int) -> None: ...
+
+    assert limits_of(transfer, 1, 2) == ("account:1", "account:2")
+    assert limits_of(transfer, 1, 1) == ("account:1",)
+
+
+@pytest.mark.parametrize(
+    "args",
+    [{}, *({"account": value} for value in (None, True, [1], "", "ü" * 40, SecretStr("hunter2")))],
+    ids=["missing", "none", "bool", "list", "empty", "long", "secret"],
+)
+def test_an_argument_that_makes_no_key_is_refused(client: coordq.Client, args: Any) -> None:
+    """The error names the parameter, and never shows the value."""
+    with pytest.raises(InvalidArguments) as caught:
+        client.tasks.enqueue("sync", args, **sync.handler.declared_options)
+
+    assert caught.value.facts["parameter"] == "account"
+    assert "hunter2" not in str(caught.value)
+
+
+def _connect() -> int:
+    return 1
+
+
+def _everything(  # noqa: PLR0917
+    ctx: Context,
+    user: Annotated[int, Field(gt=0)],
+    plan: Literal["free", "paid"],
+    api_key: str,
+    hidden: SecretStr,
+    maybe: int | None,
+    *,
+    flag: bool,
+    database: Annotated[int, Depends(_connect)],
+    later: DefinedLater,  # type: ignore[name-defined]  # noqa: F821
+) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"unique": "{usr}"}, "no parameter 'usr'.*user"),
+        ({"unique": "{ctx}"}, "no parameter 'ctx'"),
+        ({"unique": "{user.id}"}, "only the name"),
+        ({"unique": "{user:05}"}, "only the name"),
+        ({"unique": "{}"}, "only the name"),
+        ({"unique": "{user"}, "not a valid template"),
+        ({"unique": "{user}{plan}"}, "separator"),
+        ({"unique": "{hidden}"}, "SecretStr"),
+        ({"unique": "{maybe}"}, "not str, int or UUID"),
+        ({"unique": "{flag}"}, "not str, int or UUID"),
+        ({"unique": "{database}"}, "dependency"),
+        ({"unique": "{later}"}, "defined before"),
+        ({"limits": ["{plan}"]}, "limit name"),
+        ({"limits": ["openai:{api_key}"]}, "secret"),
+        ({"limits": ["plan:{plan}"], "unique": "{user}", "on_duplicate": "replace"}, "replace"),
+    ],
+)
+def test_a_wrong_template_is_refused_at_import(options: dict[str, Any], words: str) -> None:
+    """Also while another hint of the function cannot be resolved yet."""
+    Agent("a").task(unique="{user}:{api_key}", limits=["plan:{plan}"])(_everything)
+
+    with pytest.raises(InvalidInput, match=words) as caught:
+        Agent("a").task(**options)(_everything)
+    assert caught.value.code == "invalid-agent"
+
+
+def test_a_batch_has_a_key_for_each_entry() -> None:
+    """Its parameters are lists, but each task gives one value."""
+
+    @Agent("a").task(batch=Batch(size=10), limits=["user:{users}"])
+    def notify(users: list[int]) -> None: ...
+
+    assert limits_of(notify, 7) == ("user:7",)
+
+
+def test_a_task_that_came_before_its_declaration_waits_for_its_key(paused: coordq.Client) -> None:
+    """The scripts cannot fill it, so the worker does, without running the task."""
+    early = paused.tasks.enqueue("sync", {"account": "closed"})
+    wrong = paused.tasks.enqueue("sync", {"account": ""})
+    with InProcessWorker(paused, bank):
+        wait_until_held_back(paused, early.id)
+        paused.limits.resume("account:closed")
+
+        assert early.result(60) == "closed"
+        assert early.get().attempt == 1
+        with pytest.raises(TaskFailed, match="account"):
+            wrong.result(60)
+
+
+def test_a_flow_fills_keys_from_the_results_of_other_tasks(paused: coordq.Client) -> None:
+    """The same text in a node's own options stays as it is."""
+    flow = Flow("f", limits=["overruled"])
+    account = flow.task(same, {"value": "closed"})
+    flow.task(sync, {"account": account}, key="function")
+    flow.task("sync", {"account": account}, key="name")
+    flow.task(sync, {"account": account}, key="given", limits=("api", "account:{account}"))
+    items = flow.task(same, {"value": [{"account": "closed"}]})
+    flow.map(sync, items, {"account": "overruled"}, key="item")
+    with InProcessWorker(paused, bank):
+        handle = paused.flows.run(flow)
+
+        def node_ids() -> dict[str, str]:
+            return {node.key: node.id for node in handle.get().nodes}
+
+        wait_until(lambda: "item.0" in node_ids(), what="the task of the map")
+        ids = node_ids()
+        for key in ("function", "name", "item.0"):
+            wait_until_held_back(paused, ids[key])
+        assert paused.tasks.result(ids["given"], timeout=60) == "closed"
+
+        paused.limits.resume("account:closed")
+        handle.result(60)
+
+
+def test_an_agent_outside_workers_is_held_back_by_a_late_key(paused: coordq.Client) -> None:
+    """It claims with other code than a worker."""
+    flow = Flow("f")
+    flow.task(sync, {"account": flow.task(same, {"value": ""})}, key="child")
+    handle = paused.flows.run(flow)
+    parent = paused.tasks.claim(me="me", names=["same"])
+    assert parent is not None
+    parent.finish("closed")
+
+    assert paused.tasks.claim(me="me", names=["sync"]) is None
+    child = next(node for node in handle.get().nodes if node.key == "child")
+    assert paused.tasks.get(child.id).spec.limits == ("api", "account:closed")
+
+
+@pytest.mark.usefixtures("declared")
+def test_remote_callers_get_filled_keys_and_cannot_avoid_them(url: str) -> None:
+    """The policy puts the tenant before a unique key, and lets callers repeat declared options."""
+
+    async def call_as_tenants() -> list[str]:
+        async with coordq.connect_async(url) as client:
+            ids = []
+            for tenant, user in [("a", 1), ("a", 2), ("b", 1), ("a", "1")]:
+                policy = CallerPolicy(client, Caller("caller", can_write=True, tenant=tenant))
+                ids.append((await policy.enqueue("reindex", {"user_id": user})).id)
+            literal = {"limits": ["api", "account:{account}"]}
+            with pytest.raises(Refused):
+                await policy.enqueue("sync", {"account": "x"}, literal)
+            return ids
+
+    ids = asyncio.run(call_as_tenants())
+    assert len(set(ids)) == 3
+    assert ids[0] == ids[3]
