@@ -137,6 +137,8 @@ def _check_arguments(client: object, agents: Sequence[object]) -> None:
 class _WorkerThread(Worker):
     """A worker's parent in a thread. `start` and `stop` are called from another one."""
 
+    _fires_schedules = False  # a test must not depend on the time of day
+
     def __init__(self, settings: WorkerSettings, agents: list[Agent]) -> None:
         name = unique_name("test", default="test")
         super().__init__(settings, name=name, spawn=partial(ChildThread.start, agents))

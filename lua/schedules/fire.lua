@@ -73,7 +73,7 @@ local function advance()
   if missed == 0 then return end
   redis.call('HINCRBY', key, 'missed', missed)
   report_skipped(
-    missed .. (id and ' before it' or ' with it') .. ' missed, because there was no leader'
+    missed .. (id and ' before it' or ' with it') .. ' missed, because nothing could fire in time'
   )
 end
 

@@ -63,13 +63,12 @@ def running(folder: Path, url: str, command: str, **options: Any) -> Iterator[No
 
 @pytest.fixture(scope="module")
 def web(folder: Path, url: str) -> Iterator[httpx.Client]:
-    """An HTTP client for the application, whose three processes are running."""
+    """An HTTP client for the application, whose two processes are running."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, address = listener.fileno(), f"http://127.0.0.1:{listener.getsockname()[1]}"
         with (
             running(folder, url, f"uvicorn shop.web:app --fd {fd}", pass_fds=[fd]),
             running(folder, url, "coordq worker ./workers"),
-            running(folder, url, "coordq supervisor"),
             httpx.Client(base_url=address, timeout=120, trust_env=False) as web,
         ):
             yield web
@@ -114,7 +113,7 @@ def test_a_failure_ends_the_stream(web: httpx.Client) -> None:
 
 @pytest.mark.usefixtures("web")
 def test_the_schedule_fires(client: Client) -> None:
-    """The worker stores the schedule that stands beside a task, and the supervisor fires it."""
+    """The worker stores the schedule that stands beside a task, and fires it."""
     wait_until(lambda: client.tasks.list(name="count_open_refunds", state="succeeded"))
 
     assert [schedule.name for schedule in client.schedules.list()] == ["count_open_refunds"]

@@ -95,13 +95,12 @@ def test_doctor_finds_a_task_that_nobody_can_run(
     assert not warnings(shell, "tasks")
 
 
-def test_schedules_say_that_nobody_fires_or_runs_them(shell: Shell, client: Client) -> None:
+def test_schedules_say_that_nobody_runs_them(shell: Shell, client: Client) -> None:
     """A paused schedule is not expected to fire."""
     add_worker(client)
-    for command in ("add s jbo --every 1h", "list", "show s", "resume s"):
-        assert shell("schedule", *command.split()).stderr.count("coordq supervisor") == 1
+    shell("schedule", "add", "s", "jbo", "--every", "1h")
 
-    assert re.search("No supervisor.*named 'jbo'", warnings(shell, "schedules"))
+    assert "named 'jbo'" in warnings(shell, "schedules")
     client.schedules.pause("s")
     assert not warnings(shell, "schedules")
 

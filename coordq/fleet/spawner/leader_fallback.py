@@ -6,11 +6,9 @@ from typing import ClassVar, Final
 
 from coordq.base import clock
 from coordq.engine.call import SMALL_PAGE
-from coordq.fleet.supervisor.calls import get_leader
-from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.fleet.supervisor.services.due_tasks import Promoter
-from coordq.fleet.supervisor.services.scheduler import Scheduler
+from coordq.fleet.supervisor.services.scheduler import Scheduler, is_leaderless
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 
 CHECK_S: Final = 1.0
@@ -23,8 +21,6 @@ class LeaderFallback(ShardService):
     """Promotes tasks, takes back expired claims and fires schedules.
 
     It needs no election and writes without an epoch: these scripts are safe for many callers.
-    With a consensus store it waits while no majority of the voters is known to answer, because
-    the other side of a partition may have a leader that fires the same schedules.
     """
 
     name: ClassVar[str] = "leader-fallback"
@@ -38,10 +34,7 @@ class LeaderFallback(ShardService):
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Handles what is due on a shard; returns the seconds until the next check."""
-        if (await term.run(get_leader())).leader is not None:
-            return CHECK_S
-        binding = await term.run(get_binding(shard))
-        if binding.store_id and not binding.has_majority:
+        if not await is_leaderless(term.engine, shard):
             return CHECK_S
         due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:

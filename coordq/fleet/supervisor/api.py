@@ -185,11 +185,3 @@ class AsyncFleetAPI(AsyncAPIBase):
             detail = f"by {by}: {reason}" if reason else f"by {by}"
             await self._engine.run(add_leader_events(0, None, [(kind, "fleet", detail)]))
         return changed
-
-
-async def has_scheduler(engine: AsyncEngine) -> bool:
-    """Returns whether somebody fires schedules: the leader, or else a spawner."""
-    leadership = await engine.run(get_leader())
-    if leadership.leader is not None:
-        return True
-    return bool(await engine.run(list_spawners()))

@@ -130,7 +130,7 @@ class LeadershipTerm:
         """The supervisor that leads."""
         self.epoch = epoch
         """Part of every write; scripts refuse an older one and raise StaleEpoch.
-        0: a spawner runs the promoter and the scheduler, without leading."""
+        0: a spawner or a worker runs a service without leading."""
         self.reason = ""
         """Why the term ended; empty until then."""
         self._over = asyncio.Event()

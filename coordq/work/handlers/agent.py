@@ -203,7 +203,7 @@ class Agent:
                 entry for each task, and so is the result.
             schedule: A cron expression in UTC, an interval in seconds or as a timedelta, a dict of
                 `name`, `args` and the options of `client.schedules.add`, or a list of such dicts. A
-                worker stores it when it starts, under the task's name; a supervisor fires it.
+                worker stores it when it starts, under the task's name.
             retry_on: Try again only after these exceptions; by default after all.
             no_retry_on: These exceptions make a dead letter at once.
             check_hints: False is for functions whose type hints are wrong: arguments are then

@@ -38,7 +38,7 @@ SHOWN_MAX: Final = 10_000
 
 
 class AsyncSchedulesAPI(AsyncAPIBase):
-    """The schedules of a namespace. A supervisor enqueues their tasks."""
+    """The schedules of a namespace. Workers or the leading supervisor enqueue their tasks."""
 
     def __init__(self, engine: AsyncEngine, tasks: AsyncTasksAPI) -> None:
         super().__init__(engine)
@@ -62,8 +62,6 @@ class AsyncSchedulesAPI(AsyncAPIBase):
     ) -> ScheduleView:
         """Adds a schedule. Adding the same one again changes nothing.
 
-        Logs a warning if no supervisor runs to fire it.
-
         Args:
             task: A name, or a task function, which checks `args`. Its declared options apply.
             paused: It waits for `resume`.
@@ -78,7 +76,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             tz (str | ZoneInfo): Time zone of cron. By default UTC.
             overlap (str): skip, queue or cancel-oldest, when the last task has not ended. It is
                 required for a task that declares `unique`, whose place it takes.
-            missed (str): skip, one or all, of the runs that no supervisor was there for. With all
+            missed (str): skip, one or all, of the runs that were due while nothing ran. With all
                 they run one after the other, unless overlap is queue.
             start (datetime): When the schedule begins.
             end (datetime): When it ends.
@@ -142,7 +140,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
         while True:
             page, view = await read_existing(self._engine, name)
             if view.paused == paused:
-                (unchanged,) = await with_warnings(self._engine, page)
+                (unchanged,) = with_warnings(page)
                 return unchanged
             call = change_call(shard, view.schedule, view, now_ms=page.now_ms, paused=paused)
             new_version = await self._engine.run(call)

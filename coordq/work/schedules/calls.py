@@ -56,7 +56,7 @@ class ScheduleView(JSONFields):
     """How many occurrences were skipped, because an earlier run had not ended or the queue was
     full."""
     missed_occurrences: int = 0
-    """How many were left out because there was no leader."""
+    """How many were left out because they could not be fired in time."""
     last_ms: int | None = None
     """The last occurrence that was enqueued."""
     note: str = ""
@@ -66,7 +66,7 @@ class ScheduleView(JSONFields):
     problem: str = ""
     """Why it cannot run: its keys hold something that coordq did not write."""
     warning: str = ""
-    """Why it is active and does not fire, such as that no supervisor runs; "": all is well."""
+    """Why it is active and does not fire, such as a run that hangs; "": all is well."""
     change: str = ""
     """What a call did: added, replaced or unchanged; "" if it only read."""
 

@@ -64,7 +64,7 @@ class Schedule(JSONFields):
     """While an earlier run has not ended: skip the occurrence, queue it all the same, or
     cancel-oldest, which cancels that run."""
     missed: str = "one"
-    """Of the occurrences that were due while there was no leader, enqueue none (skip), the latest
+    """Of the occurrences that were due while no worker ran, enqueue none (skip), the latest
     (one), or all, at most 1,000."""
     start_ms: int | None = None
     """No occurrence before it; intervals are counted from it."""

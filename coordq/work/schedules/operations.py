@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from coordq.base import features
 from coordq.base.names import check_name
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, InvalidArguments, InvalidInput, NotFound, UnrecognizedData
@@ -22,9 +21,6 @@ from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 OVERDUE_MS: Final = 10_000
-NO_SUPERVISOR: Final = (
-    "No supervisor is running, so no schedule fires. Start one with `coordq supervisor`."
-)
 
 
 async def _read_schedule(
@@ -39,7 +35,7 @@ async def _read_schedule(
 async def get(engine: AsyncEngine, name: str) -> ScheduleView:
     """Reads one schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
     page, _ = await read_existing(engine, name)
-    (view,) = await with_warnings(engine, page)
+    (view,) = with_warnings(page)
     return view
 
 
@@ -55,25 +51,18 @@ async def with_declared_options(engine: AsyncEngine, view: ScheduleView) -> Sche
     return replace(view, schedule=replace(schedule, options=inherited))
 
 
-async def with_warnings(engine: AsyncEngine, page: SchedulePage) -> list[ScheduleView]:
+def with_warnings(page: SchedulePage) -> list[ScheduleView]:
     """Returns the schedules of a page; active ones that do not fire say so."""
-    if all(view.state != "active" for view in page.schedules):
-        return list(page.schedules)
-    with features.loading:
-        from coordq.fleet.supervisor.api import has_scheduler
-    is_served = await has_scheduler(engine)
-
-    def with_warning(view: ScheduleView) -> ScheduleView:
-        if view.state != "active":
-            return view
-        warning = _why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR
-        return replace(view, warning=warning)
-
-    return [with_warning(view) for view in page.schedules]
+    return [
+        replace(view, warning=_why_not_firing(view, page.now_ms))
+        if view.state == "active"
+        else view
+        for view in page.schedules
+    ]
 
 
 def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
-    """Returns what holds up an active schedule although a supervisor runs; "" if nothing does."""
+    """Returns what holds up an active schedule; "" if nothing does."""
     unfinished = [run for run in view.runs if run.state is None or not run.state.ended]
     # The note of a schedule that skipped a run names the task that was in the way.
     blocking = [
@@ -92,8 +81,8 @@ def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
             f"the last one. See `coordq why {unfinished[0].id}`."
         )
     return (
-        f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
-        "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
+        f"Schedule {view.name!r} is overdue: no worker is running, its queue is full, or the "
+        "fleet is read-only. See `coordq stats` and `coordq fleet status`."
     )
 
 
@@ -124,7 +113,7 @@ async def list_schedules(engine: AsyncEngine) -> list[ScheduleView]:
         offset = 0
         while True:
             page = await engine.run(calls.list_schedules(shard, offset=offset))
-            views += await with_warnings(engine, page)
+            views += with_warnings(page)
             offset += len(page.schedules)
             if len(page.schedules) < calls.PAGE:
                 break
@@ -148,7 +137,7 @@ async def add(
         page, old = await _read_schedule(engine, schedule.name)
         readable = None if old is None or old.problem else old
         if readable is not None and readable.schedule.to_text() == schedule.to_text():
-            (view,) = await with_warnings(engine, page)
+            (view,) = with_warnings(page)
             return replace(view, change="unchanged")
         same_task = readable is not None and readable.schedule.task == schedule.task
         is_replaceable = same_task if may_replace is None else may_replace

@@ -12,7 +12,6 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from coordq.base import features
 from coordq.base.background_tasks import wait_for_event
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -20,8 +19,7 @@ from coordq.errors import Conflict, CoordqError, InvalidInput, suppress_errors
 from coordq.work.process.redis_outages import RefusalBackoff, last_call
 
 CHECK_S: Final = 2.0
-"""How often it checks whether the worker has rejoined the fleet. A supervisor that starts together
-with the worker has this time before it is reported as missing."""
+"""How often it checks whether the worker has rejoined the fleet."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -49,7 +47,6 @@ class ScheduleRegistrar:
         self._loaded = Declarations(schedules={}, tasks={})
         self._stored = self._loaded
         self._stored_incarnation = 0
-        self._leader_checked = False
         self._changed = asyncio.Event()
 
     def update(self, declared: Mapping[str, str], agents: Iterable[Mapping[str, Any]]) -> None:
@@ -91,20 +88,12 @@ class ScheduleRegistrar:
         return False
 
     async def _store(self, loaded: Declarations, incarnation: int) -> None:
-        from coordq.work.schedules.operations import NO_SUPERVISOR
-
         declared, tasks = loaded
         if loaded != self._stored:
             await self._add(declared, may_replace=True)
             await self._delete_undeclared(declared, tasks)
         elif incarnation != self._stored_incarnation:  # Redis may have lost its data
             await self._add(declared, may_replace=False)
-        elif not self._leader_checked:
-            with features.loading:
-                from coordq.fleet.supervisor.api import has_scheduler
-            if not await has_scheduler(self._engine):
-                _log.warning("%s", NO_SUPERVISOR)
-            self._leader_checked = True
 
     async def flush(self) -> None:
         """Stores what a short-lived worker has not stored yet. Waits for a moment only."""

@@ -45,6 +45,7 @@ from coordq.work.worker.ipc import Message
 from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
 from coordq.work.worker.schedule_registrar import ScheduleRegistrar
+from coordq.work.worker.schedule_watcher import ScheduleWatcher
 from coordq.work.worker.settings import WorkerSettings, unique_name
 from coordq.work.worker.stall_detector import StallDetector
 from coordq.work.worker.totals_reporter import TotalsReporter
@@ -70,6 +71,8 @@ _log = logging.getLogger("coordq.worker")
 
 class Worker:
     """One worker, from its first heartbeat to its exit code."""
+
+    _fires_schedules = True
 
     def __init__(
         self, settings: WorkerSettings, *, name: str, spawn: SpawnChild = ChildProcess.spawn
@@ -156,6 +159,9 @@ class Worker:
         self._watch_signals()
         if settings.reload:
             self._files = await asyncio.to_thread(reload.snapshot, settings.targets)
+        if settings.burst and self._fires_schedules:
+            # Only once, or a frequent schedule would keep the burst from ever ending.
+            await ScheduleWatcher(self._engine, self._name).fire_once()
         await self._child_pool.start()
         if self._health is not None:
             self._health.attach(self._health_status, self._engine, "worker")
@@ -191,6 +197,7 @@ class Worker:
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
+        self._watch_schedules()
         self._loops.start(self._totals.run(settings.beat_s))
         detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
         self._loops.start(detector.run())
@@ -202,6 +209,12 @@ class Worker:
             pluralize(settings.processes, "child process"),
             self._engine.address,
         )
+
+    def _watch_schedules(self) -> None:
+        if self._fires_schedules and not self._settings.burst:
+            watcher = ScheduleWatcher(self._engine, self._name)
+            for shard in range(self._engine.shards):
+                self._loops.keep_running(partial(watcher.run, shard))
 
     async def _sweep_blobs(self) -> None:
         """Deletes the large values of tasks that are gone."""

@@ -42,7 +42,7 @@ SERVER_OPTIONS: Final = ("--lua-time-limit", "600000")
 
 
 def silence_logs() -> None:
-    """Tasks fail, and schedules lack a supervisor, on purpose."""
+    """Tasks fail on purpose."""
     logging.disable(logging.ERROR)
 
 

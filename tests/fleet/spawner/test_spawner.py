@@ -288,7 +288,6 @@ def test_a_declared_schedule_wakes_its_group(
     new_spawner(SLEEPING.replace("./", f"{tmp_path}/"))
 
     wait_until(lambda: client.tasks.list(state="succeeded"), what="a run")
-    assert "No supervisor" not in client.schedules.get("job").warning
 
 
 def test_a_task_by_name_wakes_a_group_that_has_never_run(

@@ -46,12 +46,11 @@ def test_the_catalog_lists_signatures_and_options(client: Client, tab: Tab) -> N
 
 
 def test_a_schedule_is_paused_resumed_and_run(client: Client, tab: Tab) -> None:
-    """The page says that nothing fires without a supervisor, and links to the run."""
+    """The page links to the run."""
     for name in ("digest", "sweep"):
         client.schedules.add(name, "job", cron="0 9 * * mon-fri")
     tab.open("/schedules?q=DIG")
     expect(tab.rows("Schedules")).to_contain_text("At 09:00 on Monday through Friday")
-    expect(tab.content).to_contain_text("No supervisor is running")
 
     tab.button("Pause digest").click()
     expect(tab.button("Resume digest")).to_be_focused()

@@ -7,6 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.schedules import calls
 from coordq.work.schedules.model import make_schedule
+from coordq.work.worker.schedule_watcher import take_turn
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
@@ -78,3 +79,14 @@ def delete_schedule(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert not shard.execute("EXISTS", shard.key("schedule:s"))
 
     return calls.delete_schedule(0, "s"), check
+
+
+@case
+def take_schedules_turn(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A worker must not be locked out by its own first call."""
+    ScheduleClient(shard).add()
+
+    def check(turn: Any) -> None:
+        assert turn.is_mine
+
+    return take_turn(0, "w"), check

@@ -321,8 +321,8 @@ def test_missed_occurrences_are_counted_and_reported(schedule_client: ScheduleCl
     assert (after.fired, after.skipped, after.missed_occurrences) == (1, 0, 5)
     kinds = schedule_client.events()
     assert [kind for kind, _ in kinds] == ["schedule-skipped", "schedule-fired", "schedule-skipped"]
-    assert kinds[0][1].endswith("3 before it missed, because there was no leader")
-    assert kinds[2][1].endswith("2 with it missed, because there was no leader")
+    assert kinds[0][1].endswith("3 before it missed, because nothing could fire in time")
+    assert kinds[2][1].endswith("2 with it missed, because nothing could fire in time")
 
 
 def test_a_run_by_hand_ignores_pauses_and_earlier_runs(

@@ -10,7 +10,7 @@ import pytest
 
 from coordq import Agent, Client
 from coordq.errors import Conflict, InvalidArguments
-from tests.fixtures.processes import NewSupervisor, NewWorker
+from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
@@ -36,22 +36,16 @@ async def report(days: int) -> int:
     return days
 
 
-def test_a_declared_schedule_says_that_it_needs_a_supervisor_and_runs_with_one(
-    client: Client, new_worker: NewWorker, new_supervisor: NewSupervisor, tmp_path: Path
+def test_a_declared_schedule_runs_with_a_worker_alone(
+    client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:
     """The run has the queue and the priority of its task, or no worker would take it."""
-    worker = new_worker(
-        targets=targets(tmp_path / "one.py", report={"every": 1, "args": {"days": 7}})
-    )
-    wait_until(lambda: "coordq supervisor" in worker.log())
-    assert "coordq supervisor" in client.schedules.get("report").warning
-
-    new_supervisor()
+    new_worker(targets=targets(tmp_path / "one.py", report={"every": 1, "args": {"days": 7}}))
+    wait_until(client.schedules.list)
     run = wait_until(lambda: client.schedules.get("report").runs)[0]
 
     assert client.tasks.result(run.id, timeout=60) == 7
     assert (client.tasks.get(run.id).queue, client.tasks.get(run.id).priority) == ("slow", "low")
-    assert "No supervisor" not in client.schedules.get("report").warning
 
 
 def test_a_deploy_replaces_and_deletes_and_an_old_worker_does_not_undo_it(
@@ -105,13 +99,10 @@ def test_add_takes_a_task_function_with_its_options(client: Client) -> None:
         client.schedules.add("s", task, {"dais": 2}, every=60)
 
 
-def test_a_changed_call_replaces_the_schedule_of_the_same_task(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_changed_call_replaces_the_schedule_of_the_same_task(client: Client) -> None:
     """An application that adds its schedules at its start must start after a change."""
     client.schedules.add("s", "report", every=60)
 
     assert client.schedules.add("s", "report", every=30).change == "replaced"
-    assert "No supervisor" in caplog.text
     with pytest.raises(Conflict, match="differs in task"):
         client.schedules.add("s", "sweep", every=30)

@@ -184,11 +184,3 @@ class FleetAPI(APIBase):
             detail = f"by {by}: {reason}" if reason else f"by {by}"
             self._engine.run(add_leader_events(0, None, [(kind, "fleet", detail)]))
         return changed
-
-
-def has_scheduler(engine: Engine) -> bool:
-    """Returns whether somebody fires schedules: the leader, or else a spawner."""
-    leadership = engine.run(get_leader())
-    if leadership.leader is not None:
-        return True
-    return bool(engine.run(list_spawners()))

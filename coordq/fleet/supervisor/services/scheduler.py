@@ -11,8 +11,10 @@ from collections import Counter
 from dataclasses import replace
 from typing import ClassVar, Final, NamedTuple
 
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, ReadOnly, RedisUnreachable, StaleEpoch
-from coordq.fleet.supervisor.calls import add_leader_events
+from coordq.fleet.supervisor.calls import add_leader_events, get_leader
+from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
@@ -141,6 +143,32 @@ class Scheduler(ShardService):
             add_leader_events(shard, term.epoch or None, [("schedule-skipped", view.name, detail)])
         )
         self._reported.add((shard, view.name))
+
+
+class LeaderlessScheduler:
+    """The scheduler as a worker runs it, without an epoch."""
+
+    def __init__(self, engine: AsyncEngine, *, name: str) -> None:
+        self._term = LeadershipTerm(engine, name=name, epoch=0)
+        self._scheduler = Scheduler()
+
+    async def fire_due(self, shard: int) -> float:
+        """Fires what is due, unless a leader does. Returns the seconds until the next check."""
+        if not await is_leaderless(self._term.engine, shard):
+            return CHECK_S
+        return await self._scheduler.run_on_shard(self._term, shard)
+
+
+async def is_leaderless(engine: AsyncEngine, shard: int) -> bool:
+    """Returns whether others may do the leader's timed work on a shard.
+
+    With a consensus store they wait while no majority of the voters is known to answer, because
+    the other side of a partition may have a leader that fires the same schedules.
+    """
+    if (await engine.run(get_leader())).leader is not None:
+        return False
+    binding = await engine.run(get_binding(shard))
+    return binding.has_majority or not binding.store_id
 
 
 def _firings(missed: MissedOccurrences) -> list[tuple[int | None, int | None, int]]:

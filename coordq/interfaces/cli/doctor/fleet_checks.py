@@ -52,9 +52,8 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
         return
     if leader is None:
         message = (
-            "none is running: tasks run, and workers take back expired claims; but schedules do "
-            "not run, except under `coordq fleet up`, and partitions are not detected. "
-            "Run: coordq supervisor"
+            "none is running: tasks and schedules run, and workers take back expired claims; but "
+            "partitions are not detected. Run: coordq supervisor"
         )
         yield finding("supervisors", "info", message, leader=None, standby=[])
         return

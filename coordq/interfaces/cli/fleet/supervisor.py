@@ -74,8 +74,8 @@ def supervisor_command(cli: GlobalOptions, **options: Any) -> None:
 
     Run one or more supervisors: one leads, and another takes over when it fails. The leader also
     detects network partitions, and repairs and cleans up the data in Redis. A supervisor does not
-    start or restart processes: `coordq fleet up` does. Without a supervisor, schedules do not run;
-    workers still run tasks, and take back expired claims themselves.
+    start or restart processes: `coordq fleet up` does. Without a supervisor, workers fire
+    schedules and take back expired claims themselves.
     """
     from coordq.fleet.supervisor.settings import SupervisorSettings
     from coordq.fleet.supervisor.supervisor import run_supervisor

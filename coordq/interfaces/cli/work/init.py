@@ -69,7 +69,7 @@ max = 4                 # scales with the number of tasks; or: workers = 4
 [groups.default.limits]
 drain_timeout = "30s"   # time for running tasks to finish when the fleet ends
 
-[supervisor]            # runs schedules; run a second one on another machine
+[supervisor]            # watches workers; run a second one on another machine
 """
 
 

@@ -61,7 +61,7 @@ SCHEDULE_COLUMNS: Final[Columns[ScheduleView]] = (
 def schedule_command(_cli: GlobalOptions) -> None:
     """Enqueue tasks periodically: at intervals, or by cron.
 
-    This needs a running supervisor.
+    Workers enqueue them, or the leading supervisor if there is one.
     """
 
 
@@ -75,9 +75,7 @@ def schedule_command(_cli: GlobalOptions) -> None:
 @option(
     "--overlap POLICY", "What to do if the last run has not ended: skip, queue or cancel-oldest."
 )
-@option(
-    "--missed POLICY", "Runs missed while no supervisor ran: skip them, or make up for one or all."
-)
+@option("--missed POLICY", "Runs missed while no worker ran: skip them, or make up for one or all.")
 @option("--start", "No runs before this time, in --tz.", type=LOCAL_TIME)
 @option("--end", "No runs at or after this time, in --tz.", type=LOCAL_TIME)
 @option("--jitter", "Delay each run by a random time up to this.", type=DURATION)

@@ -5,15 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
-from coordq.work.schedules.operations import NO_SUPERVISOR
 
 
 def _schedules(visit: Visit) -> Context:
     views = visit.shared(visit.client.schedules.list)
     matching = [view for view in views if visit.matches(view.name, view.schedule.task)]
     matching.sort(key=lambda view: not view.problem)  # those with a problem first
-    notice = NO_SUPERVISOR if any(view.warning == NO_SUPERVISOR for view in views) else ""
-    return {"schedules": visit.slice(matching), "notice": notice}
+    return {"schedules": visit.slice(matching)}
 
 
 def _pause(visit: Visit) -> str:

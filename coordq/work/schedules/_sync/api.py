@@ -38,7 +38,7 @@ SHOWN_MAX: Final = 10_000
 
 
 class SchedulesAPI(APIBase):
-    """The schedules of a namespace. A supervisor enqueues their tasks."""
+    """The schedules of a namespace. Workers or the leading supervisor enqueue their tasks."""
 
     def __init__(self, engine: Engine, tasks: TasksAPI) -> None:
         super().__init__(engine)
@@ -62,8 +62,6 @@ class SchedulesAPI(APIBase):
     ) -> ScheduleView:
         """Adds a schedule. Adding the same one again changes nothing.
 
-        Logs a warning if no supervisor runs to fire it.
-
         Args:
             task: A name, or a task function, which checks `args`. Its declared options apply.
             paused: It waits for `resume`.
@@ -78,7 +76,7 @@ class SchedulesAPI(APIBase):
             tz (str | ZoneInfo): Time zone of cron. By default UTC.
             overlap (str): skip, queue or cancel-oldest, when the last task has not ended. It is
                 required for a task that declares `unique`, whose place it takes.
-            missed (str): skip, one or all, of the runs that no supervisor was there for. With all
+            missed (str): skip, one or all, of the runs that were due while nothing ran. With all
                 they run one after the other, unless overlap is queue.
             start (datetime): When the schedule begins.
             end (datetime): When it ends.
@@ -140,7 +138,7 @@ class SchedulesAPI(APIBase):
         while True:
             page, view = read_existing(self._engine, name)
             if view.paused == paused:
-                (unchanged,) = with_warnings(self._engine, page)
+                (unchanged,) = with_warnings(page)
                 return unchanged
             call = change_call(shard, view.schedule, view, now_ms=page.now_ms, paused=paused)
             new_version = self._engine.run(call)

@@ -1,0 +1,22 @@
+--[[
+schedules/take_turn: lets one worker at a time watch the schedules of a shard.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name
+ARGV[2]  turn_ms   how long the turn lasts unless this worker calls again
+
+Returns  {has_turn, workers}
+         has_turn  1 | 0 another worker has it, or the shard has no schedules
+         workers   how many are registered, so that each can ask less often in a large fleet
+
+STRING schedules-turn names the worker. It only saves calls: two workers may both believe that they
+have the turn, since schedules/fire lets each occurrence fire once.
+]]
+local workers = redis.call('ZCARD', KEYS[1] .. 'workers')
+if redis.call('EXISTS', KEYS[1] .. 'schedules') == 0 then return { 0, workers } end
+local turn_key = KEYS[1] .. 'schedules-turn'
+local holder = redis.call('MGET', turn_key)[1]
+if holder and holder ~= ARG.worker then return { 0, workers } end
+redis.call('SET', turn_key, ARG.worker, 'PX', ARG.turn_ms)
+return { 1, workers }
