@@ -102,6 +102,26 @@ def test_a_django_project_runs_with_its_settings(
         assert callbacks(bad) == ["handler ValueError"]
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("has_own", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_a_project_is_told_that_its_own_rqworker_is_not_run(
+    rq_server: Server, tmp_path: Path, *, has_own: bool
+) -> None:
+    """NetBox schedules its housekeeping in that command."""
+    commands = tmp_path / "core/management/commands"
+    commands.mkdir(parents=True)
+    (commands / ("rqworker.py" if has_own else "other.py")).touch()
+    queues = {"default": {"URL": rq_server.url}}
+    settings = f"INSTALLED_APPS = ['core', 'django_rq']\nRQ_QUEUES = {queues}\nSECRET_KEY = 'x'"
+    (tmp_path / "conf.py").write_text(settings)
+    pytest.importorskip("django")
+
+    command = [*WORKER, "--rq", "default", "--rq-django", "conf", "--burst"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+
+    assert ("the app core has its own command `rqworker`" in done.stderr) is has_own
+
+
 def test_a_project_that_sets_django_up_by_itself_loses_no_rows(
     rq_server: Server, queue: Queue, database: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

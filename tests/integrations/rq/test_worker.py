@@ -177,6 +177,7 @@ def test_commands_end_a_job_for_good(
     """`stop-job`, `coordq cancel` and `kill-horse` are no crashes; `shutdown` ends the worker."""
     worker = new_worker()
     name = wait_until(lambda: rq.Worker.all(queue=queue), what="RQ's worker")[0].name
+    assert name.replace("-", "").replace("_", "").isalnum()  # it must fit into the routes of URLs
     stopped, cancelled, killed = (
         queue.enqueue("jobs.gated", on_stopped=Callback("jobs.on_stopped")) for _ in range(3)
     )

@@ -12,12 +12,21 @@ from typing import Any
 import pytest
 import rq
 from rq import Queue
+from rq.command import send_stop_job_command
 from rq.worker import HerokuWorker, RandomWorker, RoundRobinWorker, SpawnWorker
 
+import coordq
 from coordq.errors import InvalidOption
 from coordq.integrations.rq.worker import class_checks
 from coordq.integrations.rq.worker.child_main import ChildWorker
-from tests.integrations.rq.support import FAST_LEASE, NewWorker, result_of, wait_for_run
+from tests.integrations.rq.support import (
+    FAST_LEASE,
+    NewWorker,
+    result_of,
+    runs,
+    task_id,
+    wait_for_run,
+)
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -102,6 +111,26 @@ def test_a_class_may_put_a_job_off(new_worker: NewWorker, queue: Queue) -> None:
     assert (worker.wait(), result_of(job)) == (0, 1)
     assert queue.started_job_registry.get_job_ids() == []
     assert "releasing" not in worker.log()
+
+
+def test_a_job_does_not_run_again_if_its_class_records_no_failure(
+    new_worker: NewWorker, queue: Queue, client: coordq.Client
+) -> None:
+    """Neither a stop nor an exception is a crash, also if the class fails while it handles one."""
+    new_worker("--rq-worker-class", "jobs.RecordsNoFailure")
+    stopped = [queue.enqueue("jobs.gated", description=text) for text in ("ignore", "raise")]
+    failed = queue.enqueue("jobs.flaky", 1)
+    last = queue.enqueue("jobs.add", 1, 2)
+
+    for job in stopped:
+        wait_for_run(job)
+        send_stop_job_command(queue.connection, job.id)
+
+    assert result_of(last) == 3
+    jobs = [*stopped, failed]
+    states = [client.tasks.get(task_id(job)).state for job in jobs]
+    assert states == ["cancelled", "cancelled", "failed"]
+    assert [len(runs(job)) for job in jobs] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("end", ["shutdown", pytest.param("lease", marks=pytest.mark.long)])

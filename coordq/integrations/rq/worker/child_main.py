@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import re
 import select
 import signal
 import socket
@@ -192,7 +193,8 @@ class RQChildMain:
         )
         connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
         check_rq_keys(connection, engine.namespace)
-        name = start.name.replace("/", "-")
+        # Applications put RQ's names into URLs, whose routes often take no dot or slash.
+        name = re.sub(r"[^A-Za-z0-9_-]", "-", start.name)
         other_url = rq_url()
         if other_url and not (rq.django or rq.flask):  # else see find_redis.py
             check_same_database(connection, other_url, shown=engine.address.shown)
@@ -205,6 +207,7 @@ class RQChildMain:
         self._worker.get_redis_server_version()
         if start.name.endswith("/0.0"):  # the worker's first child, so it is logged once
             application.warn_of_unknown_queues(self._worker, engine.address.shown)
+            frameworks.warn_of_own_rqworker()
         self._scheduler = JobScheduler(
             application.queues_on(self._worker, open_rq_redis(engine)),
             name=name,

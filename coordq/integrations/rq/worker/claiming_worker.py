@@ -104,6 +104,8 @@ class JobRun:
     error: BaseException | None = None
     outcome: bytes = b""
     """For the transaction that RQ is about to commit."""
+    has_reached_commit: bool = False
+    """RQ's own code was called to record the end of the run."""
 
     def kill(self, reason: KillReason, number: int = signal.SIGKILL) -> None:
         """Kills the horse, if there is one by now. Any thread may call this."""
@@ -263,6 +265,18 @@ class ClaimingWorker(_RQWorker):
         if run is None:
             super().execute_job(job, queue)
             return
+        default = self._execute_run(run, queue)
+        if not self.claims.finish(default):
+            is_blameless = run.redis_failed or run.kill_reason == "lost"
+            self.claims.release(crashed=not is_blameless)
+            if run.redis_failed:
+                time.sleep(RETRY_S)
+        elif run.exit_status:
+            redo_work_after_commit(queue, job.id)
+
+    def _execute_run(self, run: JobRun, queue: Queue) -> bytes:
+        """Lets the worker class run a job. Returns the outcome that counts if it commits none."""
+        job = run.job
         default = b""
         try:
             with suppress(CommitRefused):
@@ -272,15 +286,14 @@ class ClaimingWorker(_RQWorker):
         except RedisError as error:
             _log.warning("job %s: RQ's records cannot be written: %s", job.id, error)
             run.redis_failed = is_outage(error)  # a damaged key would hold up the queue for ever
+        except Exception:
+            if run.kill_reason != "rq":
+                raise
+            _log.exception("job %s: the worker class has failed after it was stopped", job.id)
         finally:
             self._end_run(run)
-        if not self.claims.finish(default):
-            is_blameless = run.redis_failed or run.kill_reason == "lost"
-            self.claims.release(crashed=not is_blameless)
-            if run.redis_failed:
-                time.sleep(RETRY_S)
-        elif run.exit_status:
-            redo_work_after_commit(queue, job.id)
+        # A job that was stopped must not run again, whatever the worker class has done.
+        return outcomes.stopped() if run.kill_reason == "rq" else default
 
     def _outcome_of_bypassed_job(self, run: JobRun) -> bytes:
         """Returns the outcome of a job that the worker class has put off, or has run itself.
@@ -481,10 +494,16 @@ class ClaimingWorker(_RQWorker):
     def handle_job_failure(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
         """Records a failure, unless the job was only interrupted and may run again."""
         if run := self._run_of(job):
+            run.has_reached_commit = False  # the commit of a success may have failed
             if run.horse_died and self._arrange_rerun(run):
                 return
             kwargs["exc_string"] = self._explain_failure(run, kwargs.get("exc_string", ""))
         super().handle_job_failure(job, queue, *args, **kwargs)
+        if run and not run.has_reached_commit:
+            # The worker class records no failure. Without an outcome, it would look like a crash.
+            with self.connection.pipeline() as transaction:
+                self.claims.add_outcome(transaction, run.outcome)
+                transaction.execute()
 
     def _arrange_rerun(self, run: JobRun) -> bool:
         """Returns whether a job runs again after its horse has died, here or elsewhere.
@@ -512,7 +531,7 @@ class ClaimingWorker(_RQWorker):
             text = f"{text}coordq: {advice}\n"
             _log.error("job %s: %s", job.id, advice)
         if self._stopped_job_id == job.id:
-            run.outcome = outcomes.cancelled("rq-stopped", "the job was stopped")
+            run.outcome = outcomes.stopped()
         else:
             run.outcome = outcomes.retried(error) if job.should_retry else outcomes.failed(error)
         return text
@@ -540,6 +559,7 @@ class ClaimingWorker(_RQWorker):
     def cleanup_execution(self, job: Job, pipeline: Pipeline, *args: Any, **kwargs: Any) -> None:
         """Adds the outcome and the fence to the transaction with which RQ ends a run."""
         if run := self._run_of(job):
+            run.has_reached_commit = True
             self.claims.add_outcome(pipeline, run.outcome)
         super().cleanup_execution(job, pipeline, *args, **kwargs)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -59,6 +60,20 @@ def django_defaults(settings: RQSettings) -> dict[str, Any]:
         "serializer": queues[0].serializer,
         "exception_handlers": workers.get_exception_handlers(),
     }
+
+
+def warn_of_own_rqworker() -> None:
+    """Warns if a Django project has replaced django-rq's command `rqworker`, which is not run."""
+    if "django.apps" not in sys.modules or not import_module("django.apps").apps.ready:
+        return
+    app = import_module("django.core.management").get_commands().get("rqworker", "django_rq")
+    if app != "django_rq":
+        _log.warning(
+            "the app %s has its own command `rqworker`, which this worker does not run. If that "
+            "command does more than start a worker, such as scheduling jobs, do the same in a "
+            "module for --rq-preload, or when you deploy",
+            app,
+        )
 
 
 def flask_queues(settings: RQSettings) -> list[Queue]:

@@ -38,6 +38,11 @@ def cancelled(reason: str, message: str) -> bytes:
     return CANCELLED + json.dumps(body, separators=(",", ":")).encode()
 
 
+def stopped() -> bytes:
+    """Returns the outcome of a job that somebody has stopped."""
+    return cancelled("rq-stopped", "the job was stopped")
+
+
 def advice(job: Job, error: BaseException) -> str:
     """Returns what to do about a job that could not be started; "" if the job itself has failed."""
     if isinstance(error, DeserializationError):

@@ -173,6 +173,16 @@ class PutsOffOnce(rq.Worker):
             super().execute_job(job, queue)
 
 
+class RecordsNoFailure(rq.Worker):
+    """Calls the inherited method only for a job that asks for it, and may fail itself."""
+
+    def handle_job_failure(self, job: Job, *args: Any, **kwargs: Any) -> None:
+        if job.description == "raise":
+            raise RuntimeError("the worker class is broken")
+        if job.description == "record":
+            super().handle_job_failure(job, *args, **kwargs)
+
+
 class NeverForks(rq.Worker):
     execute_job = rq.SimpleWorker.execute_job
 
