@@ -20,7 +20,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from coordq.base import names
-from coordq.base.ids import created_ms, is_id
+from coordq.base.ids import as_id, created_ms, is_id
 from coordq.errors import CoordqError, TaskNotFound
 from coordq.integrations.django.conf import read_settings
 from coordq.integrations.django.database import close_old_connections
@@ -98,7 +98,7 @@ class CoordqBackend(BaseTaskBackend):
 
     def get_result(self, result_id: str) -> TaskResult[Any, Any]:
         """Reads a result. Raises TaskResultDoesNotExist, also when it has expired."""
-        if not is_id(str(result_id)):
+        if not is_id(str(as_id(result_id))):
             raise TaskResultDoesNotExist(result_id)
         tasks = get_client().tasks
         try:
