@@ -50,9 +50,13 @@ class _Commit:
 class PendingTask:
     """A task that has been checked and serialized, and waits for transactions to commit."""
 
-    def __init__(self, task: OutgoingTask, after_enqueue: AfterEnqueue, *, commits: int) -> None:
+    def __init__(
+        self, task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue, *, commits: int
+    ) -> None:
         self._tasks = get_client().tasks
         self._request = self._tasks._prepare(task.name, task.arguments, task.options)
+        self._callers_api = callers_api
+        """The caller's `client.tasks`, which may be async. The commit always is sync."""
         self._after_enqueue = after_enqueue
         self._commits_left = commits
         self._result: EnqueueResult | None = None
@@ -62,9 +66,9 @@ class PendingTask:
     def __str__(self) -> str:
         return f"Task {self._request.template.spec.name!r}"
 
-    def handle(self, tasks_api: Any) -> PendingHandle:
-        """Returns its handle for a sync or an async `client.tasks`."""
-        return PendingHandle(self, tasks_api)
+    def handle(self) -> Any:
+        """Returns its real handle. Raises as `enqueued`."""
+        return self._callers_api._handle(self.enqueued())
 
     @property
     def id(self) -> str:
@@ -109,7 +113,7 @@ class PendingTask:
             self._error = error
         commit.is_redis_down = isinstance(self._error, RedisUnreachable)
         if self._result is not None:
-            self._after_enqueue(self._tasks._handle(self._result))
+            self._after_enqueue(self.handle())
 
     def on_drop(self, commit: _Commit) -> None:
         """Notes that Django has dropped one of its callbacks."""
@@ -123,9 +127,8 @@ class PendingTask:
 class PendingHandle:
     """Stands in for the handle of a PendingTask. Before the commit, it has only the id."""
 
-    def __init__(self, task: PendingTask, tasks_api: Any) -> None:
+    def __init__(self, task: PendingTask) -> None:
         self._task = task
-        self._tasks_api = tasks_api
 
     @property
     def id(self) -> str:
@@ -134,7 +137,7 @@ class PendingHandle:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # as when it is copied
             raise AttributeError(name)
-        return getattr(self._tasks_api._handle(self._task.enqueued()), name)
+        return getattr(self._task.handle(), name)
 
 
 class _Callback:
@@ -151,7 +154,9 @@ class _Callback:
             self._task.on_commit(self._commit)
 
 
-def send_on_commit(task: OutgoingTask, after_enqueue: AfterEnqueue) -> PendingTask | None:
+def send_on_commit(
+    task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue
+) -> PendingHandle | None:
     """Holds a task back if this thread has open transactions. Returns None if it has none.
 
     Raises:
@@ -165,19 +170,19 @@ def send_on_commit(task: OutgoingTask, after_enqueue: AfterEnqueue) -> PendingTa
         return None
     for connection in busy:
         _refuse_manual_transaction(connection, task)
-    pending = PendingTask(task, after_enqueue, commits=len(busy))
+    pending = PendingTask(task, callers_api, after_enqueue, commits=len(busy))
     for connection in busy:
         connection.on_commit(_Callback(pending, _commit_of(connection)))
-    return pending
+    return PendingHandle(pending)
 
 
 async def send_on_commit_async(
-    task: OutgoingTask, after_enqueue: AfterEnqueue
-) -> PendingTask | None:
+    task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue
+) -> PendingHandle | None:
     """Does the same for async code, whose transactions are those of the sync code around it."""
     if getattr(AsyncToSync.executors, "current", None) is None:
         return None
-    return await sync_to_async(send_on_commit)(task, after_enqueue)
+    return await sync_to_async(send_on_commit)(task, callers_api, after_enqueue)
 
 
 def _is_in_transaction(connection: Any) -> bool:

@@ -28,8 +28,8 @@ def send(handler: Handler, task: OutgoingTask, after_enqueue: AfterEnqueue) -> A
     if "django.db" in sys.modules:
         with features.loading:
             from coordq.integrations.django.transactions import send_on_commit
-        if pending := send_on_commit(task, after_enqueue):
-            return pending.handle(tasks)
+        if pending := send_on_commit(task, tasks, after_enqueue):
+            return pending
     handle = tasks._enqueue_call(task.name, task.arguments, task.options)
     after_enqueue(handle)
     if inline.runner is not None:
@@ -45,8 +45,8 @@ async def send_async(handler: Handler, task: OutgoingTask, after_enqueue: AfterE
     if "django.db" in sys.modules:
         with features.loading:
             from coordq.integrations.django.transactions import send_on_commit_async
-        if pending := await send_on_commit_async(task, after_enqueue):
-            return pending.handle(tasks)
+        if pending := await send_on_commit_async(task, tasks, after_enqueue):
+            return pending
     handle = await tasks._enqueue_call(task.name, task.arguments, task.options)
     after_enqueue(handle)
     if inline.runner is not None:

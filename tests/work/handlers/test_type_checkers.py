@@ -55,6 +55,8 @@ async def crawl(ctx: Context, url: str, *, pool: Database = INJECTED) -> str:
     ctx.step("count", count, url)  # wrong
     ctx.publish("pages", url)  # wrong
     save.enqueue(ctx.client, url)  # wrong
+    assert_type(await (await save.delay_async(url)).result(), int)
+    await save.options(queue="fast").delay_async(7)  # wrong
     await ctx.wait_for(ctx.spawn(save))  # wrong
     await ctx.step("fetch", fetch, 7)  # wrong
     await ctx.spawn(save, url=url)  # wrong
@@ -83,6 +85,8 @@ def produce(client: Client) -> None:
     assert_type(crawl.options(delay=1).run(client, url="u"), str)
     assert_type(next(plain.enqueue(client, 1).follow()), Task)
     client.tasks.enqueue("add", depends_on=[handle])
+    assert_type(save.options(delay=5).delay("u").result(), int)
+    save.delay(7)  # wrong
     save.enqueue(client)  # wrong
     save.enqueue(client, 7)  # wrong
     crawl.enqueue(client, uri="u")  # wrong

@@ -49,7 +49,7 @@ class OnCommitTests(TransactionTestCase):
         with transaction.atomic():
             words = ["kept"]
             handle = say.delay(words)
-            task_id = handle.id
+            task_uuid = handle.uuid
             words.append("changed later")
             self.assertRaises(InvalidArguments, say.delay, mistake)  # noqa: PT027
             self.assertRaises(PayloadTooLarge, say.delay, ["x" * 2**20])  # noqa: PT027
@@ -58,7 +58,7 @@ class OnCommitTests(TransactionTestCase):
             assert get_client().tasks.list() == []
 
         assert sent == ["kept"]
-        assert (handle.get().id, handle.created) == (task_id, True)
+        assert (handle.get().uuid, handle.created) == (task_uuid, True)
 
     def test_a_rollback_drops_only_its_own_tasks(self) -> None:
         with transaction.atomic():
