@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from coordq._sync.client import Client as Client
     from coordq.base.blocking_waits import allow_blocking_waits as allow_blocking_waits
+    from coordq.base.durations import Duration as Duration
     from coordq.base.ids import id_to_uuid as id_to_uuid
     from coordq.base.ids import new_id as new_id
     from coordq.base.ids import new_uuid as new_uuid
@@ -168,6 +169,7 @@ _MODULE_OF = {
     "CoordqError": "coordq.errors",
     "Delivery": "coordq.fleet.bus._sync.delivery",
     "Depends": "coordq.work.handlers.injection",
+    "Duration": "coordq.base.durations",
     "Evidence": "coordq.coordination.verdicts.protocol.evidence",
     "ExpertVote": "coordq.coordination.memory.records",
     "Flow": "coordq.work.flows.flow",

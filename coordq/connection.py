@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from coordq.base import features, tracing
 from coordq.base.addresses import configured_consensus_url
+from coordq.base.durations import Duration, as_seconds
 
 if TYPE_CHECKING:  # each function imports only its own client
     from ssl import SSLContext
@@ -21,7 +22,7 @@ def connect(
     url: str | None = None,
     *,
     namespace: str | None = None,
-    redis_timeout: float | None = 10.0,
+    redis_timeout: Duration | None = 10.0,
     consensus: str | None = None,
     gossip: str | None = None,
     credential_provider: CredentialProvider | None = None,
@@ -64,7 +65,7 @@ def connect(
     engine = open_engine(
         url,
         namespace=namespace,
-        redis_timeout_s=redis_timeout,
+        redis_timeout_s=as_seconds(redis_timeout),
         credential_provider=credential_provider,
         ssl_context=ssl_context,
     )
@@ -94,7 +95,7 @@ def connect_async(
     url: str | None = None,
     *,
     namespace: str | None = None,
-    redis_timeout: float | None = 10.0,
+    redis_timeout: Duration | None = 10.0,
     consensus: str | None = None,
     gossip: str | None = None,
     credential_provider: CredentialProvider | None = None,
@@ -114,7 +115,7 @@ def connect_async(
         engine = await open_async_engine(
             url,
             namespace=namespace,
-            redis_timeout_s=redis_timeout,
+            redis_timeout_s=as_seconds(redis_timeout),
             credential_provider=credential_provider,
             ssl_context=ssl_context,
         )

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from datetime import timedelta
+from typing import Any, Final
+
+Duration = float | timedelta | str
+"""A length of time in the public API: seconds, a timedelta, or text such as "5m" and "1h30m"."""
+DURATION_FORMS: Final = 'seconds, a timedelta or text such as "5m"'
+"""For error messages."""
 
 _PART: Final = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)?", re.ASCII)
 _SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
@@ -26,6 +32,18 @@ def parse_duration(text: str) -> float | None:
         total += float(number) * _SECONDS[unit or "s"]
         position = match.end()
     return total if text else None
+
+
+def as_seconds(duration: Any) -> Any:
+    """Returns the seconds of a timedelta, or of text such as "5m".
+
+    Any other value is returned as it is, so the caller checks the result with `is_number`.
+    """
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if isinstance(duration, str) and (seconds := parse_duration(duration)) is not None:
+        return seconds
+    return duration
 
 
 def format_duration(ms: float) -> str:

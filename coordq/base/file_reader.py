@@ -18,7 +18,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import as_seconds
 from coordq.base.number_validation import is_number
 from coordq.base.wording import did_you_mean
 
@@ -348,5 +348,5 @@ def unknown_key(key: str, known: Iterable[str]) -> str:
 
 def read_duration(value: Any) -> float | None:
     """Returns seconds from 90, "90s" or "5m", or None when `value` is not a duration."""
-    seconds = parse_duration(value) if isinstance(value, str) else value
+    seconds = as_seconds(value)
     return float(seconds) if is_number(seconds) else None

@@ -19,7 +19,7 @@ from coordq.errors import InvalidOption, SchemaMismatch
 def _check_redis_timeout(seconds: object) -> None:
     if seconds is not None and not is_number(seconds, 0):
         raise InvalidOption(
-            f"redis_timeout is {seconds!r}. Give a number of seconds that is not negative, "
+            f"redis_timeout is {seconds!r}. Give a duration that is not negative, "
             "or None for no limit.",
             option="redis_timeout",
         )

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from coordq._sync.client import Client
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import Duration, as_seconds
 from coordq.client import AsyncClient
 from coordq.errors import InvalidOption, WaitTimeout, invalid_agent
 from coordq.testing.child_thread import ChildThread
@@ -59,7 +60,7 @@ class InProcessWorker:
         *agents: Agent,
         queues: Sequence[str] = (),
         concurrency: int = 16,
-        drain_timeout: float = 5.0,
+        drain_timeout: Duration = 5.0,
     ) -> None:
         _check_arguments(client, agents)
         self._agents = list(dict.fromkeys(agents))
@@ -71,7 +72,7 @@ class InProcessWorker:
             consensus=client.consensus_url,
             queues=tuple((name, None) for name in queue_names),  # None: without a weight
             concurrency=concurrency,
-            drain_timeout_s=drain_timeout,
+            drain_timeout_s=as_seconds(drain_timeout),
             lease_s=LEASE_S,
             stall_after_s=LEASE_S,
             may_restart=False,
@@ -99,7 +100,7 @@ def run_burst(
     *agents: Agent,
     queues: Sequence[str] = (),
     concurrency: int = 16,
-    timeout: float | None = 60.0,
+    timeout: Duration | None = 60.0,
 ) -> None:
     """Runs an InProcessWorker until no task is ready or running, like `coordq worker --burst`.
 

@@ -102,7 +102,7 @@ def test_a_call_leaves_a_silent_primary_within_its_deadline() -> None:
             group.master.resume()
 
 
-@pytest.mark.parametrize("seconds", ["2", -1, float("nan"), True])
+@pytest.mark.parametrize("seconds", ["soon", -1, float("nan"), True])
 def test_a_redis_timeout_that_is_no_duration_is_refused(redis_url: str, seconds: float) -> None:
     """A setting that comes from the environment is easily left as a string."""
     with pytest.raises(InvalidOption, match="redis_timeout"):

@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.addresses import configured_consensus_url
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus import arguments
@@ -77,7 +77,7 @@ class AsyncConsensusGroup:
         prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
         return AsyncConsensusGroup(self._runner, self._address._replace(url=url, prefix=prefix))
 
-    def with_timeout(self, timeout: float | timedelta) -> AsyncConsensusGroup:
+    def with_timeout(self, timeout: Duration) -> AsyncConsensusGroup:
         """Returns the same group, whose requests try for `timeout` seconds instead of 10."""
         timeout_s = arguments.request_seconds(timeout)
         return AsyncConsensusGroup(self._runner, self._address._replace(timeout_s=timeout_s))
@@ -87,8 +87,8 @@ class AsyncConsensusGroup:
         self,
         name: str,
         *,
-        lease: float | timedelta = 10.0,
-        timeout: float | timedelta | None = None,
+        lease: Duration = 10.0,
+        timeout: Duration | None = None,
         holder: str | None = None,
         epoch_floor: int = 0,
     ) -> AsyncIterator[AsyncLeaderTerm]:
@@ -216,7 +216,7 @@ class AsyncConsensusGroup:
         key: str,
         *,
         after: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         stale: bool = False,
     ) -> AsyncIterator[RegistryEntry]:
         """Yields a key's entry, then newer ones, deletions too. It waits through an outage.
@@ -252,16 +252,16 @@ class AsyncConsensusGroup:
         """Returns an ordered log; it is empty until its first append."""
         return AsyncConsensusLog(self._runner, self._address, check_name("log", name))
 
-    async def status(self, *, timeout: float | timedelta = 3.0) -> ConsensusStatus:
+    async def status(self, *, timeout: Duration = 3.0) -> ConsensusStatus:
         """Returns the voters, and whether a majority answers within `timeout` seconds."""
         timeout_s = min(arguments.request_seconds(timeout), self._address.timeout_s)
         return await self._on_store(lambda store: store.status(timeout_s=timeout_s))
 
-    async def members(self, *, timeout: float | timedelta = 3.0) -> tuple[VoterStatus, ...]:
+    async def members(self, *, timeout: Duration = 3.0) -> tuple[VoterStatus, ...]:
         """Returns the voters, and their states after `timeout` seconds at most, as `status`."""
         return (await self.status(timeout=timeout)).voters
 
-    async def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
+    async def add_voter(self, address: str, *, timeout: Duration = 120.0) -> None:
         """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
 
         Args:
@@ -277,9 +277,7 @@ class AsyncConsensusGroup:
         """
         await self._change_voters([address], [], timeout)
 
-    async def replace_voter(
-        self, old: str, new: str, *, timeout: float | timedelta = 120.0
-    ) -> None:
+    async def replace_voter(self, old: str, new: str, *, timeout: Duration = 120.0) -> None:
         """Replaces a voter by one that catches up before it votes. Safe to repeat.
 
         Args:
@@ -293,7 +291,7 @@ class AsyncConsensusGroup:
         """
         await self._change_voters([new], [old], timeout)
 
-    async def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
+    async def remove_voters(self, *addresses: str, timeout: Duration = 120.0) -> None:
         """Removes voters by a decision of the present majority. Safe to repeat.
 
         Args:
@@ -307,7 +305,7 @@ class AsyncConsensusGroup:
         await self._change_voters([], addresses, timeout)
 
     async def _change_voters(
-        self, new: Sequence[str], old: Sequence[str], timeout: float | timedelta
+        self, new: Sequence[str], old: Sequence[str], timeout: Duration
     ) -> None:
         if not (new or old) or not all(isinstance(address, str) for address in (*new, *old)):
             raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
@@ -348,7 +346,7 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
 
 
 def connect_consensus_async(
-    url: str | None = None, *, namespace: str | None = None, timeout: float | timedelta = 10.0
+    url: str | None = None, *, namespace: str | None = None, timeout: Duration = 10.0
 ) -> AsyncConsensusAPI:
     """Returns the API of `client.consensus` without a client. It connects on first use.
 
@@ -402,7 +400,7 @@ class AsyncLeaderTerm:
     def __repr__(self) -> str:
         return f"<term with epoch {self.epoch}, valid for {self.remaining:.3f} s>"
 
-    async def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
+    async def wait_until_lost(self, timeout: Duration | None = None) -> bool:
         """Waits for the end of the term; returns False if it is valid after `timeout` seconds."""
         deadline = arguments.deadline_after(timeout)
         while (left_s := min(self.remaining, deadline - clock.monotonic())) > 0:

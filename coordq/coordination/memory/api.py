@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequen
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
@@ -161,7 +161,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         scope: str | None = None,
         *,
         data: Mapping[str, Any] | None = None,
-        ttl: float | timedelta | None = None,
+        ttl: Duration | None = None,
     ) -> AddedEntry:
         """Remembers a text, and returns the entry and whether it is new.
 
@@ -274,7 +274,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         tags: Iterable[str] | None = None,
         scope: str | None = None,
         data: Mapping[str, Any] | None = None,
-        ttl: float | timedelta | None = None,
+        ttl: Duration | None = None,
     ) -> AddedEntry:
         """Adds a new version of an entry and hides the old one from searches, atomically.
 
@@ -726,7 +726,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         await self._engine.run(call)
         return existed
 
-    async def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
+    async def prefer_better_agents(self, head_start: Duration = 0.5) -> None:
         """Gives idle agents with a clearly better track record at similar tasks the first claim.
 
         It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
@@ -737,7 +737,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
                 after that anybody takes it. 0 ends the preference within ten seconds. Defaults to
                 0.5.
         """
-        seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
+        seconds = as_seconds(head_start)
         await self._engine.run(recorder_settings.set_head_start(seconds))
 
     async def _running(self, limit: int) -> list[Task]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from itertools import chain
 from typing import Any, Final
 
+from coordq.base.durations import Duration
 from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_choice
@@ -88,7 +88,7 @@ def not_found(entry_id: str) -> NotFound:
 def add(
     entry: MemoryEntry,
     *,
-    ttl: float | timedelta | None = None,
+    ttl: Duration | None = None,
     supersedes: str = "",
     kept: Collection[str] = (),
     tier_max: int = TIER_MAX,
@@ -97,7 +97,7 @@ def add(
     """Stores an entry, or counts it again if the memory knows it.
 
     Args:
-        ttl: Seconds or a timedelta. None takes the default of the entry's type.
+        ttl: How long it is kept. None takes the default of the entry's type.
         supersedes: The id of the entry that this one replaces.
         kept: Which of "importance", "tags" and "ttl" stay as they are in the replaced entry.
 
@@ -138,7 +138,7 @@ def add(
 
 
 def supersede(
-    old: MemoryEntry, new: MemoryEntry, ttl: float | timedelta | None, kept: Collection[str]
+    old: MemoryEntry, new: MemoryEntry, ttl: Duration | None, kept: Collection[str]
 ) -> Call[AddedEntry]:
     """Stores a new version, or changes the entry if both have one id. Raises like `add`."""
     if new.id != old.id:

@@ -7,9 +7,9 @@ import math
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
 from typing import Any, Final, Literal, get_args
 
+from coordq.base.durations import as_seconds
 from coordq.base.ids import is_id
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
@@ -114,7 +114,7 @@ def ttl_ms(ttl: object, entry_type: str) -> int:
     """
     if ttl is None:
         return WORKING_TTL_S * 1000 if entry_type == "working" else 0
-    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    seconds = as_seconds(ttl)
     if seconds == math.inf:
         return 0
     if not is_number(seconds, 0.001, TTL_MAX_S):

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import timedelta
 from typing import Any, Final, Generic, Never, TypeVar
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import as_seconds
 from coordq.base.names import check_name
 from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.conflicts import read_hash
@@ -221,11 +220,8 @@ def _value_writes(state: ItemState, field: str, value: object) -> Iterator[Field
 
 
 def _stored_value(item: str, field: str, value: Any) -> Any:
-    if field == "estimate" and isinstance(value, timedelta):
-        return value.total_seconds()
-    if field == "estimate" and isinstance(value, str):
-        seconds = parse_duration(value)
-        return value if seconds is None else seconds
+    if field == "estimate":
+        return as_seconds(value)
     if field == "status" and value not in STATUSES and str(value).lower() in _MEANT_STATUS:
         raise invalid(item, field, value, repr(_MEANT_STATUS[str(value).lower()]))
     if field == "after" and isinstance(value, str | PlanItem):  # as in a flow

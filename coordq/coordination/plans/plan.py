@@ -7,12 +7,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from textwrap import shorten
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq.base import clock
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.plans import keys as plan_keys
@@ -137,7 +138,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         texts = await self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
         return read_each("conflict", read_conflict, zip(texts))
 
-    def watch(self, timeout: float | timedelta | None = None) -> AsyncIterator[PlanChange]:
+    def watch(self, timeout: Duration | None = None) -> AsyncIterator[PlanChange]:
         """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
 
         Of changes that were trimmed before they arrived, it yields the result. A watcher that is
@@ -240,7 +241,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         *,
         role: str = "",
         capabilities: Collection[str] = (),
-        lease: float | timedelta = CLAIM_LEASE_S,
+        lease: Duration = CLAIM_LEASE_S,
         again: bool = False,
     ) -> AsyncClaimedTask | None:
         """Syncs, and claims an item without a task or flow for this agent, `plan.me`.

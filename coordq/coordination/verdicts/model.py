@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
@@ -48,7 +47,7 @@ _LEVELS_AROUND: Final = 20
 class Quorum:
     """Lets 3f+1 admitted judges decide a task, of which f may lie. The result is a Verdict.
 
-    Times are seconds, at most a day.
+    Times are at most a day. They may also be given as a timedelta, or as text such as "5m".
 
     Raises:
         InvalidOption: An argument is not valid.
@@ -70,6 +69,19 @@ class Quorum:
     grace: float = 0
     """How long a decided verdict waits for the other judges, so that it has their dissent."""
 
+    if TYPE_CHECKING:  # the fields take any duration, and hold seconds
+
+        def __init__(
+            self,
+            *,
+            faults: int | None = ...,
+            agree: Literal["equal", "judge"] = ...,
+            group: str = ...,
+            timeout: Duration = ...,
+            view_timeout: Duration = ...,
+            grace: Duration = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
         if self.faults is not None:
             whole("faults", self.faults, 1)
@@ -77,7 +89,7 @@ class Quorum:
         check_name("group", self.group)
         for name, shortest in _SHORTEST_S.items():
             duration = getattr(self, name)
-            seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+            seconds = as_seconds(duration)
             if not is_number(seconds, shortest, TIMEOUT_MAX_S):
                 raise invalid_time(
                     name, f"{name}={duration!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}."
@@ -132,12 +144,7 @@ class Quorum:
                 f"{', '.join(names)}.",
                 option="quorum",
             )
-        values = dict(given)
-        for name in _SHORTEST_S:
-            text = values.get(name)
-            if isinstance(text, str) and (seconds := parse_duration(text)) is not None:
-                values[name] = seconds
-        return cls(**values)
+        return cls(**given)
 
 
 def write_header(task: str, quorum: Quorum) -> dict[str, str]:

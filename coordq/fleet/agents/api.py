@@ -9,6 +9,7 @@ from collections.abc import Collection
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.base.wording import pluralize
@@ -81,7 +82,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         self,
         name: str,
         *,
-        ttl: float = TTL_S,
+        ttl: Duration = TTL_S,
         load: float | None = None,
         expected_version: int | None = None,
         **profile: Any,

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
+from coordq.base.durations import as_seconds
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
@@ -229,6 +230,7 @@ def _weight(agent: str, field: str, value: Any) -> float:
 
 
 def _ttl(agent: str, field: str, value: Any) -> int:
+    value = as_seconds(value)
     if not is_number(value, 1, TTL_MAX_S):
         raise _invalid(field, f"agent {agent!r}: {field}={value!r}: give from 1 second to a day.")
     return round(value * 1000)

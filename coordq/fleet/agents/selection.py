@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
@@ -150,9 +151,10 @@ async def update_directory(
     directory.apply(delta, began_s)
 
 
-async def ping_agents(engine: AsyncEngine, timeout: float) -> tuple[AgentPing, ...]:
+async def ping_agents(engine: AsyncEngine, duration: Duration) -> tuple[AgentPing, ...]:
     """Measures the round trip to each agent, for `client.fleet.ping`."""
     directory = Directory()
+    timeout = as_seconds(duration)
     if not is_number(timeout, 0, ping.TIMEOUT_MAX_S) or timeout == 0:
         raise InvalidOption(
             f"timeout={timeout!r}: give seconds up to {ping.TIMEOUT_MAX_S:g}.", option="timeout"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
-from coordq.base.durations import format_duration
+from coordq.base.durations import as_seconds, format_duration
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
@@ -20,6 +20,7 @@ _BOUNDS: Final[dict[str, tuple[float, float]]] = {
     "recovery": (0.1, 86_400),
     "probes": (1, 100),
 }
+_DURATIONS: Final = ("window", "recovery")
 _WHOLE: Final = ("failures", "min_calls", "probes")
 
 
@@ -84,7 +85,8 @@ def make_thresholds(**options: Any) -> Thresholds:
                 f"A breaker has no threshold {field!r}; there are: {', '.join(known)}"
                 f"{did_you_mean(field, known)}",
             )
-    return Thresholds(**options)
+    durations = {name: as_seconds(options[name]) for name in _DURATIONS if name in options}
+    return Thresholds(**options | durations)
 
 
 def read_thresholds(text: bytes) -> Thresholds:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from uuid import uuid4
 
+from coordq.base.durations import Duration
 from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.model import Message
@@ -73,7 +74,7 @@ class AsyncDelivery:
                 self.entry.undo()
                 raise
 
-    async def nack(self, delay: float | None = None, *, reason: str = "") -> None:
+    async def nack(self, delay: Duration | None = None, *, reason: str = "") -> None:
         """Gives the message back. The group receives it again after `delay` seconds.
 
         Args:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Callable
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from pydantic_core import from_json, to_json
 
 from coordq.base import tracing
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import TRACEPARENT
@@ -170,7 +170,7 @@ def new_template(
     hops: int = 0,
     via: str = "",
     other_readings: str = "",
-    expires: float | timedelta | None = None,
+    expires: Duration | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
     """Creates a template from the options of `publish`.
@@ -178,7 +178,7 @@ def new_template(
     Raises InvalidInput (invalid-message), InvalidOption (invalid-time).
 
     Args:
-        expires: Seconds or a timedelta, after which the message is not delivered any more.
+        expires: The time after which the message is not delivered any more.
         compress: Compress bodies of 4 KiB or more.
     """
     lane = LANES.get(priority) if isinstance(priority, str) else None
@@ -266,11 +266,11 @@ def _check_version(field: str, value: object) -> int:
 def _expires_ms(expires: object) -> int:
     if expires is None:
         return 0
-    seconds = expires.total_seconds() if isinstance(expires, timedelta) else expires
+    seconds = as_seconds(expires)
     if not is_number(seconds, 0, EXPIRES_MAX_S) or seconds == 0:
         raise invalid_time(
             "expires",
-            f"expires={expires!r}: give seconds or a timedelta, above 0 and up to a year.",
+            f"expires={expires!r}: give a duration, above 0 and up to a year.",
         )
     return max(1, round(seconds * 1000))
 

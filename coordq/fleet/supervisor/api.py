@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
 from coordq.base import features
-from coordq.base.durations import format_duration
+from coordq.base.durations import Duration, format_duration
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import join_names, pluralize
@@ -72,11 +72,11 @@ class AsyncFleetAPI(AsyncAPIBase):
             losses += self._engine.loss_detector.losses(shard)
         return sorted(losses, key=lambda loss: loss.until_ms, reverse=True)
 
-    async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
+    async def ping(self, timeout: Duration = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.
 
         Args:
-            timeout: Seconds, up to 60. An agent that has not answered by then is called silent.
+            timeout: Duration, up to 60. An agent that has not answered by then is called silent.
                 Agents outside of workers are not asked; their heartbeats tell of them. Defaults to
                 2.
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -22,6 +23,7 @@ from coordq.fleet.topology.calls import TopologyVersion
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.model import Topology, invalid_topology
 from coordq.fleet.topology.validate import check_topology
+from coordq.work.tasks.options import to_seconds
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -132,14 +134,14 @@ class AsyncTopologyAPI(AsyncAPIBase):
         _check_arguments(expected_version, by, reason)
         return await self._replace(None, expected_version, by, reason)
 
-    async def view(self, *, max_age: float = current.MAX_AGE_S) -> AccessView:
+    async def view(self, *, max_age: Duration = current.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
 
         It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched
         again if there is a newer one.
         """
         now_s = monotonic()
-        if self._cache.fresh(now_s, max_age):
+        if self._cache.fresh(now_s, to_seconds("max_age", max_age)):
             return self._cache.view
         return await self._cache.compare(now_s)
 

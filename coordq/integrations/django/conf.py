@@ -13,6 +13,7 @@ from django.dispatch import receiver
 
 from coordq.base import features, inline
 from coordq.base.addresses import configured_consensus_url
+from coordq.base.durations import Duration
 from coordq.base.settings import get
 from coordq.base.wording import did_you_mean
 from coordq.engine.redis_url import parse
@@ -23,7 +24,7 @@ _KEYS: Final[dict[str, tuple[Any, Any, str]]] = {
     "URL": (None, str | None, "a URL"),
     "NAMESPACE": (None, str | None, "a name"),
     "CONSENSUS": (None, str | None, "a URL"),
-    "REDIS_TIMEOUT": (10.0, int | float | None, "seconds"),
+    "REDIS_TIMEOUT": (10.0, int | Duration | None, "a duration"),
     "ENQUEUE_ON_COMMIT": (True, bool, "True or False"),
     "EAGER": (False, bool, "True or False"),
     "AUTODISCOVER": ("tasks", str | None, "the name of a module, or None"),

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ from pydantic_ai.models import Model
 from pydantic_ai.output import OutputContext
 
 from coordq.base.content_hash import digest
+from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.pydantic_ai import retries
@@ -49,7 +49,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         emit: stream the model's text to the task's output. It needs a model that can stream.
         cost: the units that a response spends of the task's budget. Default: its tokens.
         approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
-        approval_timeout: seconds, or a timedelta, after which such a wait raises WaitExpired.
+        approval_timeout: the time after which such a wait raises WaitExpired.
         models: further models by name, for `agent.run(model=name)`.
         event_stream_handler: gets the agent's events, inside steps.
         name: begins the keys of the steps. Default: the agent's name.
@@ -73,7 +73,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         emit: bool = True,
         cost: Callable[[ai.ModelResponse], float] = lambda response: response.usage.total_tokens,
         approvals: bool = True,
-        approval_timeout: float | timedelta | None = None,
+        approval_timeout: Duration | None = None,
         models: Mapping[str, Model] | None = None,
         event_stream_handler: EventStreamHandler[Any] | None = None,
         name: str | None = None,

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from coordq.base.content_hash import digest
+from coordq.base.durations import as_seconds
 from coordq.base.ids import is_id, new_id
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput, NotFound, Refused, TaskNotFound
@@ -92,7 +93,7 @@ async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given
         return reserved.task_id
     options["id"] = reserved.task_id
     handle = await policy.client.tasks.enqueue(name, body.args, **options)
-    if handle.created and options.get("result_ttl", 0) >= KEEP_S:
+    if handle.created and as_seconds(options.get("result_ttl", 0)) >= KEEP_S:
         return handle.id
     # A repeat may find no task under the reserved id, so the key has to say what happened.
     final = KeyReservation(request, handle.id, "final")

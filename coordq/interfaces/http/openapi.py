@@ -24,6 +24,7 @@ _COMPONENTS: Final = "#/components/schemas/"
 _LOCAL_DEFINITIONS: Final = "#/$defs/"
 _TEXT: Final = {"type": "string"}
 _AMOUNT: Final = {"type": "number", "minimum": 0}
+_DURATION: Final = {"anyOf": [_AMOUNT, {"type": "string", "examples": ["5m"]}]}
 _TASK: Final = {"$ref": f"{_COMPONENTS}Task"}
 
 
@@ -49,12 +50,15 @@ _COMMON_SCHEMAS: Final = {
         **dict.fromkeys(("type", "id", "parameter", "option", "scope", "error_id"), _TEXT),
     ),
     "Options": {
-        "description": "Times are seconds. A caller cannot get more than the task declares.",
+        "description": (
+            'Times are seconds, or text such as "5m". A caller cannot get more than the task'
+            " declares."
+        ),
         "additionalProperties": False,
         **_object(
             {},
             priority={"type": "string", "enum": PRIORITIES},
-            **dict.fromkeys(("delay", "expires", "timeout", "total_timeout"), _AMOUNT),
+            **dict.fromkeys(("delay", "expires", "timeout", "total_timeout"), _DURATION),
             at={**_AMOUNT, "description": "The earliest start, as a Unix timestamp."},
             max_attempts={"type": "integer", "minimum": 1},
             budget=_AMOUNT,

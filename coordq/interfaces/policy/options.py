@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
 from typing import Any, Final
 
+from coordq.base.durations import as_seconds
 from coordq.base.json_fields import plain
 from coordq.base.number_validation import is_number
 from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.key_templates import templates_in
-from coordq.work.tasks.options import DEFAULTS, NAMES
+from coordq.work.tasks.options import DEFAULTS, DURATION_OPTIONS, NAMES
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 RESULT_TTL_S: Final = 86_400
@@ -67,8 +67,8 @@ def check_options(
 
 def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
     """Says why a value is refused. Returns "" if it is allowed."""
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
+    if option in DURATION_OPTIONS:
+        value = as_seconds(value)
     if option in _FREE or (option, value) == ("on_full", "reject"):
         return ""
     own_value = declared.get(option, getattr(DEFAULTS, option))

@@ -9,10 +9,9 @@ import logging
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.durations import format_duration
+from coordq.base.durations import Duration, format_duration
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.untrusted_data import READ_ERRORS
@@ -89,7 +88,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         """`client.memory` with `me` as author, and for the tenant of this task; see its `using`."""
         return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant or None)
 
-    async def beat(self, lease: float | timedelta | None = None) -> None:
+    async def beat(self, lease: Duration | None = None) -> None:
         """Renews the lease.
 
         Args:
@@ -105,7 +104,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         *,
         unit: str = "",
         blockers: Collection[str] = (),
-        remaining: float | timedelta | None = None,
+        remaining: Duration | None = None,
     ) -> list[MemoryEntry]:
         """Reports progress as `ctx.progress` does, and renews the lease.
 
@@ -181,7 +180,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         error: str | BaseException,
         *,
         retry: bool = True,
-        delay: float | timedelta | None = None,
+        delay: Duration | None = None,
         cost: float | None = None,
     ) -> bool:
         """Ends this attempt with an error. Returns whether the task is retried.
@@ -208,7 +207,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         await self._end(outcome, cost, _BACK_IN_QUEUE if is_retried else (TaskState.FAILED,))
         return is_retried
 
-    async def release(self, delay: float | timedelta = 0) -> None:
+    async def release(self, delay: Duration = 0) -> None:
         """Gives the task back without spending an attempt: at once, or after `delay` seconds."""
         delay_s = to_seconds("delay", delay)
         reason = b"the agent that had claimed it released it"
@@ -381,7 +380,7 @@ def _same_json(first: bytes, second: bytes) -> bool:
 
 
 async def claim_task(
-    client: AsyncClient, me: str, wait: float | timedelta | None, **claimant_options: Any
+    client: AsyncClient, me: str, wait: Duration | None, **claimant_options: Any
 ) -> AsyncClaimedTask | None:
     """Claims the most urgent task that fits, for `client.tasks.claim`."""
     claimant = make_claimant(me, **claimant_options)

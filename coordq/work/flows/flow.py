@@ -21,6 +21,7 @@ from dataclasses import fields
 from datetime import datetime
 from typing import Any, Final, Unpack
 
+from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
 from coordq.work.flows.compiler import FlowCompiler
@@ -56,7 +57,7 @@ from coordq.work.flows.typed_options import (
     NodeStartOptionsDict,
 )
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
-from coordq.work.tasks.options import Seconds, to_seconds, to_unix_ms
+from coordq.work.tasks.options import to_seconds, to_unix_ms
 from coordq.work.tasks.typed_options import CommonOptionsDict
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
@@ -74,7 +75,7 @@ class Flow:
 
     Args:
         name: The name of the flow. Several flows may have the same name.
-        ttl: How long the flow and its tasks are kept after its end; seconds or a timedelta.
+        ttl: How long the flow and its tasks are kept after its end.
         description: A text for people.
         labels: Names and values for people.
         **options: Defaults for all tasks, as in coordq.TaskOptions.
@@ -92,7 +93,7 @@ class Flow:
         self,
         name: str,
         *,
-        ttl: Seconds = TTL_S,
+        ttl: Duration = TTL_S,
         description: str = "",
         labels: Mapping[str, str] | None = None,
         **options: Unpack[CommonOptionsDict],
@@ -423,7 +424,7 @@ class Flow:
         check_name("signal", name)
         return self._add_wait(key or name, SIGNAL, "signal", {"signal": name}, options, signal=name)
 
-    def timer(self, delay: Seconds, /, *, key: str = "timer", **options: Any) -> Node:
+    def timer(self, delay: Duration, /, *, key: str = "timer", **options: Any) -> Node:
         """Adds a node that succeeds `delay` seconds after its parents, with null as its result."""
         to_seconds("delay", delay, zero=False)
         return self._add_wait(

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, overload
 
+from coordq.base.durations import Duration
 from coordq.base.module_paths import module_path
 from coordq.base.names import check_name
 from coordq.base.signatures import read_signature
@@ -201,7 +201,7 @@ class Agent:
                 killed. The usual value is "none".
             batch: How tasks are collected for one call. Each parameter is then a list with one
                 entry for each task, and so is the result.
-            schedule: A cron expression in UTC, an interval in seconds or as a timedelta, a dict of
+            schedule: A cron expression in UTC, an interval such as 30 or "5m", a dict of
                 `name`, `args` and the options of `client.schedules.add`, or a list of such dicts. A
                 worker stores it when it starts, under the task's name.
             retry_on: Try again only after these exceptions; by default after all.
@@ -277,7 +277,7 @@ class Agent:
                 f"agent {self.name!r}, task {task!r}: {error}", task=task
             ) from error
 
-    def judge(self, task: str, /, *, timeout: float | timedelta = 0) -> Callable[[F], F]:
+    def judge(self, task: str, /, *, timeout: Duration = 0) -> Callable[[F], F]:
         """Judges another agent's answer to a task with `Quorum(agree="judge")`.
 
             @agent.judge("review")
@@ -329,9 +329,9 @@ class Agent:
         fanout: bool = False,
         ordered: bool = False,
         concurrency: int | None = None,
-        visibility_timeout: float | timedelta | None = None,
+        visibility_timeout: Duration | None = None,
         max_deliveries: int | None = None,
-        timeout: float | timedelta = 0,
+        timeout: Duration = 0,
         backoff: Backoff | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),

@@ -17,9 +17,9 @@ import types
 import typing
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.number_validation import is_number, is_whole
 from coordq.errors import InvalidOption, invalid_agent
 
@@ -37,7 +37,7 @@ class Batch:
     size: int = 100
     """Most tasks in one call. A child process collects tasks that it holds, so its concurrency is a
     limit, too."""
-    delay: float | timedelta = 0.5
+    delay: Duration = 0.5
     """Seconds that the first task may wait for others. 0: only tasks that were claimed together."""
     bytes: int = 1024 * 1024
     """Most bytes of arguments, as JSON, in one call; a single task may have more."""
@@ -50,7 +50,8 @@ class Batch:
     @property
     def delay_s(self) -> float:
         """The delay in seconds."""
-        return self.delay.total_seconds() if isinstance(self.delay, timedelta) else self.delay
+        seconds: float = as_seconds(self.delay)
+        return seconds
 
 
 def _check(option: str, value: object, minimum: int, maximum: float) -> None:

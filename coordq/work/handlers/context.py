@@ -17,7 +17,7 @@ import asyncio
 import re
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from types import CoroutineType
 from typing import (
@@ -37,6 +37,7 @@ from weakref import WeakSet
 from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, is_id
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
@@ -359,7 +360,7 @@ class Context(Generic[ClientT]):
         *,
         unit: str = "",
         blockers: Collection[str] = (),
-        remaining: float | timedelta | None = None,
+        remaining: Duration | None = None,
     ) -> None:
         """Reports progress: `done` of `total`. This is cheap; only the last report is kept.
 
@@ -369,7 +370,7 @@ class Context(Generic[ClientT]):
             message: What the task is doing.
             unit: What is counted, such as "files".
             blockers: What the task needs from others; `blocked` also returns past solutions.
-            remaining: Seconds (or a timedelta) until the end; by default estimated from the speed
+            remaining: The time until the end; by default estimated from the speed
                 so far.
 
         Raises:
@@ -596,7 +597,7 @@ class Context(Generic[ClientT]):
         self: Context[AsyncClient],
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
         return_errors: bool = False,
     ) -> Coroutine[Any, Any, Any]: ...
@@ -605,7 +606,7 @@ class Context(Generic[ClientT]):
         self: Context[Client],
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
         return_errors: bool = False,
     ) -> Any: ...
@@ -613,7 +614,7 @@ class Context(Generic[ClientT]):
         self,
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId],
         *,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
         return_errors: bool = False,
     ) -> Any:
@@ -624,7 +625,7 @@ class Context(Generic[ClientT]):
         Args:
             tasks: Up to 10,000 ids or handles; for a single one the result is a single one. If the
                 fallback of a failed task runs, its result counts.
-            timeout: Seconds, or a timedelta.
+            timeout: How long to wait.
             key: Tells this wait from others for the same tasks.
             return_errors: Return TaskFailed and TaskCancelled among the results, instead of raising
                 the first.
@@ -651,7 +652,7 @@ class Context(Generic[ClientT]):
         key: str = "",
         *,
         proposal: Any = None,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> Coroutine[Any, Any, Approval]: ...
     @overload
     def wait_approval(
@@ -659,10 +660,10 @@ class Context(Generic[ClientT]):
         key: str = "",
         *,
         proposal: Any = None,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> Approval: ...
     def wait_approval(
-        self, key: str = "", *, proposal: Any = None, timeout: float | timedelta | None = None
+        self, key: str = "", *, proposal: Any = None, timeout: Duration | None = None
     ) -> Any:
         """Waits until a person approves. Returns a `coordq.Approval` with `by`, `note` and `value`.
 
@@ -672,7 +673,7 @@ class Context(Generic[ClientT]):
             key: The name of the approval; it is required.
             proposal: What the person is asked to approve: JSON or a model, up to 256 KiB. If a
                 later run has another proposal, it asks again, so compute it in a step.
-            timeout: Seconds, or a timedelta.
+            timeout: How long to wait.
 
         Raises:
             ApprovalRejected: The person said no. The task is not retried for it.
@@ -695,16 +696,14 @@ class Context(Generic[ClientT]):
         self: Context[AsyncClient],
         name: str,
         *,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
     def wait_signal(
-        self: Context[Client], name: str, *, timeout: float | timedelta | None = None, key: str = ""
+        self: Context[Client], name: str, *, timeout: Duration | None = None, key: str = ""
     ) -> Any: ...
-    def wait_signal(
-        self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
-    ) -> Any:
+    def wait_signal(self, name: str, *, timeout: Duration | None = None, key: str = "") -> Any:
         """Waits for `client.tasks.signal(name, value)`. Returns the value.
 
         Of the signals that were sent with a `ttl`, it is the oldest that this task has not had.
@@ -723,7 +722,7 @@ class Context(Generic[ClientT]):
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
     ) -> Coroutine[Any, Any, Winner]: ...
     @overload
@@ -733,7 +732,7 @@ class Context(Generic[ClientT]):
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
     ) -> Winner: ...
     def wait_first(
@@ -742,7 +741,7 @@ class Context(Generic[ClientT]):
         signals: str | Iterable[str] = (),
         approvals: str | Iterable[str] | Mapping[str, Any] = (),
         tasks: Id | HasTaskId | Iterable[Id | HasTaskId] = (),
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         key: str = "",
     ) -> Any:
         """Waits for the first of up to 100 signals, approvals and tasks, or for a timeout.
@@ -754,7 +753,7 @@ class Context(Generic[ClientT]):
             signals: Their names.
             approvals: Their keys, or a mapping from each key to its proposal.
             tasks: Their ids or handles.
-            timeout: Seconds, or a timedelta. If they pass, the winner has the kind "timeout".
+            timeout: How long to wait. After that, the winner has the kind "timeout".
             key: Tells this wait from parallel ones for the same things.
 
         Returns:
@@ -778,12 +777,12 @@ class Context(Generic[ClientT]):
 
     @overload
     def sleep(
-        self: Context[AsyncClient], seconds: float | timedelta, *, key: str = ""
+        self: Context[AsyncClient], seconds: Duration, *, key: str = ""
     ) -> Coroutine[Any, Any, None]: ...
     @overload
-    def sleep(self: Context[Client], seconds: float | timedelta, *, key: str = "") -> None: ...
-    def sleep(self, seconds: float | timedelta, *, key: str = "") -> Any:
-        """Waits for `seconds` (or a timedelta), at most 366 days, without holding a slot."""
+    def sleep(self: Context[Client], seconds: Duration, *, key: str = "") -> None: ...
+    def sleep(self, seconds: Duration, *, key: str = "") -> Any:
+        """Waits for a time such as 30 or "2h", at most 366 days, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
     @overload
@@ -934,13 +933,19 @@ class Context(Generic[ClientT]):
 
     @overload
     def ask(
-        self: Context[AsyncClient], to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any
+        self: Context[AsyncClient],
+        to: str,
+        body: Any,
+        /,
+        *,
+        timeout: Duration = ASK_S,
+        **options: Any,
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
     def ask(
-        self: Context[Client], to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any
+        self: Context[Client], to: str, body: Any, /, *, timeout: Duration = ASK_S, **options: Any
     ) -> Any: ...
-    def ask(self, to: str, body: Any, /, *, timeout: float = ASK_S, **options: Any) -> Any:
+    def ask(self, to: str, body: Any, /, *, timeout: Duration = ASK_S, **options: Any) -> Any:
         """Asks an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
@@ -1041,7 +1046,7 @@ class Context(Generic[ClientT]):
         return checkpoints
 
     def _wait(
-        self, method: str, key: str, *, timeout: float | timedelta | None, about: str = ""
+        self, method: str, key: str, *, timeout: Duration | None, about: str = ""
     ) -> Suspended:
         """Gives a wait its identity.
 

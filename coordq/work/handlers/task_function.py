@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpac
 from uuid import UUID
 
 from coordq.base import inline
+from coordq.base.durations import Duration
 from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments
 from coordq.work.handlers import sending
@@ -101,7 +102,7 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
 
     __slots__ = ()
 
-    def result(self, timeout: float | None = None) -> R:
+    def result(self, timeout: Duration | None = None) -> R:
         """Waits for the result, `timeout` seconds (None: for ever).
 
         Raises:
@@ -115,12 +116,12 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         return value
 
     def stream(
-        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+        self, *, after: str | None = None, children: bool = False, timeout: Duration | None = None
     ) -> Iterator[OutputItem]:
         """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._raw.stream(after=after, children=children, timeout=timeout)
 
-    def follow(self, timeout: float | None = None) -> Iterator[Task]:
+    def follow(self, timeout: Duration | None = None) -> Iterator[Task]:
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
@@ -138,7 +139,7 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
 
     __slots__ = ()
 
-    async def result(self, timeout: float | None = None) -> R:
+    async def result(self, timeout: Duration | None = None) -> R:
         """Waits for the result, `timeout` seconds (None: for ever).
 
         Raises as TypedHandle.result.
@@ -147,12 +148,12 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         return value
 
     def stream(
-        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+        self, *, after: str | None = None, children: bool = False, timeout: Duration | None = None
     ) -> AsyncIterator[OutputItem]:
         """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._raw.stream(after=after, children=children, timeout=timeout)
 
-    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
+    def follow(self, timeout: Duration | None = None) -> AsyncIterator[Task]:
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 

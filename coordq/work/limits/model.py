@@ -12,10 +12,10 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import dataclass, fields
-from datetime import timedelta
 from typing import Any, Final
 from urllib.parse import quote
 
+from coordq.base.durations import DURATION_FORMS, as_seconds
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
@@ -73,12 +73,9 @@ Rate = tuple[float, float]
 
 
 def _check_period(field: str, value: object, shown_value: object) -> float:
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
+    value = as_seconds(value)
     if not is_number(value):
-        raise _invalid(
-            field, f"{field}={shown_value!r}: the period must be seconds or a timedelta."
-        )
+        raise _invalid(field, f"{field}={shown_value!r}: the period must be {DURATION_FORMS}.")
     if not PERIOD_MIN_S <= value <= PERIOD_MAX_S:
         raise _invalid(
             field, f"{field}={shown_value!r}: the period must lie between a millisecond and a year."

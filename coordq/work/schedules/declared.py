@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import Duration, parse_duration
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
 
@@ -15,7 +14,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.task_function import TaskFunction
 
-ScheduleDeclaration = str | float | timedelta | Mapping[str, Any] | Sequence[Mapping[str, Any]]
+ScheduleDeclaration = Duration | Mapping[str, Any] | Sequence[Mapping[str, Any]]
 _OWN_OPTIONS: Final = ("every", "cron", "tz", "overlap", "missed", "start", "end", "jitter")
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 from zlib import crc32
 from zoneinfo import ZoneInfo
 
-from coordq.base.durations import format_duration, parse_duration
+from coordq.base.durations import Duration, as_seconds, format_duration
 from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
@@ -120,14 +120,14 @@ def make_schedule(
     task: str,
     args: Mapping[str, Any] | None = None,
     *,
-    every: float | str | timedelta | None = None,
+    every: Duration | None = None,
     cron: str | None = None,
     tz: str | ZoneInfo = "UTC",
     overlap: str = "skip",
     missed: str = "one",
     start: datetime | float | None = None,
     end: datetime | float | None = None,
-    jitter: float | str | timedelta = 0,
+    jitter: Duration = 0,
     options: Mapping[str, Any] | None = None,
 ) -> Schedule:
     """Checks the arguments, and returns a `Schedule`, whose fields explain them.
@@ -220,10 +220,7 @@ def _check_choice(field: str, value: object, allowed: tuple[str, ...]) -> str:
 
 
 def _to_ms(field: str, value: object, *, least_s: float) -> int:
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    elif isinstance(value, str) and (seconds := parse_duration(value)) is not None:
-        value = seconds
+    value = as_seconds(value)
     if not is_number(value):
         raise _invalid(
             field, f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.'

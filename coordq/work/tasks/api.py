@@ -8,13 +8,13 @@ import builtins
 import logging
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
-from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import check_may_wait
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
@@ -96,7 +96,7 @@ class AsyncTaskHandle(Generic[R]):
         """The task's id as a UUID, which is accepted wherever the id is."""
         return id_to_uuid(self.id)
 
-    async def result(self, timeout: float | None = None) -> R:
+    async def result(self, timeout: Duration | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None means no limit.
 
         Raises:
@@ -109,12 +109,12 @@ class AsyncTaskHandle(Generic[R]):
         """
         return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
-    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
+    def follow(self, timeout: Duration | None = None) -> AsyncIterator[Task]:
         """Yields the task after each change until the end, as `client.tasks.follow` does."""
         return self._tasks.follow(self.id, timeout=timeout)
 
     def stream(
-        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+        self, *, after: str | None = None, children: bool = False, timeout: Duration | None = None
     ) -> AsyncIterator[OutputItem]:
         """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
@@ -307,7 +307,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         args: Mapping[str, Any] | None = None,
         /,
         *,
-        wait_timeout: float | None = None,
+        wait_timeout: Duration | None = None,
         **options: Unpack[EnqueueOptionsDict],
     ) -> Any:
         """Enqueues a task and returns its result. Options are those of `enqueue`.
@@ -336,7 +336,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 return await blobs.load_value(self._engine, result_of(await wait(limit)))
         return await self.result(enqueued.id, timeout=limit)
 
-    async def result(self, task_id: Id, *, timeout: float | None = None) -> Any:
+    async def result(self, task_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None means no limit.
 
         The result of a task that asks for a verdict is that of `client.verdicts.get`.
@@ -356,7 +356,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             return await getattr(self._client, reader).get(task_id)
         return await blobs.load_value(self._engine, result)
 
-    async def _wait(self, task_id: str, timeout: float | None) -> Task:
+    async def _wait(self, task_id: str, timeout: Duration | None) -> Task:
         return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
@@ -425,7 +425,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
         return (await self.get(task_id, load_blobs=False)).progress
 
-    def follow(self, task_id: Id, *, timeout: float | None = None) -> AsyncIterator[Task]:
+    def follow(self, task_id: Id, *, timeout: Duration | None = None) -> AsyncIterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.
 
         The last one has ended, and has its `result` or `error`. All tasks that a client follows are
@@ -452,7 +452,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         *,
         after: str | None = None,
         children: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[OutputItem]:
         """Yields what a task passes to `ctx.emit`. The last item says how the task has ended.
 
@@ -688,8 +688,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         names: Collection[str] = (),
         allow_declared: Collection[str] | None = None,
         queues: Collection[str] = (),
-        lease: float | timedelta = CLAIM_LEASE_S,
-        wait: float | timedelta | None = 0,
+        lease: Duration = CLAIM_LEASE_S,
+        wait: Duration | None = 0,
     ) -> AsyncClaimedTask | None: ...
 
     async def claim(
@@ -703,8 +703,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         names: Collection[str] = (),
         allow_declared: Collection[str] | None = None,
         queues: Collection[str] = (),
-        lease: float | timedelta = CLAIM_LEASE_S,
-        wait: float | timedelta | None = 0,
+        lease: Duration = CLAIM_LEASE_S,
+        wait: Duration | None = 0,
     ) -> Claim | AsyncClaimedTask | None:
         """Claims one task, which the caller then runs itself, without a worker.
 
@@ -832,7 +832,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             request=request,
         )
 
-    async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
+    async def signal(self, name: str, value: Any = None, *, ttl: Duration = 0) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
 
         Args:

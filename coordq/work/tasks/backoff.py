@@ -18,17 +18,16 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import lru_cache
 from typing import Final, Literal
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.names import check_choice
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
 Jitter = Literal["full", "equal", "none"]
 Kind = Literal["exponential", "fixed", "sequence"]
-Seconds = float | timedelta
 
 DELAY_MAX_S: Final = 366 * 86_400.0
 FACTOR_MAX: Final = 1_000.0
@@ -45,7 +44,7 @@ _JITTER_OF: Final[dict[str, Jitter]] = {"f": "full", "e": "equal", "n": "none"}
 
 def _seconds(name: str, value: object) -> float:
     """Converts to seconds, rounded to milliseconds as in the record."""
-    number = value.total_seconds() if isinstance(value, timedelta) else value
+    number = as_seconds(value)
     if not is_number(number, 0, DELAY_MAX_S):
         raise InvalidOption(
             f"backoff {name}={value!r}: give 0 to {DELAY_MAX_S:.0f} seconds.", option=name
@@ -57,11 +56,13 @@ def _write_ms(seconds: float) -> str:
     return str(round(seconds * 1000))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Backoff:
     """A retry policy. `Backoff()` is exponential: about 1, 2, 4, ... up to 600 s, equal jitter.
 
-    Use `exponential`, `fixed` or `sequence` to make another one. Times are seconds or timedeltas.
+    Use `exponential`, `fixed` or `sequence` to make another one. Times are seconds, timedeltas
+    or text such as "5m".
+
     With `jitter="none"` a task waits the whole delay. With "equal" it waits a random time between
     half of the delay and all of it, and with "full" between zero and all of it.
 
@@ -69,18 +70,34 @@ class Backoff:
         InvalidOption: A value is negative or above a year, or values do not belong together.
     """
 
-    base: float = 1.0
-    factor: float = 2.0
-    max: float = 600.0
-    jitter: Jitter = "equal"
-    kind: Kind = "exponential"
-    delays: tuple[float, ...] = ()
+    base: float
+    factor: float
+    max: float
+    jitter: Jitter
+    kind: Kind
+    delays: tuple[float, ...]
 
-    def __post_init__(self) -> None:
-        for name in ("base", "max"):
-            object.__setattr__(self, name, _seconds(name, getattr(self, name)))
-        delays = tuple(_seconds("delays", delay) for delay in self.delays)
-        object.__setattr__(self, "delays", delays)
+    def __init__(  # noqa: PLR0917 - the fields, which take any duration and hold seconds
+        self,
+        base: Duration = 1.0,
+        factor: float = 2.0,
+        max: Duration = 600.0,  # noqa: A002
+        jitter: Jitter = "equal",
+        kind: Kind = "exponential",
+        delays: Sequence[Duration] = (),
+    ) -> None:
+        if isinstance(delays, str):  # "30" would be the delays 3 and 0
+            raise InvalidOption(f"backoff delays={delays!r}: give a list.", option="delays")
+        values = {
+            "base": _seconds("base", base),
+            "factor": factor,
+            "max": _seconds("max", max),
+            "jitter": jitter,
+            "kind": kind,
+            "delays": tuple(_seconds("delays", delay) for delay in delays),
+        }
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
         check_choice("kind", self.kind, _USES)
         check_choice("jitter", self.jitter, _JITTERS)
         self._check_factor()
@@ -113,25 +130,24 @@ class Backoff:
     @classmethod
     def exponential(
         cls,
-        base: Seconds = 1.0,
+        base: Duration = 1.0,
         *,
         factor: float = 2.0,
-        max: Seconds = 600.0,  # noqa: A002 - the name that everybody tries first
+        max: Duration = 600.0,  # noqa: A002 - the name that everybody tries first
         jitter: Jitter = "equal",
     ) -> Backoff:
         """Each delay is `factor` times the one before, from `base` up to `max` seconds."""
-        return cls(_seconds("base", base), factor, _seconds("max", max), jitter)
+        return cls(base, factor, max, jitter)
 
     @classmethod
-    def fixed(cls, delay: Seconds, *, jitter: Jitter = "none") -> Backoff:
+    def fixed(cls, delay: Duration, *, jitter: Jitter = "none") -> Backoff:
         """Every delay is `delay` seconds."""
         return cls(_seconds("delay", delay), jitter=jitter, kind="fixed")
 
     @classmethod
-    def sequence(cls, delays: Sequence[Seconds], *, jitter: Jitter = "none") -> Backoff:
+    def sequence(cls, delays: Sequence[Duration], *, jitter: Jitter = "none") -> Backoff:
         """Returns a backoff with these delays in seconds, in order. The last one repeats."""
-        listed = tuple(_seconds("delays", delay) for delay in delays)
-        return cls(jitter=jitter, kind="sequence", delays=listed)
+        return cls(jitter=jitter, kind="sequence", delays=delays)
 
     def ceiling(self, attempt: int) -> float:
         """Returns the longest delay in seconds after failed attempt number `attempt` (from 1)."""

@@ -7,9 +7,9 @@ waits for has not happened yet.
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Final
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
@@ -19,7 +19,7 @@ WAIT_MAX_S: Final = 366 * 86_400.0
 
 def _to_seconds(name: str, value: object) -> float:
     """Converts to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
-    number = value.total_seconds() if isinstance(value, timedelta) else value
+    number = as_seconds(value)
     if not is_number(number, 0, WAIT_MAX_S):
         raise InvalidOption(
             f"{name}({value!r}): give a number of seconds from 0 to {WAIT_MAX_S:.0f}.",
@@ -34,27 +34,27 @@ class ControlException(Exception):
 
 
 class Retry(ControlException):
-    """Try the task again `after` seconds (or a timedelta); None: after its backoff.
+    """Try the task again `after` a time such as 30 or "5m"; None: after its backoff.
 
     This counts as an attempt. If it was the last one, the task becomes a dead letter.
     """
 
-    def __init__(self, after: float | timedelta | None = None, reason: str = "") -> None:
+    def __init__(self, after: Duration | None = None, reason: str = "") -> None:
         self.after = None if after is None else _to_seconds("Retry", after)
         self.reason = check_is_text("reason", reason)
         super().__init__(self.reason or "the handler asked for another attempt")
 
 
 class Snooze(ControlException):
-    """Run the task again in `seconds` (or a timedelta). This does not count as an attempt."""
+    """Run the task again after a time such as 30 or "5m". This does not count as an attempt."""
 
-    def __init__(self, seconds: float | timedelta) -> None:
+    def __init__(self, seconds: Duration) -> None:
         self.seconds = _to_seconds("Snooze", seconds)
         super().__init__(f"snoozed for {self.seconds:g} s")
 
 
 class RateLimited(ControlException):
-    """Another service asks for fewer requests: try again in `retry_after` seconds (or a timedelta).
+    """Another service asks for fewer requests: try again after the time `retry_after`.
 
     This does not count as an attempt.
 
@@ -63,7 +63,7 @@ class RateLimited(ControlException):
             meanwhile. By default the first one that the task names.
     """
 
-    def __init__(self, retry_after: float | timedelta, key: str = "") -> None:
+    def __init__(self, retry_after: Duration, key: str = "") -> None:
         self.seconds = _to_seconds("RateLimited", retry_after)
         self.key = check_is_text("key", key)
         if key:
@@ -101,7 +101,7 @@ class Suspended(BaseException):
         key: str,
         *,
         name: str = "",
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         subject: str = "",
         occurrence: int = 1,
     ) -> None:

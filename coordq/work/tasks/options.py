@@ -6,11 +6,12 @@ import hashlib
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
+from coordq.base.durations import DURATION_FORMS, Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, is_uuid
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
@@ -42,27 +43,35 @@ ON_DUPLICATE: Final = {
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most so many delays, unless `unique_for` says how long."""
 
-Seconds = float | int | timedelta
-
+DURATION_OPTIONS: Final = (
+    "delay",
+    "unique_for",
+    "timeout",
+    "expires",
+    "total_timeout",
+    "estimate",
+    "result_ttl",
+    "on_full_timeout",
+)
 _CACHE_MAX: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class TaskOptions:
-    """Options of a task. Times are seconds or timedeltas."""
+    """Options of a task. Times are seconds, timedeltas or text such as "5m"."""
 
     queue: str = "default"
     """The queue in which the task waits. A worker serves the queues that its tasks name."""
     priority: str = "normal"
     """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves."""
-    delay: Seconds = 0
+    delay: Duration = 0
     """How long to wait before the task may start."""
     at: datetime | float | None = None
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
     unique: str | None = None
     """A deduplication key. Only one task holds it, until that task ends or for `unique_for`. In
     a decorator, it may name parameters, as in `user:{user_id}`."""
-    unique_for: Seconds = 0
+    unique_for: Duration = 0
     """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
     ended. With 0, it holds the key until it ends."""
     on_duplicate: str = "return"
@@ -78,16 +87,16 @@ class TaskOptions:
     """How often the task is tried, including the first attempt. Defaults to 9."""
     backoff: Backoff | None = None
     """The delays between attempts. Without it, they double from about one second."""
-    timeout: Seconds = 0
+    timeout: Duration = 0
     """How long one attempt may run. With 0, there is no limit."""
-    expires: Seconds = 0
+    expires: Duration = 0
     """If no worker starts the task in this time, it becomes a dead letter. With 0, it waits."""
-    total_timeout: Seconds = 0
+    total_timeout: Duration = 0
     """The time from enqueueing to the end, including all attempts. With 0, there is no limit."""
-    estimate: Seconds = 0
+    estimate: Duration = 0
     """How long a run is expected to take. Forecasts of flows and plans use it until a task with
     this name has succeeded. It limits nothing."""
-    result_ttl: Seconds | None = None
+    result_ttl: Duration | None = None
     """How long the task is kept after it has succeeded or was cancelled. Without it, that is ten
     minutes, or a day if the task has steps or was spawned. It is at least five seconds."""
     role: str = ""
@@ -97,7 +106,7 @@ class TaskOptions:
     on_full: str = "wait"
     """What `enqueue` does if the queue has reached its `max_backlog`: `wait` for room, `reject`
     with QueueFull, `shed` the least urgent task, or `force` the task in."""
-    on_full_timeout: Seconds = 30
+    on_full_timeout: Duration = 30
     """How long `on_full="wait"` waits before it raises QueueFull."""
     id: Id | None = None
     """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`, as an idempotency key.
@@ -164,12 +173,9 @@ def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
 
     Raises InvalidOption (invalid-time) when it makes no sense.
     """
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
+    value = as_seconds(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise invalid_time(
-            option, f"{option}={value!r}: give seconds or a timedelta, not {type(value).__name__}."
-        )
+        raise invalid_time(option, f"{option}={value!r:.80}: give {DURATION_FORMS}.")
     if abs(value) > 10**18:
         value = math.inf if value > 0 else -math.inf
     if math.isnan(value) or value < 0 or (value == 0 and not zero):
@@ -218,17 +224,12 @@ def _check_id(given: object) -> None:
 
 
 def _check_times(options: TaskOptions) -> None:
-    for name in (
-        "delay",
-        "unique_for",
-        "timeout",
-        "expires",
-        "total_timeout",
-        "estimate",
-        "on_full_timeout",
-    ):
-        to_seconds(name, getattr(options, name))
-    _result_ttl(options)
+    for name in DURATION_OPTIONS:
+        value = getattr(options, name)
+        if value is not None or name != "result_ttl":
+            to_seconds(name, value)
+            # Kept as seconds, since "0s" would count as a time that is set.
+            object.__setattr__(options, name, as_seconds(value))
     if options.at is not None:
         to_unix_ms(options.at)
         if options.delay:
@@ -365,8 +366,8 @@ def options_to_json(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _value_to_json(name: str, value: Any) -> Any:
-    if isinstance(value, timedelta):
-        return value.total_seconds()
+    if name in DURATION_OPTIONS:
+        return as_seconds(value)
     if isinstance(value, tuple | list) and name == "limits":
         return list(value)
     if isinstance(value, tuple | list | set | frozenset):
@@ -506,7 +507,7 @@ def make_template(
     )
 
 
-def _unique_duration(options: TaskOptions) -> Seconds:
+def _unique_duration(options: TaskOptions) -> Duration:
     if options.on_duplicate != "debounce" or options.unique is None or options.unique_for:
         return options.unique_for
     return min(DURATION_MAX_S, DEBOUNCE_DELAYS_MAX * to_seconds("delay", options.delay))
@@ -520,7 +521,7 @@ def _limit_slots(limits: tuple[str, ...], on_duplicate: str, unique: str) -> tup
     return slots
 
 
-def _ms(value: Seconds) -> int:
+def _ms(value: Duration) -> int:
     return math.ceil(to_seconds("time", value) * 1000)
 
 

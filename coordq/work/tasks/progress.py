@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidInput
@@ -69,23 +69,22 @@ def make_progress(
     *,
     unit: str = "",
     blockers: Collection[str] = (),
-    remaining: float | timedelta | None = None,
+    remaining: Duration | None = None,
 ) -> Progress:
     """Checks a handler's report.
 
     Raises InvalidInput for numbers that are not finite, and for texts that are not text.
 
     Args:
-        remaining: Seconds or a timedelta.
+        remaining: The time until the end.
     """
-    if isinstance(remaining, timedelta):
-        remaining = remaining.total_seconds()
-    for name, number in (("done", done), ("total", total), ("remaining", remaining)):
+    remaining_s = as_seconds(remaining)
+    for name, number in (("done", done), ("total", total), ("remaining", remaining_s)):
         if (number is not None or name == "done") and not _is_number(number):
             raise InvalidInput(
                 f"progress {name}={number!r} is not a finite number.", parameter=name
             )
-    if remaining is not None and remaining < 0:
+    if remaining_s is not None and remaining_s < 0:
         raise InvalidInput(f"progress remaining={remaining!r} is negative.", parameter="remaining")
     if not isinstance(unit, str):
         raise InvalidInput(f"progress unit={unit!r} is not text.", parameter="unit")
@@ -99,7 +98,7 @@ def make_progress(
         str(message)[:MESSAGE_MAX],
         unit[:UNIT_MAX],
         tuple(blocker[:MESSAGE_MAX] for blocker in blockers)[:BLOCKERS_MAX],
-        remaining,
+        remaining_s,
     )
 
 

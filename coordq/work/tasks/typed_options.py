@@ -7,9 +7,10 @@ takes options declares `**options: Unpack[...]` with the class below that has th
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
 
+from coordq.base.durations import Duration
 from coordq.base.ids import Id
 
 if TYPE_CHECKING:
@@ -34,14 +35,14 @@ class CommonOptionsDict(TypedDict, total=False):
 
     queue: str
     priority: Priority
-    delay: float | timedelta
+    delay: Duration
     max_attempts: int | None
     backoff: Backoff | None
-    timeout: float | timedelta
-    expires: float | timedelta
-    total_timeout: float | timedelta
-    estimate: float | timedelta
-    result_ttl: float | timedelta | None
+    timeout: Duration
+    expires: Duration
+    total_timeout: Duration
+    estimate: Duration
+    result_ttl: Duration | None
     role: str
     capabilities: Names
     headers: Mapping[str, str] | None
@@ -55,10 +56,10 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     """The options of `@agent.task`, which hold for all tasks of one name."""
 
     unique: str | None
-    unique_for: float | timedelta
+    unique_for: Duration
     on_duplicate: OnDuplicate
     on_full: OnFull
-    on_full_timeout: float | timedelta
+    on_full_timeout: Duration
     force: bool
 
 

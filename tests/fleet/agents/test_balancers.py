@@ -305,7 +305,7 @@ def test_quantiles_of_an_agent_are_available() -> None:
     [
         ("random", {}),
         ("round-robin", {"warm_up_s": -1}),
-        ("round-robin", {"warm_up_s": "10"}),
+        ("round-robin", {"warm_up_s": "long"}),
         ("two-choices", {"warm_up_s": float("nan")}),
         ("response-time", {"quantile": "p42"}),
         ("least-connections", {"quantile": "p95"}),

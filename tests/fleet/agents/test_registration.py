@@ -128,7 +128,7 @@ def test_ping_reports_a_stopped_child_as_silent(new_worker: NewWorker, client: C
     assert [one.rpartition("/")[2] for one in ping.silent] == [number]
 
 
-@pytest.mark.parametrize("timeout", [0, -1, 61, "2", True, float("nan")])
+@pytest.mark.parametrize("timeout", [0, -1, 61, "soon", True, float("nan")])
 def test_ping_refuses_an_invalid_timeout(client: Client, timeout: float) -> None:
     """The mistake is told before anybody is asked."""
     with pytest.raises(InvalidOption):

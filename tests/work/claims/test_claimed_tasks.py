@@ -370,7 +370,7 @@ BAD_INPUTS: list[tuple[str, dict[str, Any], str, str]] = [
     ("fail", {"error": 7}, "invalid-option", "text or an exception"),
     ("fail", {"error": "", "retry": 3}, "invalid-option", "True or False"),
     ("fail", {"error": "", "retry": False, "delay": 1}, "invalid-option", "no delay"),
-    ("release", {"delay": "1s"}, "invalid-time", "give seconds"),
+    ("release", {"delay": "soon"}, "invalid-time", "give seconds"),
 ]
 
 

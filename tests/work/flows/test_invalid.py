@@ -221,7 +221,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.on_success("a", {"x": f.task("b").error}), "invalid-flow", "take only results"),
     (lambda f: f.include(_with_callback()), "invalid-flow", "about a whole flow: it stays outside"),
     (lambda f: f.timer(0), "invalid-time", "delay=0"),
-    (lambda f: f.timer("5m"), "invalid-time", "give seconds or a timedelta"),  # type: ignore[arg-type]
+    (lambda f: f.timer("soon"), "invalid-time", "a timedelta or text"),
     (lambda f: f.approval("ok", 3), "invalid-flow", "message=3 is not text"),  # type: ignore[arg-type]
     (lambda f: f.signal("a b"), "invalid-name", "signal name 'a b'"),
     (lambda f: f.returns("a"), "invalid-flow", "give one node, such as a join"),  # type: ignore[arg-type]

@@ -101,7 +101,7 @@ def test_unused_fields_do_not_matter() -> None:
         {"base": -1},
         {"base": float("nan")},
         {"base": float("inf")},
-        {"base": "1"},
+        {"base": "soon"},
         {"base": True},
         {"base": DELAY_MAX_S + 1},
         {"max": -0.1},
@@ -149,7 +149,7 @@ def test_an_invalid_encoded_policy_is_refused(text: str) -> None:
         Backoff.decode(text)
 
 
-@pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "5", True, 1e12, None])
+@pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "soon", True, 1e12, None])
 def test_a_control_exception_with_an_invalid_delay_is_refused(wrong: Any) -> None:
     """The handler fails with a clear message instead of sleeping for ever."""
     with raises_code("invalid-time"):

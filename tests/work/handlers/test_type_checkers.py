@@ -73,7 +73,8 @@ def add(a: int, b: int) -> int:
     return a + b
 
 agent.task(max_retries=3)  # wrong
-agent.task(timeout="30s")  # wrong
+agent.task(timeout="30s")
+agent.task(timeout=[30])  # wrong
 agent.task(priority="urgent")  # wrong
 agent.task(capabilities="http")  # wrong
 agent.task(at=0)  # wrong

@@ -51,7 +51,7 @@ def test_an_unknown_limit_lists_the_known_ones(client: Client) -> None:
         client.limits.delete("opneai")
 
 
-@pytest.mark.parametrize("seconds", [0, -1, float("inf"), "5", True, timedelta(days=400)])
+@pytest.mark.parametrize("seconds", [0, -1, float("inf"), "soon", True, timedelta(days=400)])
 def test_an_invalid_pause_duration_is_refused(client: Client, seconds: Any) -> None:
     """A duration must be positive and bounded; an indefinite pause has none."""
     with raises_code("invalid-limit"):

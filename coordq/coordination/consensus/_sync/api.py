@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.addresses import configured_consensus_url
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus import arguments
@@ -74,7 +74,7 @@ class ConsensusGroup:
         prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
         return ConsensusGroup(self._runner, self._address._replace(url=url, prefix=prefix))
 
-    def with_timeout(self, timeout: float | timedelta) -> ConsensusGroup:
+    def with_timeout(self, timeout: Duration) -> ConsensusGroup:
         """Returns the same group, whose requests try for `timeout` seconds instead of 10."""
         timeout_s = arguments.request_seconds(timeout)
         return ConsensusGroup(self._runner, self._address._replace(timeout_s=timeout_s))
@@ -84,8 +84,8 @@ class ConsensusGroup:
         self,
         name: str,
         *,
-        lease: float | timedelta = 10.0,
-        timeout: float | timedelta | None = None,
+        lease: Duration = 10.0,
+        timeout: Duration | None = None,
         holder: str | None = None,
         epoch_floor: int = 0,
     ) -> Iterator[LeaderTerm]:
@@ -213,7 +213,7 @@ class ConsensusGroup:
         key: str,
         *,
         after: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         stale: bool = False,
     ) -> Iterator[RegistryEntry]:
         """Yields a key's entry, then newer ones, deletions too. It waits through an outage.
@@ -249,16 +249,16 @@ class ConsensusGroup:
         """Returns an ordered log; it is empty until its first append."""
         return ConsensusLog(self._runner, self._address, check_name("log", name))
 
-    def status(self, *, timeout: float | timedelta = 3.0) -> ConsensusStatus:
+    def status(self, *, timeout: Duration = 3.0) -> ConsensusStatus:
         """Returns the voters, and whether a majority answers within `timeout` seconds."""
         timeout_s = min(arguments.request_seconds(timeout), self._address.timeout_s)
         return self._on_store(lambda store: store.status(timeout_s=timeout_s))
 
-    def members(self, *, timeout: float | timedelta = 3.0) -> tuple[VoterStatus, ...]:
+    def members(self, *, timeout: Duration = 3.0) -> tuple[VoterStatus, ...]:
         """Returns the voters, and their states after `timeout` seconds at most, as `status`."""
         return (self.status(timeout=timeout)).voters
 
-    def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
+    def add_voter(self, address: str, *, timeout: Duration = 120.0) -> None:
         """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
 
         Args:
@@ -274,7 +274,7 @@ class ConsensusGroup:
         """
         self._change_voters([address], [], timeout)
 
-    def replace_voter(self, old: str, new: str, *, timeout: float | timedelta = 120.0) -> None:
+    def replace_voter(self, old: str, new: str, *, timeout: Duration = 120.0) -> None:
         """Replaces a voter by one that catches up before it votes. Safe to repeat.
 
         Args:
@@ -288,7 +288,7 @@ class ConsensusGroup:
         """
         self._change_voters([new], [old], timeout)
 
-    def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
+    def remove_voters(self, *addresses: str, timeout: Duration = 120.0) -> None:
         """Removes voters by a decision of the present majority. Safe to repeat.
 
         Args:
@@ -301,9 +301,7 @@ class ConsensusGroup:
         """
         self._change_voters([], addresses, timeout)
 
-    def _change_voters(
-        self, new: Sequence[str], old: Sequence[str], timeout: float | timedelta
-    ) -> None:
+    def _change_voters(self, new: Sequence[str], old: Sequence[str], timeout: Duration) -> None:
         if not (new or old) or not all(isinstance(address, str) for address in (*new, *old)):
             raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
         add = new[0] if new else None
@@ -341,7 +339,7 @@ class ConsensusAPI(ConsensusGroup):
 
 
 def connect_consensus(
-    url: str | None = None, *, namespace: str | None = None, timeout: float | timedelta = 10.0
+    url: str | None = None, *, namespace: str | None = None, timeout: Duration = 10.0
 ) -> ConsensusAPI:
     """Returns the API of `client.consensus` without a client. It connects on first use.
 
@@ -393,7 +391,7 @@ class LeaderTerm:
     def __repr__(self) -> str:
         return f"<term with epoch {self.epoch}, valid for {self.remaining:.3f} s>"
 
-    def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
+    def wait_until_lost(self, timeout: Duration | None = None) -> bool:
         """Waits for the end of the term; returns False if it is valid after `timeout` seconds."""
         deadline = arguments.deadline_after(timeout)
         while (left_s := min(self.remaining, deadline - clock.monotonic())) > 0:

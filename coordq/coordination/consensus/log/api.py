@@ -5,10 +5,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine
-from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus.arguments import check_number, deadline_after
 from coordq.coordination.consensus.log.model import LogEntry
@@ -71,7 +71,7 @@ class AsyncConsensusLog:
         *,
         after: int | None = None,
         follow: bool = False,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[LogEntry]:
         """Yields entries in order and without gaps, at least all appended before the call.
 

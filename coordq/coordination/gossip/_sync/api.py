@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from coordq.base import clock, settings
 from coordq.base.addresses import parse_seeds
+from coordq.base.durations import Duration
 from coordq.coordination.gossip.local_member import (
     ClientMember,
     LocalMember,
@@ -68,7 +69,7 @@ class GossipAPI:
         """
         return (self._joined()).members(zone=zone, capability=capability, gone=gone)
 
-    def events(self, *, timeout: float | None = None) -> Iterator[GossipEvent]:
+    def events(self, *, timeout: Duration | None = None) -> Iterator[GossipEvent]:
         """Yields changes of other members, and their broadcasts, from this call on.
 
         A client that has not joined yet does so when the iteration begins. A consumer that falls

@@ -12,11 +12,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
@@ -163,7 +163,7 @@ class MemoryAPI(APIBase):
         scope: str | None = None,
         *,
         data: Mapping[str, Any] | None = None,
-        ttl: float | timedelta | None = None,
+        ttl: Duration | None = None,
     ) -> AddedEntry:
         """Remembers a text, and returns the entry and whether it is new.
 
@@ -276,7 +276,7 @@ class MemoryAPI(APIBase):
         tags: Iterable[str] | None = None,
         scope: str | None = None,
         data: Mapping[str, Any] | None = None,
-        ttl: float | timedelta | None = None,
+        ttl: Duration | None = None,
     ) -> AddedEntry:
         """Adds a new version of an entry and hides the old one from searches, atomically.
 
@@ -729,7 +729,7 @@ class MemoryAPI(APIBase):
         self._engine.run(call)
         return existed
 
-    def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
+    def prefer_better_agents(self, head_start: Duration = 0.5) -> None:
         """Gives idle agents with a clearly better track record at similar tasks the first claim.
 
         It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
@@ -740,7 +740,7 @@ class MemoryAPI(APIBase):
                 after that anybody takes it. 0 ends the preference within ten seconds. Defaults to
                 0.5.
         """
-        seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
+        seconds = as_seconds(head_start)
         self._engine.run(recorder_settings.set_head_start(seconds))
 
     def _running(self, limit: int) -> list[Task]:

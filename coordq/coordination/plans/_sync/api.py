@@ -6,9 +6,9 @@ from __future__ import annotations
 import math
 import os
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
@@ -57,7 +57,7 @@ class PlansAPI(APIBase):
         me: str,
         create: bool = True,
         trim_after: int | None = None,
-        conflict_window: float | timedelta | None = None,
+        conflict_window: Duration | None = None,
     ) -> Plan:
         """Returns a new replica of a plan. It syncs in the background until it is closed.
 

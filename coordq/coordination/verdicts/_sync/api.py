@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base import clock
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
@@ -64,7 +65,7 @@ class VerdictHandle(TaskHandle[Verdict]):
         self._verdicts = verdicts
         self._request = request
 
-    def result(self, timeout: float | None = None) -> Verdict:
+    def result(self, timeout: Duration | None = None) -> Verdict:
         """Waits for the verdict, up to `timeout` seconds. None: without limit.
 
         Raises:

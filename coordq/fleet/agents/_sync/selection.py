@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
@@ -147,9 +148,10 @@ def update_directory(engine: Engine, directory: Directory, *, afresh: bool = Fal
     directory.apply(delta, began_s)
 
 
-def ping_agents(engine: Engine, timeout: float) -> tuple[AgentPing, ...]:
+def ping_agents(engine: Engine, duration: Duration) -> tuple[AgentPing, ...]:
     """Measures the round trip to each agent, for `client.fleet.ping`."""
     directory = Directory()
+    timeout = as_seconds(duration)
     if not is_number(timeout, 0, ping.TIMEOUT_MAX_S) or timeout == 0:
         raise InvalidOption(
             f"timeout={timeout!r}: give seconds up to {ping.TIMEOUT_MAX_S:g}.", option="timeout"

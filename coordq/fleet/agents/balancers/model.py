@@ -20,6 +20,7 @@ from threading import Lock
 from typing import ClassVar, Final
 
 from coordq.base import clock
+from coordq.base.durations import as_seconds
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
@@ -75,6 +76,7 @@ class Balancer:
         clock: Callable[[], float] = clock.monotonic,
         rng: random.Random | None = None,
     ) -> None:
+        warm_up_s = as_seconds(warm_up_s)
         if not is_number(warm_up_s, 0) or warm_up_s == float("inf"):
             raise InvalidOption(
                 f"warm_up_s={warm_up_s!r}: give seconds from 0.", option="warm_up_s"

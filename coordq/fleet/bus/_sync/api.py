@@ -6,13 +6,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakKeyDictionary
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.ids import is_id, shard_of
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -93,7 +93,7 @@ class BusAPI(APIBase):
         /,
         *,
         on_full: str = "wait",
-        timeout: float | None = TIMEOUT_S,
+        timeout: Duration | None = TIMEOUT_S,
         once: bool = False,
         causal: CausalContext | None = None,
         **envelope: Any,
@@ -102,7 +102,7 @@ class BusAPI(APIBase):
 
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
         causation_id, trace (a W3C traceparent; default: the current one), schema, id; expires:
-        seconds or a timedelta after which the message is not delivered; compress: True for a body
+        the time after which the message is not delivered; compress: True for a body
         of 4 KiB or more. In a listener also max_hops, as in `ctx.publish`.
 
         Args:
@@ -151,7 +151,7 @@ class BusAPI(APIBase):
         /,
         *,
         on_full: str = "wait",
-        timeout: float | None = TIMEOUT_S,
+        timeout: Duration | None = TIMEOUT_S,
         causal: CausalContext | None = None,
         **envelope: Any,
     ) -> list[PublishResult]:
@@ -206,7 +206,7 @@ class BusAPI(APIBase):
         return self.publish(mailbox(agent), body, **options)
 
     def broadcast(
-        self, body: Any, /, *, wait: float | timedelta | None = None, **options: Any
+        self, body: Any, /, *, wait: Duration | None = None, **options: Any
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
 
@@ -232,9 +232,7 @@ class BusAPI(APIBase):
             check_delivered(self.delivery(published.id, wait=wait_s))
         return published
 
-    def delivery(
-        self, message_id: str, /, *, wait: float | timedelta | None = None
-    ) -> DeliveryReport:
+    def delivery(self, message_id: str, /, *, wait: Duration | None = None) -> DeliveryReport:
         """Returns which groups have acknowledged a message, hold it, or have given it up.
 
         A shard remembers about its last 50,000 messages, for a day.
@@ -320,7 +318,7 @@ class BusAPI(APIBase):
         threshold: float | None = None,
         fallback: str | None = None,
         on_full: str = "wait",
-        timeout: float | None = TIMEOUT_S,
+        timeout: Duration | None = TIMEOUT_S,
         **envelope: Any,
     ) -> RoutedSendResult:
         """Sends a message to the agents that a text concerns most.
@@ -362,7 +360,7 @@ class BusAPI(APIBase):
 
     # -- ask -----------------------------------------------------------------------------------
 
-    def ask(self, to: str, body: Any, /, *, timeout: float = 30.0, **options: Any) -> Any:
+    def ask(self, to: str, body: Any, /, *, timeout: Duration = 30.0, **options: Any) -> Any:
         """Sends a question to an agent or a topic, and returns the answer.
 
         Args:
@@ -384,7 +382,7 @@ class BusAPI(APIBase):
         return last.body
 
     def ask_stream(
-        self, to: str, body: Any, /, *, timeout: float = 30.0, **options: Any
+        self, to: str, body: Any, /, *, timeout: Duration = 30.0, **options: Any
     ) -> Iterator[Reply]:
         """Sends a question like `ask`, and yields the parts of the answer as they come.
 
@@ -399,7 +397,7 @@ class BusAPI(APIBase):
         return self._ask(to, body, timeout, options, parts=True)
 
     def _ask(
-        self, to: str, body: Any, timeout: float, options: dict[str, Any], *, parts: bool
+        self, to: str, body: Any, timeout: Duration, options: dict[str, Any], *, parts: bool
     ) -> Iterator[Reply]:
         """Publishes a question and yields its replies: all parts, or only the last one."""
         limit_s = request_reply.limit(timeout)
@@ -435,12 +433,12 @@ class BusAPI(APIBase):
         group: str | None = None,
         consumer: str | None = None,
         prefetch: int = PREFETCH,
-        visibility_timeout: float | timedelta | None = None,
+        visibility_timeout: Duration | None = None,
         max_deliveries: int | None = None,
         ordered: bool | None = None,
-        idle_timeout: float | timedelta | None = None,
+        idle_timeout: Duration | None = None,
         order: str | None = None,
-        causal_timeout: float | timedelta | None = None,
+        causal_timeout: Duration | None = None,
         causal_buffer_size: int | None = None,
         causal: CausalContext | None = None,
     ) -> Subscription:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
+from coordq.base.durations import as_seconds
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number, whole
 from coordq.engine.call import Call, NamedArguments, named_call
@@ -106,7 +106,7 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
     """Creates a group from the options of `subscribe`.
 
     Args:
-        **options: `visibility` and `abandon` in seconds or as a timedelta, and `max_deliveries`,
+        **options: `visibility` and `abandon` as durations, and `max_deliveries`,
             `ordered` and `ephemeral` as in `ConsumerGroup`. None means the default.
     """
     values: dict[str, Any] = {}
@@ -116,7 +116,7 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
                 f"A group has no {option!r}; it has: {', '.join(_FIELDS)}.", option=option
             )
         if value is not None:
-            seconds = value.total_seconds() if isinstance(value, timedelta) else value
+            seconds = as_seconds(value)
             values[_FIELDS[option]] = seconds
     return ConsumerGroup(name, tuple(patterns), **values)
 

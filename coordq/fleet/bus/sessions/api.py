@@ -7,13 +7,13 @@ from __future__ import annotations
 import builtins
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from random import randrange
 from typing import Any, Final, TypeVar
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
@@ -150,7 +150,7 @@ class AsyncSession(AsyncAPIBase):
         return sent
 
     async def ask(
-        self, to: str, body: Any, /, *, timeout: float = 30.0, on_part: OnPart | None = None
+        self, to: str, body: Any, /, *, timeout: Duration = 30.0, on_part: OnPart | None = None
     ) -> Any:
         """Asks a participant, and returns the answer, waiting up to `timeout` seconds.
 
@@ -435,9 +435,9 @@ class AsyncSessionsAPI(AsyncAPIBase):
         max_turns: int = calls.TURNS,
         max_bytes: int = calls.BYTES,
         max_participants: int = calls.PEOPLE,
-        idle_timeout: float | timedelta = calls.IDLE_S,
-        retention: float | timedelta = calls.KEPT_S,
-        deadline: float | timedelta = 0,
+        idle_timeout: Duration = calls.IDLE_S,
+        retention: Duration = calls.KEPT_S,
+        deadline: Duration = 0,
         id: str | None = None,  # noqa: A002 - that is what it is
     ) -> AsyncSession:
         """Opens a session about a subject.

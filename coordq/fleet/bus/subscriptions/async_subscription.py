@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait, wait_for_event
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
@@ -82,7 +83,7 @@ class AsyncSubscription(AsyncAPIBase):
 
     # -- receive -------------------------------------------------------------------------------
 
-    async def receive(self, timeout: float | None = None) -> AsyncDelivery | None:
+    async def receive(self, timeout: Duration | None = None) -> AsyncDelivery | None:
         """Returns the next message, or None after `timeout` seconds. None: waits without limit.
 
         Returns None also when the subscription is closed, before or during the call.
@@ -91,7 +92,11 @@ class AsyncSubscription(AsyncAPIBase):
         return deliveries[0] if deliveries else None
 
     async def receive_many(
-        self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[AsyncDelivery] = ()
+        self,
+        limit: int = 100,
+        timeout: Duration | None = None,
+        *,
+        ack: Sequence[AsyncDelivery] = (),
     ) -> list[AsyncDelivery]:
         """Returns up to `limit` messages as soon as there is one, or [] after `timeout` seconds.
 

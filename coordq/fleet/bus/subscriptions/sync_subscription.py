@@ -16,6 +16,7 @@ from typing import Self
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
@@ -67,7 +68,7 @@ class Subscription(APIBase):
 
     # -- receive -------------------------------------------------------------------------------
 
-    def receive(self, timeout: float | None = None) -> Delivery | None:
+    def receive(self, timeout: Duration | None = None) -> Delivery | None:
         """Returns the next message, or None after `timeout` seconds. None: waits without limit.
 
         Returns None also when the subscription is closed, before or during the call.
@@ -76,7 +77,7 @@ class Subscription(APIBase):
         return deliveries[0] if deliveries else None
 
     def receive_many(
-        self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[Delivery] = ()
+        self, limit: int = 100, timeout: Duration | None = None, *, ack: Sequence[Delivery] = ()
     ) -> list[Delivery]:
         """Returns up to `limit` messages as soon as there is one, or [] after `timeout` seconds.
 

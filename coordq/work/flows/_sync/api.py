@@ -11,6 +11,7 @@ from uuid import UUID
 
 from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
@@ -71,7 +72,7 @@ class FlowHandle:
         """The flow's id as a UUID, which is accepted wherever the id is."""
         return id_to_uuid(self.id)
 
-    def result(self, timeout: float | None = None) -> Any:
+    def result(self, timeout: Duration | None = None) -> Any:
         """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.
 
         These are the results of the last tasks, those that no other task comes after; a failed
@@ -87,7 +88,7 @@ class FlowHandle:
         """
         return self._flows.result(self.id, timeout=timeout)
 
-    def follow(self, timeout: float | None = None) -> Iterator[FlowProgress]:
+    def follow(self, timeout: Duration | None = None) -> Iterator[FlowProgress]:
         """Yields the progress after each change until the end, as `client.flows.follow` does."""
         return self._flows.follow(self.id, timeout=timeout)
 
@@ -149,7 +150,7 @@ class FlowsAPI(APIBase):
             inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
 
-    def result(self, flow_id: Id, *, timeout: float | None = None) -> Any:
+    def result(self, flow_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
         flow_id = check_id(flow_id)
         limit = arguments.timeout("timeout", timeout)
@@ -229,7 +230,7 @@ class FlowsAPI(APIBase):
         view = self.get(flow_id)
         return read_flow_progress(self._engine, view)
 
-    def follow(self, flow_id: Id, *, timeout: float | None = None) -> Iterator[FlowProgress]:
+    def follow(self, flow_id: Id, *, timeout: Duration | None = None) -> Iterator[FlowProgress]:
         """Yields the `progress` of a flow now, and whenever a node's state or progress has changed.
 
         In the last one the flow has ended. All flows that a client follows are read on one

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, overload
 
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.errors import InvalidOption
 from coordq.work.tasks.backoff import Backoff
@@ -104,7 +104,7 @@ class StepCaller(Generic[ClientT]):
         backoff: Backoff | None = None,
         retry_on: ErrorClasses | None = None,
         no_retry_on: ErrorClasses | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> StepCaller[ClientT]:
         """Returns a `step` with other options: `ctx.step.options(max_attempts=1)("card", charge)`.
 
@@ -116,7 +116,7 @@ class StepCaller(Generic[ClientT]):
             backoff: The delays between the attempts.
             retry_on: Only these exceptions are retried. With `()`, all are.
             no_retry_on: These exceptions reach the handler at once.
-            timeout: Seconds, or a timedelta, after which an attempt fails with TimeoutError. A
+            timeout: The time after which an attempt fails with TimeoutError. A
                 plain function then runs in another thread. That cannot be interrupted, so the
                 function should check `ctx.cancelled`.
 

@@ -7,9 +7,9 @@ A *slot* is the stored name of a limit or of one of its keys: `openai` or `opena
 from __future__ import annotations
 
 import builtins
-from datetime import timedelta
 from typing import Any
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.number_validation import is_number
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import SMALL_PAGE, chunks
@@ -88,7 +88,7 @@ class LimitsAPI(APIBase):
         if not known:
             raise self._unknown(name)
 
-    def pause(self, name: str, /, duration: float | timedelta | None = None) -> None:
+    def pause(self, name: str, /, duration: Duration | None = None) -> None:
         """Starts no task that counts against a limit, for seconds or until `resume`.
 
         The limit need not exist. Running tasks go on. A longer pause is not shortened.
@@ -113,10 +113,10 @@ def _pause_ms(seconds: Any) -> int | None:
     """Returns the length of a pause in ms; None for one without an end. Raises InvalidInput."""
     if seconds is None:
         return None
-    length = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+    length = as_seconds(seconds)
     if not is_number(length, 0, PERIOD_MAX_S) or length == 0:
         raise InvalidInput(
-            f"A limit cannot be paused for {seconds!r}: give seconds or a timedelta, up to a year; "
+            f"A limit cannot be paused for {seconds!r}: give a duration, up to a year; "
             "without any it is paused until it is resumed.",
             code="invalid-limit",
             field="seconds",

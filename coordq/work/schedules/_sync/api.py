@@ -70,8 +70,7 @@ class SchedulesAPI(APIBase):
             **options: Those of `coordq.TaskOptions`, for each task.
 
         Keyword Args:
-            every (float | timedelta | str): The interval between runs, in seconds, as a timedelta
-                or as text such as "5m".
+            every (Duration): The interval between runs, such as 30 or "5m".
             cron (str): Five cron fields, instead of `every`.
             tz (str | ZoneInfo): Time zone of cron. By default UTC.
             overlap (str): skip, queue or cancel-oldest, when the last task has not ended. It is
@@ -80,7 +79,7 @@ class SchedulesAPI(APIBase):
                 they run one after the other, unless overlap is queue.
             start (datetime): When the schedule begins.
             end (datetime): When it ends.
-            jitter (float | timedelta): The longest random delay that is added to each run.
+            jitter (Duration): The longest random delay that is added to each run.
 
         Raises:
             InvalidInput: The schedule or an option is not valid.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final
 
+from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import new_id, shard_of
 from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.names import check_name
@@ -173,7 +173,7 @@ def send_signal(
     name: str,
     value: Any = None,
     *,
-    ttl: float | timedelta = 0,
+    ttl: Duration = 0,
     nonce: str,
     nonce_s: int = 60,
 ) -> Call[SignalResult]:
@@ -193,7 +193,7 @@ def send_signal(
         InvalidInput: If the name, value or ttl is invalid.
         PayloadTooLarge: If the value exceeds `VALUE_MAX`.
     """
-    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    seconds = as_seconds(ttl)
     if not is_number(seconds, 0, KEEP_MAX_S):
         raise InvalidInput(f"ttl={ttl!r}: a signal is kept for 0 to {KEEP_MAX_S:,} seconds.")
     args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce, nonce_s)

@@ -5,9 +5,9 @@
 from __future__ import annotations
 
 import builtins
-from datetime import timedelta
 from typing import Final
 
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names
@@ -131,14 +131,14 @@ class AsyncQueuesAPI(AsyncAPIBase):
             retentions_ms.append(count_or_zero(await self._engine.execute(shard, "GET", key)))
         return min(retentions_ms) / 1000  # they differ only after an interrupted change
 
-    async def set_blob_retention(self, retention: float | timedelta) -> None:
+    async def set_blob_retention(self, retention: Duration) -> None:
         """Keeps large values in the blob store after their tasks, so that backups stay usable.
 
         The setting is stored in Redis, and applies to all queues and processes of the namespace.
         The values of a dead letter that you purge, or of a flow that you delete, are not kept.
 
         Args:
-            retention: Seconds or a timedelta, longer than the age of your oldest backup. 0 turns
+            retention: A duration that is longer than the age of your oldest backup. 0 turns
                 it off. A shorter time reaches values that are already kept within ten minutes.
 
         Raises:

@@ -31,7 +31,7 @@ WRONG: list[tuple[str, Callable[[Client], Any]]] = [
     ("invalid-option", lambda c: c.bus.subscribe("t", order="causal", causal="ada")),  # type: ignore[arg-type]
     ("invalid-time", lambda c: c.bus.subscribe("t", order="causal", causal_timeout=-1)),
     ("invalid-time", lambda c: c.bus.subscribe("t", order="causal", causal_timeout=3601)),
-    ("invalid-time", lambda c: c.bus.subscribe("t", order="causal", causal_timeout="long")),  # type: ignore[arg-type]
+    ("invalid-time", lambda c: c.bus.subscribe("t", order="causal", causal_timeout="long")),
     ("invalid-option", lambda c: c.bus.publish("t", 1, causal="ada")),  # type: ignore[arg-type]
     ("invalid-option", lambda c: c.bus.publish_many([("t", 1)], causal=1)),  # type: ignore[arg-type]
     ("invalid-message", lambda c: c.bus.publish_many([("t", 1, {"causal": CausalContext()})])),

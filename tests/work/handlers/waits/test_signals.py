@@ -90,7 +90,7 @@ def test_a_repeated_signal_reaches_a_task_once(shard: ShardClient) -> None:
         ("go", {"ttl": 31 * 86_400}, InvalidInput),
         ("go", {"ttl": float("nan")}, InvalidInput),
         ("go", {"ttl": True}, InvalidInput),
-        ("go", {"ttl": "1h"}, InvalidInput),
+        ("go", {"ttl": "long"}, InvalidInput),
         ("go", {"value": object()}, InvalidInput),
         ("go", {"value": "x" * 65_536}, PayloadTooLarge),
     ],

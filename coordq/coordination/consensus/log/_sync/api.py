@@ -4,10 +4,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
-from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus._sync.runner import ConsensusRunner
 from coordq.coordination.consensus.arguments import check_number, deadline_after
@@ -68,7 +68,7 @@ class ConsensusLog:
         *,
         after: int | None = None,
         follow: bool = False,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> Iterator[LogEntry]:
         """Yields entries in order and without gaps, at least all appended before the call.
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Unpack
 
 from coordq.base import features
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -99,7 +100,7 @@ class DeadLettersAPI(APIBase):
     def purge(
         self,
         *ids: Id,
-        older_than: float = 0,
+        older_than: Duration = 0,
         everything: bool = False,
         limit: int | None = None,
         on_kept: Callable[[str, str], object] | None = None,
