@@ -14,6 +14,7 @@ from coordq.base.masking import is_secret_name
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.handlers.batch import entry_hint
+from coordq.work.handlers.decorated import original_of
 from coordq.work.handlers.injection import HintMissing, find_dependency, resolve_hint
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.key_templates import (
@@ -102,7 +103,7 @@ def _hint_of(name: str, annotation: Any, signature: Signature, names: Mapping[st
     if annotation is inspect.Parameter.empty:
         return Any
     try:
-        hint = resolve_hint(annotation, signature.shape.fn, names)
+        hint = resolve_hint(annotation, original_of(signature.shape.fn), names)
     except HintMissing as error:
         problem = f"its type must be defined before the task: {error}"
         raise _invalid_field(signature.task, name, problem) from None

@@ -91,7 +91,7 @@ def produce(client: Client) -> None:
     save.enqueue(client)  # wrong
     save.enqueue(client, 7)  # wrong
     crawl.enqueue(client, uri="u")  # wrong
-    save.delay("u")  # wrong
+    save.delay(7)  # wrong
     save.options(countdown=5)  # wrong
     client.tasks.enqueue("add", queu="fast")  # wrong
     client.tasks.enqueue("add", max_attempts="3")  # wrong

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -16,6 +17,7 @@ from coordq import Agent, Client, Context, Flow, id_to_uuid, new_uuid, uuid_to_i
 from coordq.errors import InvalidInput, InvalidOption, TaskNotFound
 from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.commands import Shell
+from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 
 IDS = st.text("0123456789abcdefghijklmnopqrstuv", min_size=22, max_size=22)
 FORMS: dict[str, Callable[[UUID], Any]] = {
@@ -168,3 +170,14 @@ def test_commands_take_uuids(client: Client, redis_url: str) -> None:
     assert json.loads(shell.line("why", chosen, "--json"))["id"] == task_id
     assert task_id in shell.line("task", "events", "--id", chosen, "--since", "1h", "--json")
     assert task_id in shell.line("cancel", chosen)
+
+
+@pytest.mark.integration
+def test_the_dashboard_finds_a_task_by_its_uuid(client: Client, redis_url: str) -> None:
+    """People paste it into the search box."""
+    pytest.importorskip("uvicorn")
+    handle = client.tasks.enqueue("x")
+
+    with closing(DashboardProcess(f"{redis_url}?ns={client.namespace}")) as dashboard:
+        cookie = dashboard.start().cookie()
+        assert handle.id in dashboard.content(f"/tasks/show?id={handle.uuid}", cookie)

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from coordq import Agent
+from coordq.base.module_paths import APP
 from coordq.errors import CoordqError
 from coordq.work.worker.executor import loader
-from coordq.work.worker.executor.loader import APP, builtin_workers, load, source_files
+from coordq.work.worker.executor.loader import builtin_workers, load, source_files
 from tests.raising import raises_code
 
 ECHO = """
