@@ -16,7 +16,7 @@ from coordq import Agent, Batch, Context, Depends, Flow
 from coordq.errors import InvalidArguments, InvalidInput, Refused, TaskFailed
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
-from coordq.testing import InProcessWorker
+from coordq.testing import InlineRunner, InProcessWorker
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from tests.waiting import wait_until
 
@@ -192,6 +192,29 @@ def test_a_wrong_template_is_refused_at_import(options: dict[str, Any], words: s
     with pytest.raises(InvalidInput, match=words) as caught:
         Agent("a").task(**options)(_everything)
     assert caught.value.code == "invalid-agent"
+
+
+def test_a_template_among_the_defaults_of_an_agent_is_checked_for_each_task() -> None:
+    """A task without that parameter would otherwise share one key among all calls."""
+    agent = Agent("a", task_defaults={"limits": ["user:{user}"]})
+
+    @agent.task
+    def export(user: int, *formats: str) -> None: ...
+
+    assert limits_of(export, 7, "csv") == ("user:7",)
+    with pytest.raises(InvalidInput, match="no parameter 'user'"):
+        agent.task(_connect)
+    with pytest.raises(InvalidInput, match="no parameter 'formats'"):
+        agent.task(name="other", unique="{formats}")(export.__wrapped__)
+
+
+def test_the_inline_runner_fills_keys_too() -> None:
+    """Also late ones, which cost the task no attempt."""
+    flow = Flow("f")
+    flow.returns(flow.task(sync, {"account": flow.task(same, {"value": "open"})}))
+    with InlineRunner(bank):
+        assert coordq.get_client().flows.run(flow).result() == "open"
+        assert sync.delay("open").get().spec.limits == ("api", "account:open")
 
 
 def test_a_batch_has_a_key_for_each_entry() -> None:
