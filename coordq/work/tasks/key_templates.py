@@ -14,8 +14,6 @@ from string import Formatter
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from pydantic_core import SchemaValidator, ValidationError
-
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.errors import InvalidArguments, InvalidInput
@@ -189,7 +187,7 @@ def key_text(value: object, kind: str) -> str | None:
     """Returns a JSON value as it appears in a key, or None if it cannot be part of one."""
     if kind != "str" and type(value) is not int:
         # The handler gets the same number for "07" and 7, and the same UUID for each spelling.
-        with suppress(ValidationError):
+        with suppress(ValueError):  # pydantic's ValidationError is one
             return str(_validator(kind).validate_python(value))
     if isinstance(value, str):
         return str.__str__(value)  # the member of an enum would give its name
@@ -200,7 +198,9 @@ def key_text(value: object, kind: str) -> str | None:
 
 
 @cache
-def _validator(kind: str) -> SchemaValidator:
+def _validator(kind: str) -> Any:
+    from pydantic_core import SchemaValidator  # a worker's parent imports this module
+
     return SchemaValidator({"type": "uuid"} if kind == "uuid" else {"type": "int"})
 
 
