@@ -86,6 +86,7 @@ nav:
           - guides/priorities.md
           - guides/duplicates.md
           - guides/limits.md
+          - guides/order.md
           - guides/tenants.md
           - guides/full-queues.md
           - guides/roles.md

@@ -310,6 +310,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "ambiguous-key": (
             "A retry could mistake one step, wait or spawn for another. Give each its own key."
         ),
+        "cannot-order": (
+            "A task cannot have an ordered key, as in a flow. The message says what to change."
+        ),
         "id-conflict": (
             "A task's id was enqueued before with other arguments. Use a new id. Facts: id."
         ),

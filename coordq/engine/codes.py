@@ -81,6 +81,8 @@ class FLAG:
     """It has output, or readers that wait for some."""
     HOLDS_SLOTS: Final = "h"
     """It holds slots of its limits."""
+    HAS_PLACE: Final = "O"
+    """It has a place in an ordered key, see `limits/lib/ordered_keys`."""
     PAID_LIMITS: Final = "g"
     """Its start has been counted against its limits."""
     REPORTED_SPENDING: Final = "i"
@@ -264,6 +266,8 @@ class ENQUEUED:
     """The queue was full of tasks at least as urgent, so it is a dead letter."""
     ID_CONFLICT: Final = "?"
     """Its id was enqueued with another name or other arguments."""
+    CANNOT_ORDER: Final = "#"
+    """It cannot have a place in its ordered key. The reason follows."""
 
 
 class UNIQUE_MODE:
@@ -310,6 +314,8 @@ class LIMIT_POLICY:
     """The newest of the competing tasks is cancelled."""
     SKIP: Final = "s"
     """It is cancelled."""
+    ORDERED: Final = "r"
+    """It waits, and also for all earlier tasks of its key. See `limits/lib/ordered_keys`."""
 
 
 class NEEDED_AS:

@@ -288,6 +288,16 @@ def limit_waiting(root: str, slot: str) -> str:
     return f"{root}limit-waiting:{slot}"
 
 
+def limit_order(root: str, slot: str) -> str:
+    """The unfinished tasks of an ordered key: ZSET of ids, in their order; shard 0 only."""
+    return f"{root}limit-order:{slot}"
+
+
+def ordered_limits(root: str) -> str:
+    """The names of the limits that are ordered: SET."""
+    return f"{root}ordered-limits"
+
+
 def outboxes(root: str) -> str:
     """Shards for which the outbox has entries: SET."""
     return f"{root}outboxes"

@@ -12,6 +12,7 @@ from coordq.engine.acl import access_denied
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import (
     CoordqError,
+    InvalidInput,
     InvalidOption,
     ReadOnly,
     RedisAccessDenied,
@@ -195,7 +196,15 @@ def _translate_reply(text: str, script: str, namespace: str) -> Exception:
         return ConnectionLost(f"the slot is being moved to another node ({text})", moved=False)
     if text.startswith(NOT_READY):
         return ConnectionLost(text, moved=False)
-    return _read_only_error(text) or _write_error(text) or _call_error(text, script, namespace)
+    refusal = _read_only_error(text) or _order_error(text) or _write_error(text)
+    return refusal or _call_error(text, script, namespace)
+
+
+def _order_error(text: str) -> InvalidInput | None:
+    """Returns the error for a task that cannot have its ordered key: `CANNOTORDER <why>`."""
+    if not text.startswith("CANNOTORDER "):
+        return None
+    return InvalidInput(text.removeprefix("CANNOTORDER "), code="cannot-order")
 
 
 def _read_only_error(text: str) -> ReadOnly | None:

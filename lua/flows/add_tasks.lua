@@ -34,6 +34,7 @@ Returns  {"ok"}    also for what an earlier call did: tasks and edges that exist
          {"cycle", id, id, ...}  tasks would wait for each other for ever, each for the next:
                                  nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+         an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
 
 A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a
 cycle. The parent of a new task may be on another shard, see shards/lib/remote_waits; if it does not
@@ -511,7 +512,7 @@ local function add_all()
   elseif flow == '' and #addition.nodes > 0 then
     reply = given_id_reply(addition.nodes[1]) -- a task with a given id is added alone
   end
-  reply = reply or keep_only_new(addition)
+  reply = reply or keep_only_new(addition) or ordered_key_error(addition.nodes)
   if reply then return reply end
   if #addition.nodes == 0 and #addition.edges == 0 and staged == '' then return { 'ok' } end
   return store_addition(addition)

@@ -24,6 +24,7 @@ Returns  "ok"      also when the page, or the whole flow, was there already
                    started within an hour
          "taken"   one of the ids is in use: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+         an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
 
 Limits of queues do not count here: a flow is accepted as a whole, or not at all.
 ]]
@@ -95,6 +96,8 @@ local refusal = find_refusal()
 if refusal then return refusal end
 local next_argument = argument_reader(ARGV, ARG_INDEX.lists)
 local nodes = read_nodes(next_argument)
+refusal = ordered_key_error(nodes)
+if refusal then return refusal end
 if not write_nodes(nodes) then return 'taken' end
 local ids = {}
 for i, node in ipairs(nodes) do

@@ -14,6 +14,7 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
                           was changed
          {"no-plan"}      the plan was deleted
          {"no-item"}      this incarnation of the item was removed
+         an error CANNOTORDER <why>: see limits/lib/ordered_keys, nothing was changed
          else as tasks/enqueue
 ]]
 --- @include lib/read_only
@@ -22,7 +23,11 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
 local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
   or read_only_error(ARG.on_full)
 if refused then return refused end
-local answer = create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups))
+local groups = read_groups(ARGV, ARG_INDEX.groups)
+local answer = create_tasks(ARG.on_full, groups)
+if groups[1].order_refusal then
+  return redis.error_reply('CANNOTORDER ' .. groups[1].order_refusal)
+end
 if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then
   store_run(ARG.plan, ARG.item, ARG.entry, now)
 end

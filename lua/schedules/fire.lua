@@ -27,7 +27,8 @@ Returns  {"fired", id}       also when an earlier call did it
                              changed; so no occurrence runs twice, whoever else leads or has led
 
          an error DEPOSED <epoch>: a newer leader was seen; STOPPED <who and why>: the fleet is
-         read-only, see lib/read_only. Nothing was changed
+         read-only, see lib/read_only; CANNOTORDER <why>, by hand: see limits/lib/ordered_keys.
+         Nothing was changed
 
 An occurrence whose task can never fit into its queue is skipped, also with wait.
 A run by hand ignores pauses and earlier runs.
@@ -133,6 +134,16 @@ local function can_never_fit()
   return max_bytes > 0 and #group.spec + 1 + #args > max_bytes
 end
 
+local function refuse_for_room()
+  if manual or not can_never_fit() then return queue_full_reply(group.queue) end
+  return skip('the task is larger than max_bytes of queue ' .. group.queue)
+end
+
+local function refuse_order(why)
+  if manual then return redis.error_reply('CANNOTORDER ' .. why) end
+  return skip(why)
+end
+
 local function fire(runs)
   local live = (manual or ARG.overlap == 'queue') and {} or live_runs(runs)
   if ARG.policy == 'all' and not manual and must_wait(runs, live[1]) then
@@ -142,10 +153,8 @@ local function fire(runs)
     return skip('run ' .. live[1].id .. ' has not ended')
   end
   local enqueued = create_tasks(ARG.on_full, { group })
-  if enqueued[2] == ENQUEUED.NO_ROOM and not manual and can_never_fit() then
-    return skip('the task is larger than max_bytes of queue ' .. group.queue)
-  end
-  if enqueued[2] == ENQUEUED.NO_ROOM then return queue_full_reply(group.queue) end
+  if group.order_refusal then return refuse_order(group.order_refusal) end
+  if enqueued[2] == ENQUEUED.NO_ROOM then return refuse_for_room() end
   if enqueued[1] == 'full' then
     if manual then return enqueued end
     return skip('queue ' .. group.queue .. ' is full')

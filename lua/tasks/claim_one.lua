@@ -40,7 +40,7 @@ redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, bef
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if get_limits().any_set() then
-  local slot = get_admission().find_refusal(task) or get_limits().shared().permit_slots(task)[1]
+  local slot = get_admission().find_obstacle(task)
   if slot then return { 'limited', slot } end
   get_limits().remove_waiting(task)
   get_admission().charge(task)

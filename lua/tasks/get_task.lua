@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
-          total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs}
+          total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs, place}
          {record}   it was not written by coordq
          {}         there is no such task
 
@@ -21,6 +21,8 @@ A value that does not apply is false.
   retention  if it has ended, and others need it or have waited for it: {flags, how many tasks need
              it, the first of them}
   put_backs  {count, reason}, see tasks/lib/put_backs
+  place      if it has a place in an ordered key: {the key, how many tasks are before it, how many
+             the key has, the id of the first}
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
@@ -100,6 +102,14 @@ local function put_backs()
   return { tonumber(fields[1]) or 0, fields[2] or '' }
 end
 
+local function place_status()
+  if not has_flag(task, FLAG.HAS_PLACE) then return false end
+  local slot, before = get_limits().order().find_place(task)
+  if not slot then return false end
+  local key = KEYS[1] .. 'limit-order:' .. slot
+  return { slot, before, redis.call('ZCARD', key), redis.call('ZRANGE', key, 0, 0)[1] }
+end
+
 task.id = id
 local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
 return {
@@ -118,4 +128,5 @@ return {
   task.state == STATE.READY and ms_left('due', DUE.KEPT_SLOTS .. id) or false,
   retention_status(),
   put_backs(),
+  place_status(),
 }

@@ -99,5 +99,8 @@ while left > 0 and #places > 0 do
   if cursor then table.insert(places, key == SLOTS and 1 or #places + 1, cursor .. ' ' .. key) end
   left = left - 5 * LOOK_COST
 end
+-- The end of a task may have moved the next one of its ordered key to a ready list.
+purge_ready_lists()
+local has_more = #places > 0 or redis.call('EXISTS', KEYS[1] .. 'ready-index:' .. name) == 1
 flush_changes()
-return { #places > 0 and cjson.encode(places) or '', { cancelled } }
+return { has_more and cjson.encode(places) or '', { cancelled } }

@@ -27,6 +27,7 @@ ARGV[3...] suspects  at most 1000, each: kind, subject
          queue     a name: whether it is listed
          slot      of a limit: whether the tasks that hold it are running
          park      a slot: whether tasks that wait for it are ready, and will be resumed
+         order     an ordered key: whether the tasks that have a place in it are unfinished
 
 Returns  {subject, problem, ...}  in words, which say in mode repair what was done about it; an
          event "repaired" says the same. What is right is not in the list
@@ -63,6 +64,7 @@ local repairs = {
   queue = repair_queue,
   slot = repair_limit_slots,
   park = repair_limit_waiting,
+  order = repair_limit_order,
   orphan = repair_orphan,
   listening = repair_signal_waiter,
   ripple = repair_edge_progress,

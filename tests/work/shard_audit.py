@@ -36,6 +36,7 @@ def audit(redis: Redis, root: str) -> None:
     _unique(redis, root, names, tasks)
     _waiting(redis, root, tasks)
     _limits(redis, root, names, tasks)
+    _places(redis, root, names, tasks)
     _belongings(redis, root, names, tasks)
     _lifetimes(redis, root, tasks)
 
@@ -193,6 +194,17 @@ def _limits(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -
         assert state in {TaskState.RUNNING, TaskState.READY}, (
             f"{task_id} is {state} and holds a slot"
         )
+
+
+def _places(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
+    placed: set[str] = set()
+    for name in names:
+        if name.startswith("limit-order:"):
+            placed |= {member.decode() for member in redis("ZRANGE", root + name, 0, -1)}
+    flagged = {task.id for task in tasks.values() if "O" in _flags(redis, root, task.id)}
+    assert placed == flagged, "tasks that have a place in an ordered key have the flag O"
+    for task_id in placed:
+        assert tasks[task_id].state not in TERMINAL, f"{task_id} has ended and has a place"
 
 
 def _flags(redis: Redis, root: str, task_id: str) -> str:

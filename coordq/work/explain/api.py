@@ -13,11 +13,17 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
-from coordq.work.explain.sentences import explain_step_retries, explain_suspended, explain_waiting
+from coordq.work.explain.sentences import (
+    explain_kept_key,
+    explain_place,
+    explain_step_retries,
+    explain_suspended,
+    explain_waiting,
+)
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
-from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls import queries
@@ -37,6 +43,28 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
         with suppress(FlowNotFound):
             return await _explain_flow(engine, task_id)
         raise
+    place = details.place
+    if place is None:
+        return await _explain_state(engine, details)
+    if place.before == 0:
+        return await _explain_state(engine, details) + explain_kept_key(place)
+    if details.task.state is TaskState.READY:
+        return await _explain_place(engine, place)
+    return f"{await _explain_state(engine, details)} {await _explain_place(engine, place)}"
+
+
+async def _explain_place(engine: AsyncEngine, place: OrderedPlace) -> str:
+    """Names the task in front of an ordered key, and explains why that has not ended."""
+    try:
+        first = await engine.run(queries.get_task(place.first_id))
+    except (TaskNotFound, UnrecognizedData):
+        advice = "Its record cannot be read. Free the key with `coordq queue audit --repair`."
+        return explain_place(place, "unknown", advice)
+    return explain_place(place, first.task.name, await _explain_state(engine, first))
+
+
+async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> str:
+    task_id = details.task.id
     if details.task.state is TaskState.WAITING:
         return await _explain_waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:

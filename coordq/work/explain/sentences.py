@@ -11,7 +11,7 @@ from coordq.base.wording import closest, join_names, one_line
 from coordq.engine.codes import WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
 from coordq.work.tasks.calls.claim import can_serve
@@ -71,6 +71,28 @@ def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
         cause = one_line(f"{error['type']}: {error['message']}")
         text += f" Step {step_name(step_id)!r} is retrying: attempt {attempt} failed ({cause})."
     return f"{text} `coordq show {task.id}` has all errors and their tracebacks."
+
+
+def explain_place(place: OrderedPlace, first_name: str, first_reason: str) -> str:
+    """Explains that a task is behind others in its ordered key.
+
+    Args:
+        first_name: The name of the task in front.
+        first_reason: The explanation of that task.
+    """
+    others = f" and {place.before - 1} more" if place.before > 1 else ""
+    return (
+        f"It waits in the ordered key {place.key!r}, behind task {place.first_id} ({first_name})"
+        f"{others}. About that task: {first_reason}"
+    )
+
+
+def explain_kept_key(place: OrderedPlace) -> str:
+    """Returns a further sentence about the first task of an ordered key, if others wait for it."""
+    if not place.behind:
+        return ""
+    others = "1 task is" if place.behind == 1 else f"{place.behind} tasks are"
+    return f" It keeps the ordered key {place.key!r} until it has ended, and {others} behind it."
 
 
 def _explain_put_backs(details: TaskDetails) -> str:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
@@ -23,7 +24,9 @@ from coordq.engine.durability import with_ids
 from coordq.errors import (
     CoordqError,
     FlowFailed,
+    FlowNotFound,
     InvalidFlow,
+    InvalidInput,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
@@ -130,7 +133,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
             force: Also while the fleet is read-only.
 
         Raises:
-            InvalidInput: The flow (`InvalidFlow`) or an option is not valid.
+            InvalidInput: The flow (`InvalidFlow`) or an option is not valid, or a task has an
+                ordered key (`cannot-order`).
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
             NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
@@ -140,8 +144,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=await prepare_nodes(self._engine, compiled.nodes))
-            for call in calls.stage_pages(compiled, force=force):
-                await self._engine.run(call)
+            await self._stage(compiled, force=force)
             note([compiled])
             try:
                 await self._engine.run(calls.start(compiled, force=force))
@@ -150,6 +153,16 @@ class AsyncFlowsAPI(AsyncAPIBase):
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
         return AsyncFlowHandle(self, compiled.id)
+
+    async def _stage(self, compiled: CompiledFlow, *, force: bool) -> None:
+        try:
+            for call in calls.stage_pages(compiled, force=force):
+                await self._engine.run(call)
+        except InvalidInput as error:
+            if error.code == "cannot-order":  # no repeat can complete the earlier pages
+                with suppress(FlowNotFound):
+                    await delete_flow(self._engine, compiled.id)
+            raise
 
     async def result(self, flow_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 from urllib.parse import unquote
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import read_each
 from coordq.engine.call import Call, paged
-from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit, read_limit
+from coordq.work.limits.model import LIMITS_SHARD, UNIQUE_KEY_LIMIT, Limit, read_limit
+
+ORDER_PAGE: Final = 50
+"""How many tasks `order_tasks` and `find_order_refusal` take."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +111,20 @@ def release_waiting(shard: int, name: str) -> Call[None]:
     return paged("limits/release_waiting", shard, (name,), lambda _: None)
 
 
+def order_tasks(name: str, ids: Sequence[str]) -> Call[None]:
+    """Gives places to those of the tasks that name an ordered limit, but have none."""
+    return Call("limits/order_tasks", LIMITS_SHARD, (name, "give", *ids), lambda _: None)
+
+
+def find_order_refusal(shard: int, name: str, ids: Sequence[str]) -> Call[tuple[str, str] | None]:
+    """Finds a task that could not have a place if a limit were ordered: its id, and why not."""
+
+    def read(reply: Any) -> tuple[str, str] | None:
+        return (reply[0].decode(), reply[1].decode(errors="replace")) if reply else None
+
+    return Call("limits/order_tasks", shard, (name, "check", *ids), read)
+
+
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
     """Pauses a limit for `ms`; None: until it is resumed; 0: resume it.
 
@@ -151,6 +169,28 @@ class LimitWait:
         starts, period_s = limit.rate
         interval_s = period_s / starts
         return view.next_start_ms + round(1000 * interval_s * self.position)
+
+
+@dataclass(frozen=True, slots=True)
+class OrderedPlace:
+    """The place of a task in its ordered key."""
+
+    key: str
+    """`limit` or `limit:key`."""
+    before: int
+    """How many unfinished tasks are before it."""
+    behind: int
+    first_id: str
+    """The task that has the key now."""
+
+
+def read_ordered_place(reply: Any) -> OrderedPlace | None:
+    """Parses the place of a task, from a reply of tasks/get_task; None if it has none."""
+    if not reply:
+        return None
+    slot, before, total, first_id = reply
+    key = unquote(slot.decode(errors="replace"))
+    return OrderedPlace(key, before, total - before - 1, first_id.decode(errors="replace"))
 
 
 def read_limit_wait(reply: Any) -> LimitWait | None:

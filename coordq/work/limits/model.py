@@ -136,7 +136,7 @@ def _check_amount(field: str, value: object, shown_value: object) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Limit(JSONFields):
-    """A limit; at least one of rate, concurrency and quota is set."""
+    """A limit; at least one of rate, concurrency, quota and ordered is set."""
 
     name: str
     rate: Rate | None = None
@@ -153,6 +153,8 @@ class Limit(JSONFields):
     """What happens to a task when that many run: queue, cancel-oldest, cancel-newest or skip."""
     quota: Rate | None = None
     """How many units may be spent in how many seconds; periods are counted from 1970, UTC."""
+    ordered: bool = False
+    """Whether the tasks of a key run one at a time, each after all earlier ones have ended."""
 
     def __post_init__(self) -> None:
         _check_limit(self)
@@ -181,8 +183,8 @@ class Limit(JSONFields):
             round(period_s * 1e6),
             self.burst,
             WINDOWS[self.window].upper() if shards > 1 else WINDOWS[self.window],
-            self.concurrency,
-            ON_CONFLICT[self.on_conflict],
+            1 if self.ordered else self.concurrency,
+            LIMIT_POLICY.ORDERED if self.ordered else ON_CONFLICT[self.on_conflict],
             format_decimal(quota),
             round(quota_s * 1000),
             json.dumps(settings, separators=(",", ":")),
@@ -197,7 +199,9 @@ class Limit(JSONFields):
             burst = f" (up to {self.burst} at once)" if self.burst > 1 else ""
             starts, period_s = self.rate
             parts.append(f"{starts:g}{how} {period_s:g} s{burst}")
-        if self.concurrency:
+        if self.ordered:
+            parts.append("1 at once, in order")
+        elif self.concurrency:
             policy = f", else {self.on_conflict}" if self.on_conflict != "queue" else ""
             parts.append(f"{self.concurrency} at once{policy}")
         if self.quota:
@@ -218,15 +222,38 @@ def _check_choice(field: str, value: object, known: dict[str, str]) -> None:
         raise _invalid(field, f"{field}={value!r}: use one of {', '.join(known)}.")
 
 
+def _check_order(limit: Limit) -> None:
+    ordered: object = limit.ordered
+    if not isinstance(ordered, bool):
+        raise _invalid("ordered", f"ordered={ordered!r}: use True or False.")
+    if not ordered:
+        return
+    if limit.concurrency > 1:
+        raise _invalid(
+            "concurrency", "An ordered limit runs one task at a time: leave out concurrency=."
+        )
+    if limit.on_conflict != "queue":
+        raise _invalid(
+            "on_conflict", "The tasks of an ordered limit always wait: leave out on_conflict=."
+        )
+    if limit.name.partition(":")[0] in IMPLICIT_LIMITS:
+        raise _invalid(
+            "ordered",
+            f"Limit {limit.name!r} cannot be ordered, because tasks do not name it. Set a limit "
+            'with a name of your own, and list it in limits=, such as limits=["account:17"].',
+        )
+
+
 def _check_limit(limit: Limit) -> None:
     _check_choice("window", limit.window, WINDOWS)
     _check_choice("on_conflict", limit.on_conflict, ON_CONFLICT)
     _check_whole("burst", limit.burst, AMOUNT_MAX)
     _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
-    if not (limit.rate or limit.concurrency or limit.quota):
+    _check_order(limit)
+    if not (limit.rate or limit.concurrency or limit.quota or limit.ordered):
         raise _invalid(
             "rate",
-            f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or quota=; "
+            f"Limit {limit.name!r} limits nothing: give rate=, concurrency=, quota= or ordered=; "
             "delete it with limits.delete.",
         )
     sliding = limit.window == "sliding"

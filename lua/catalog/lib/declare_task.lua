@@ -32,6 +32,13 @@ local function start_timeouts(task)
   redis.call('ZADD', key, 'NX', ready_ms + expires_ms, DUE.QUEUE_TIMEOUT .. task.id)
 end
 
+-- Gives a task its place in a declared ordered key. If it cannot have one, a claim reports that.
+local function take_declared_place(declared)
+  --- @include limits/lib/ordered_keys
+  local ordered_key, refusal = ordered_key_of(declared)
+  if ordered_key and not refusal then give_late_place(declared, ordered_key) end
+end
+
 -- As apply_declaration of tasks/lib/make_ready, for a task that has OPTION.UNDECLARED.
 -- `name` is that of the task whose declaration it follows.
 local function declare_task(task, name, is_counted)
@@ -52,6 +59,7 @@ local function declare_task(task, name, is_counted)
   remove_flag(task, FLAG.PAID_LIMITS) -- it has not paid the declared ones
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   if is_counted then count_in_queue(task, 1) end
+  if option(task, OPTION.LIMITS) then take_declared_place(task) end
 
   redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
   if option(task, OPTION.REQUIREMENT) or has_flag(task, FLAG.LEFT_TO_WORKERS) then

@@ -44,6 +44,24 @@ local function read_nodes(next_argument)
   return read_list(next_argument, { 'id', 'flags', 'spec', 'args' })
 end
 
+-- Returns the error for the first node with an ordered key, or nil. It would hold up that key
+-- while it waits for its parents, and these may be behind it.
+local function ordered_key_error(nodes)
+  local has_ordered_limits
+  for _, node in ipairs(nodes) do
+    if string.find(node.spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then
+      has_ordered_limits = has_ordered_limits
+        or redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 1
+      if not has_ordered_limits then return nil end
+      --- @include limits/lib/ordered_keys
+      local keys = find_ordered_keys(node.spec)
+      local refusal = #keys > 0 and find_order_refusal(node.spec, keys)
+      if refusal then return redis.error_reply('CANNOTORDER ' .. refusal) end
+    end
+  end
+  return nil
+end
+
 -- Returns false, and writes nothing, when a task with one of their ids exists.
 local function write_nodes(nodes)
   if #nodes == 0 then return true end

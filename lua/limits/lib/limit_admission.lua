@@ -7,6 +7,8 @@ cancel-oldest and cancel-newest: of the tasks that hold a slot, wait for one or 
 oldest or youngest is cancelled while there are more than the limit has slots; the worker of a
 running one is told to stop it, and its slot is free when it has. skip: the task that would start
 now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
+
+An ordered key is checked before all that, so that a task which is not its first waits there.
 ]]
 --- @include limits/lib/limit_state
 --- @include lib/clock
@@ -289,11 +291,52 @@ local function get_admission()
     return limit.quota == 0 and not has_invited
   end
 
+  local function has_ordered_key(task)
+    for slot in string.gmatch(option(task, OPTION.LIMITS) or '', '[^,]+') do
+      if (limits.get(slot) or {}).is_ordered then return true end
+    end
+    return false
+  end
+
+  -- Returns the ordered key of a task, if that does not let it start now. A task without a place
+  -- gets one.
+  local function find_order_obstacle(task)
+    if not has_ordered_key(task) then return nil end
+    local order = limits.order()
+    if order.ensure_place(task) then return (order.key_of(task)) end
+    local slot, before = order.find_place(task)
+    return before > 0 and slot or nil
+  end
+
+  -- For a claim by id: returns a slot that does not let the task start here and now, or nil.
+  function admission.find_obstacle(task)
+    return find_order_obstacle(task)
+      or admission.find_refusal(task)
+      or limits.shared().permit_slots(task)[1]
+  end
+
+  -- Returns true if a task is the first of its ordered key, and otherwise what `admit` returns.
+  local function admit_by_order(task)
+    spend_checks(1)
+    local reason = limits.order().ensure_place(task)
+    if reason then
+      cancelled_ids[task.id] = true
+      remove_from_backlog(task)
+      end_task(task, STATE.FAILED, reason_json('cannot-order', reason), 'cannot-order')
+      return false
+    end
+    return not limits.order().hold_back(task) or 'parked'
+  end
+
   -- Decides about a task that has left its ready list as `entry`. Returns true when the task may
   -- start and was charged, or will ask for a permit; "parked" when it waits for a limit, and false
   -- when it has ended.
   function admission.admit(task, entry)
     if cancelled_ids[task.id] then return false end
+    if has_ordered_key(task) then
+      local decision = admit_by_order(task)
+      if decision ~= true then return decision end
+    end
     local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
     if has_shared and limits.is_shard_0 then
       limits.shared().end_invitations(task)

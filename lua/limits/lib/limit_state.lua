@@ -23,7 +23,7 @@ DUE.LIMIT_ROOM says when to look at a slot again; the end of a task that holds a
 one start at once. FLAG.HOLDS_SLOTS and FLAG.PAID_LIMITS survive a crash, so recovery waits for no
 limit. But slots are kept for a minute only, until DUE.KEPT_SLOTS, so that a task which nobody
 starts does not hold up others. Once a task has reported what it spends, its declared cost no longer
-counts.
+counts. For ordered limits, see limits/lib/ordered_waiting.
 
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
@@ -40,10 +40,13 @@ local limits_module = nil
 local function get_limits()
   if limits_module then return limits_module end
   --- @include limits/lib/shared_limits
+  local function load_ordered_waiting()
+    --- @include limits/lib/ordered_waiting
+    return make_ordered_waiting
+  end
   local WAKE_MAX = 20
   local LATE_MS = 1000
   local STARTS_SHOWN = 1000
-  local STRICT = 2 ^ 45 -- the distance between priorities, see ready_rank of tasks/lib/ready_lists
   local FOR_EVER = 2 ^ 53
   local definitions = {}
   local pauses = {}
@@ -51,6 +54,7 @@ local function get_limits()
   local limits = { FOR_EVER = FOR_EVER }
   limits_module = limits
   --- @include limits/lib/budget
+  --- @include limits/lib/comparable_rank
   limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 
   local function key(kind, slot)
@@ -85,7 +89,8 @@ local function get_limits()
       concurrency = tonumber(concurrency),
       window = window == LIMIT_WINDOW.SLIDING or window == LIMIT_WINDOW.SHARED_SLIDING,
       is_shared = window == LIMIT_WINDOW.SHARED_BUCKET or window == LIMIT_WINDOW.SHARED_SLIDING,
-      policy = policy,
+      is_ordered = policy == LIMIT_POLICY.ORDERED,
+      policy = policy == LIMIT_POLICY.ORDERED and LIMIT_POLICY.QUEUE or policy,
       quota = tonumber(quota),
       quota_ms = tonumber(quota_ms),
     }
@@ -228,13 +233,8 @@ local function get_limits()
     limits.next_wake_ms = math.min(limits.next_wake_ms or at_ms, at_ms)
   end
 
-  -- Returns the rank of an entry among waiting tasks: as in a ready list, but comparable between
-  -- queues.
   local function waiting_rank(task, entry)
-    local strict = get_queue_settings(task.queue).strict
-    local score = tonumber(ready_rank(entry, ready_list_of(task), strict))
-      - (strict and 2 * STRICT or 0)
-    return string.format('%.0f', score)
+    return comparable_rank(entry, ready_list_of(task), get_queue_settings(task.queue).strict)
   end
 
   -- Lets tasks wait for a slot until `wake_ms`, which is FOR_EVER if a task must end first.
@@ -317,7 +317,7 @@ local function get_limits()
   -- Returns how many waiting tasks of a slot may run now, and when to look again: FOR_EVER when a
   -- task must end first. Tasks that were made claimable but are not claimed, because no worker
   -- serves them, must not hold up others: so there is another look after LATE_MS.
-  function limits.free_places(slot, first)
+  function limits.free_places_for(slot, first)
     local until_ms = limits.paused_until(slot)
     local limit = limits.get(slot)
     if until_ms then return 0, until_ms end
@@ -338,6 +338,19 @@ local function get_limits()
     end
     if is_quota_used_up(slot, limit, first) then return 0, limits.period_end(limit) end
     return room, later
+  end
+
+  -- Returns whether a slot is an ordered key, and this shard keeps its order.
+  local function keeps_order(slot)
+    return limits.is_shard_0 and (limits.get(slot) or {}).is_ordered
+  end
+
+  -- As free_places_for. In an ordered key, its first task counts, and not the `best` that waits.
+  function limits.free_places(slot, best)
+    if not keeps_order(slot) then return limits.free_places_for(slot, best) end
+    local first, entry = limits.order().first(slot)
+    if first and not entry then return 0, FOR_EVER end
+    return limits.free_places_for(slot, first or best)
   end
 
   -- Returns the milliseconds until a time, or -1 if that is FOR_EVER.
@@ -428,8 +441,25 @@ local function get_limits()
     return limits.shared_module
   end
 
+  function limits.order()
+    if limits.order_module then return limits.order_module end
+    limits.order_module = load_ordered_waiting()(limits, {
+      key = key,
+      read_or_nil = read_or_nil,
+      clean_up_if_empty = clean_up_if_empty,
+    })
+    return limits.order_module
+  end
+
+  -- Returns true if a slot is an ordered key, for which nothing is left to do then.
+  local function wake_in_order(slot)
+    if not keeps_order(slot) then return false end
+    return redis.call('EXISTS', key('limit-waiting:', slot)) == 0 or limits.order().wake(slot)
+  end
+
   -- Puts waiting tasks that may run now back into their ready lists, the best ones first.
   function limits.wake(slot)
+    if wake_in_order(slot) then return end
     if slot == '~asking' or (limits.get(slot) or {}).is_shared then
       return limits.shared().wake(slot)
     end

@@ -224,8 +224,10 @@ local function add_record(group, id, args, size)
     body = '@'
   end
   local status = group.delay_ms > 0 and STATE.SCHEDULED .. '1' or STATE.READY .. '1'
-  if group.mailbox ~= '' then
-    status = status .. ' 0 0 0 0 - ' .. group.mailbox .. ' ' .. FLAG.NONE
+  if group.mailbox ~= '' or group.ordered_key then
+    local mailbox = group.mailbox ~= '' and group.mailbox or '-'
+    local flags = group.ordered_key and FLAG.HAS_PLACE or FLAG.NONE
+    status = status .. ' 0 0 0 0 - ' .. mailbox .. ' ' .. flags
   end
   local at = #new_records
   new_records[at + 1] = KEYS[1] .. 't:' .. id
@@ -270,6 +272,11 @@ local function collect_task(group, id, args, existing)
   local may_be_known = handled[id] or group.digest or existing
   local status = may_be_known and status_if_known(group, id, args, existing)
   if status then return status end
+  if group.order_refusal then
+    -- A call whose reply was lost may have created it, before the limit became ordered.
+    if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then return ENQUEUED.CREATED end
+    return ENQUEUED.CANNOT_ORDER .. group.order_refusal
+  end
 
   local size = #group.spec + 1 + #args
   local left = on_full ~= 'force' and room_in(group.queue)
@@ -344,8 +351,8 @@ local function queue_group(group)
     redis.call('HSETNX', KEYS[1] .. 'limits', 'once', ONE_AT_ONCE)
   end
   local delayed = group.delay_ms > 0
-  if delayed or group.expires_ms > 0 or group.total_ms > 0 then set_timers(group) end
-  if not delayed then push_ready(group.queue, group.list, group.ids) end
+  if math.max(group.delay_ms, group.expires_ms, group.total_ms) > 0 then set_timers(group) end
+  if not delayed and not group.ordered_key then push_ready(group.queue, group.list, group.ids) end
   change_counter(group.queue, delayed and 'scheduled' or 'ready', amount)
   change_counter(group.queue, 'bytes', group.bytes)
   change_counter(group.queue, 'enqueued', amount)
@@ -355,6 +362,7 @@ local function queue_group(group)
   for _, id in ipairs(group.ids) do
     add_event(id, what, task)
   end
+  if group.ordered_key then group.queue_in_order(task) end
   if string.find(group.list, '@', 1, true) then
     register_route(group.queue, route_of(group.list))
   end
@@ -392,6 +400,45 @@ local function choose_stored_spec(group)
     for _, id in ipairs(group.ids) do
       add_event(id, 'declared', task, detail)
     end
+  end
+end
+
+-- For a group that names limits. If one is ordered, this sets `group.order_refusal`, or else
+-- `group.ordered_key` and `group.queue_in_order`.
+local function choose_ordered_key(group)
+  if redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 0 then return end
+  --- @include limits/lib/append_places
+  --- @include limits/lib/ordered_keys
+  --- @include limits/lib/comparable_rank
+  local keys = find_ordered_keys(group.stored_spec)
+  if #keys == 0 then return end
+  group.order_refusal = find_order_refusal(group.stored_spec, keys)
+  if group.order_refusal then return end
+  group.ordered_key = keys[1]
+
+  -- Lets the new tasks from an index on wait for their key. It writes what add_waiting of
+  -- limits/lib/limit_state writes, which would be costly to include for each group.
+  local function hold_back_from(first, task)
+    local is_strict = get_queue_settings(group.queue).strict
+    local members = {}
+    for i = first, #group.ids do
+      local id = group.ids[i]
+      members[#members + 1] = comparable_rank(id, group.list, is_strict)
+      members[#members + 1] = id
+      add_event(id, 'waiting-for-limit', task, group.ordered_key)
+    end
+    redis.call('ZADD', KEYS[1] .. 'limit-waiting:' .. group.ordered_key, unpack(members))
+    redis.call('SADD', KEYS[1] .. 'limits-with-waiting', group.ordered_key)
+    change_counter(group.queue, 'parked', #members / 2)
+  end
+
+  -- Gives the new tasks their places. Only one with nothing before it goes to its ready list.
+  function group.queue_in_order(task)
+    local had_no_tasks = append_places(group.ordered_key, group.ids) == 0
+    if group.delay_ms > 0 then return end
+    if had_no_tasks then push_ready(group.queue, group.list, { group.ids[1] }) end
+    local first_waiting = had_no_tasks and 2 or 1
+    if first_waiting <= #group.ids then hold_back_from(first_waiting, task) end
   end
 end
 
@@ -435,6 +482,10 @@ local function undo(groups)
       redis.pcall('LREM', list, -1, id)
       redis.pcall('ZREM', KEYS[1] .. 'due', id, DUE.QUEUE_TIMEOUT .. id, DUE.TOTAL_TIMEOUT .. id)
       redis.call('UNLINK', KEYS[1] .. 't:' .. id, KEYS[1] .. 'p:' .. id)
+      if group.ordered_key then
+        redis.pcall('ZREM', KEYS[1] .. 'limit-order:' .. group.ordered_key, id)
+        redis.pcall('ZREM', KEYS[1] .. 'limit-waiting:' .. group.ordered_key, id)
+      end
     end
     if redis.call('EXISTS', list) == 0 then
       redis.pcall('ZREM', KEYS[1] .. 'ready-index:' .. group.queue, group.list)
@@ -456,6 +507,9 @@ local function create_tasks(mode, groups, room_maker)
   make_room = room_maker
   for _, group in ipairs(groups) do
     choose_stored_spec(group)
+    if string.find(group.stored_spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then
+      choose_ordered_key(group)
+    end
   end
   local success, answer = pcall(write_groups, groups)
   if success then return answer end

@@ -1,9 +1,10 @@
 --[[
 tasks/lib/finalize_task: ends a task, and cleans up what belongs to it.
 
-end_task is the entry point. It frees the task's limit slots, unique key and timers, stores the
-record, and tells waiting clients, the schedule and the plan. Children and flows are only noted:
-the script must end with flush_changes(), which tells them through flows/lib/propagate_completion.
+end_task is the entry point. It frees the task's limit slots, ordered key, unique key and timers,
+stores the record, and tells waiting clients, the schedule and the plan. Children and flows are only
+noted: the script must end with flush_changes(), which tells them through
+flows/lib/propagate_completion.
 
 The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it
 is requeued, purged, or pushed out by DEAD_MAX younger ones. Both stay longer while other tasks need
@@ -196,6 +197,7 @@ local function end_task(task, state, outcome, detail)
   local is_plain = task.options == '' and task.flags == FLAG.NONE
   local is_skipped = false
   if not is_plain then
+    if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
     -- These come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)

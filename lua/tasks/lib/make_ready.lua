@@ -70,10 +70,13 @@ local function apply_declaration(stored, is_in_counters)
 end
 
 -- Adds a task to its ready list and to the counters. One that continues a run goes `at_head`.
-local function make_ready(task, at_head)
+-- `hold_back` is optional, and returns true if it has made the task wait somewhere else instead.
+local function make_ready(task, at_head, hold_back)
   apply_declaration(task)
   local list = ready_list_of(task)
-  push_ready(task.queue, list, { at_head and task.id or task.id .. encode_ms(now) }, at_head)
+  if not (hold_back and hold_back(task)) then
+    push_ready(task.queue, list, { at_head and task.id or task.id .. encode_ms(now) }, at_head)
+  end
   if at_head and option(task, OPTION.TENANT) then get_fairness().return_turn(task.queue, list) end
   change_counter(task.queue, 'ready', 1)
   change_counter(task.queue, 'bytes', task_bytes(task))

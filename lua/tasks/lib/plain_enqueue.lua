@@ -31,6 +31,20 @@ local function report_plain(queue, name, id, bytes)
   redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', ENTRY_FIELD.EVENTS, event)
 end
 
+-- Returns whether the fleet is read-only, or an option of the task needs the general path.
+local function has_obstacle(spec, queue, name)
+  local read_only = KEYS[1] .. 'read-only'
+  local has_options = #spec > #queue + 1 + #name
+  if not has_options then return redis.call('EXISTS', read_only) > 0 end
+  if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then return true end
+  local has_limits = string.find(spec, ' ' .. OPTION.LIMITS .. '=', 1, true)
+  if has_limits and redis.call('EXISTS', KEYS[1] .. 'ordered-limits') > 0 then return true end
+  if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then
+    return redis.call('EXISTS', read_only, KEYS[1] .. 'declaration:' .. name) > 0
+  end
+  return redis.call('EXISTS', read_only) > 0
+end
+
 -- Returns true if it has created the task. Otherwise nothing has changed.
 -- The list `values` has the groups of tasks/enqueue, from the index `first` on.
 local function enqueue_plain(values, first)
@@ -44,15 +58,7 @@ local function enqueue_plain(values, first)
   if has_timer or unique ~= '' or #args > LENGTH.INLINE_MAX then return false end
   -- This matches only the default priority, without a requirement (@) or a tenant (~).
   local name = string.match(list, '^2([^@~]+)$')
-  local has_chosen_id = string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true)
-  if not name or has_chosen_id then return false end
-  local obstacles
-  if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then
-    obstacles = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'declaration:' .. name)
-  else
-    obstacles = redis.call('EXISTS', KEYS[1] .. 'read-only')
-  end
-  if obstacles > 0 then return false end
+  if not name or has_obstacle(spec, queue, name) then return false end
   if redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'settings') then return false end
 
   local status = STATE.READY .. '1' -- the first line of a record, see tasks/lib/record

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/repair_limits: repairs which tasks hold slots of limits, and which wait for them.
+tasks/lib/repair_limits: repairs which tasks hold slots or places of limits, and which wait.
 
 Each function takes one slot or one task; of a very long set it looks at the first 250.
 ]]
@@ -54,6 +54,34 @@ local function repair_slot_holder(task)
       end)
     end
   end
+end
+
+-- Only unfinished tasks have a place in an ordered key. Another would block the key for ever.
+local function repair_limit_order(slot)
+  local key = KEYS[1] .. 'limit-order:' .. slot
+  for _, id in ipairs(redis.call('ZRANGE', key, 0, LIMIT_ENTRIES_MAX - 1)) do
+    local task = load_record(id)
+    if not task or has_ended(task) then
+      local what = 'it had a place in ordered key ' .. slot .. ' after its end'
+      report_problem(id, task, what, 'removed', function()
+        redis.call('ZREM', key, id)
+        get_limits().wake(slot)
+      end)
+    end
+  end
+end
+
+-- An unfinished task must have a place in its ordered key, unless a claim will refuse it.
+local function repair_place(task)
+  if not option(task, OPTION.LIMITS) then return end
+  local order = get_limits().order()
+  local slot, refusal = order.key_of(task)
+  if not slot or refusal or order.has_place(task, slot) then return end
+  local what = 'it had no place in ordered key ' .. slot
+  report_problem(task.id, task, what, 'placed by its age', function()
+    order.give_late_place(task, slot)
+    get_limits().wake(slot)
+  end)
 end
 
 local function repair_waiting_task(slot, entry)

@@ -98,6 +98,7 @@ local function repair_task(id)
   if state == STATE.FAILED then return repair_failed(task) end
   if has_ended(task) then return end
   repair_total_timeout(task)
+  repair_place(task)
   if state == STATE.WAITING then return repair_waiting(task) end
   if state == STATE.SUSPENDED then return repair_suspended(task) end
   repair_slot_holder(task)

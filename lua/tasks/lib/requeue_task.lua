@@ -20,7 +20,15 @@ local function reset_options(task)
   end
 end
 
+-- Puts a task that had ended at the end of its ordered key, if it has one.
+local function join_ordered_key(task)
+  apply_declaration(task) -- it may get its limits only now
+  if not option(task, OPTION.LIMITS) then return end
+  get_limits().order().join_again(task)
+end
+
 local function requeue_task(task)
+  local had_ended = has_ended(task)
   if task.state == STATE.SCHEDULED then
     redis.call('ZREM', KEYS[1] .. 'due', task.id)
     change_counter(task.queue, 'scheduled', -1)
@@ -49,6 +57,7 @@ local function requeue_task(task)
     .. FLAG.HAS_BUDGET
     .. FLAG.HAS_OUTPUT
     .. FLAG.BEGUN_BY_WORKER
+    .. FLAG.HAS_PLACE
   remove_flag(task, '[^' .. KEPT_FLAGS .. ']')
   if not option(task, OPTION.FLOW) then
     local edges_done =
@@ -65,10 +74,11 @@ local function requeue_task(task)
   task.crashes = 0
   task.fence = '0'
   task.mailbox = '-'
+  if had_ended then join_ordered_key(task) end
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   if task.options ~= '' then reset_options(task) end
   redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
-  make_ready(task)
+  make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
   add_event(task.id, 'requeued', task)
 end
 

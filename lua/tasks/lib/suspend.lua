@@ -60,6 +60,10 @@ local function make_waits()
     redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock tasks', 1)
     local SHOWN_MAX = 20
     local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
+    if path.ordered_key then
+      way = way .. ', since a task keeps the ordered key ' .. path.ordered_key .. ' until it ends'
+      path.ordered_key = nil -- or JSON would make an object of the list
+    end
     return {
       type = 'Refused (dependency-cycle)',
       reason = 'dependency-cycle',
@@ -299,17 +303,26 @@ local function make_waits()
     redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent))
   end
 
+  local function get_search_through_keys()
+    --- @include limits/lib/ordered_cycle
+    return find_path_through_keys
+  end
+
   -- Returns the path of the cycle that would close if the task waited for `others`, or nil.
   local function cycle_through(task, others)
     local targets = {}
     local is_any_blocked = false
+    local has_any_place = false
     for _, other in ipairs(others) do
       if other.id == task.id then return { task.id, task.id } end
       targets[other.id] = true
       if string.find(STATES.BLOCKED, other.state, 1, true) then is_any_blocked = true end
+      if not other.is_remote and has_flag(other, FLAG.HAS_PLACE) then has_any_place = true end
     end
-    if not is_any_blocked then return nil end
-    return find_path(task.id, targets, nil, waits.probe_sender(''))
+    if not is_any_blocked and not has_any_place then return nil end
+    local path = is_any_blocked and find_path(task.id, targets, nil, waits.probe_sender(''))
+    if path or redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 0 then return path or nil end
+    return get_search_through_keys()(task, others, waits.get)
   end
 
   -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one

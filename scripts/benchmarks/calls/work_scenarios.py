@@ -94,6 +94,21 @@ async def tasks(run: ScenarioRun) -> None:
 
 
 @with_values
+async def tasks_with_ordered_keys(run: ScenarioRun) -> None:
+    """Tasks that are older than their order, that share a key, and that have one each."""
+    await run.client.tasks.enqueue_many(run.items(), queue=run.name, limits=[f"{run.name}:old"])
+    await run.client.limits.set(run.name, ordered=True)
+    await run.client.tasks.enqueue_many(run.items(), queue=run.name, limits=[f"{run.name}:new"])
+    await run_concurrently(
+        run.client.tasks.enqueue(*item, queue=run.name, limits=[f"{run.name}:{index}"])
+        for index, item in enumerate(run.items())
+    )
+    await run.work()
+    await run.client.limits.delete(run.name)
+    await run.client.tasks.cancel_many(queue=run.name)
+
+
+@with_values
 async def tasks_with_options(run: ScenarioRun) -> None:
     """Tasks that each have a name, a tenant, a key of a limit and a unique key of their own."""
     await run.client.limits.set(run.name, concurrency=1, rate="1000/s", quota="1000000/day")

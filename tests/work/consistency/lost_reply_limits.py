@@ -201,3 +201,31 @@ def enqueue_shedding_a_waiting_task(shard: ShardClient) -> tuple[Call[Any], Chec
         assert (shard.queue().ready, get_limit(shard, "openai").waiting) == (2, 1)
 
     return ordering.enqueue(made), check
+
+
+@case
+def enqueue_with_an_ordered_key(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task has one place."""
+    allow(shard, "chat", ordered=True)
+    enqueue_limited(shard, 1, "chat:7")
+    made = task_request(limits=("chat:7",))
+
+    def check(_: Any) -> None:
+        place = shard.details(made.id).place
+        assert place is not None
+        assert (place.before, place.behind, shard.queue().ready) == (1, 0, 2)
+
+    return ordering.enqueue(made), check
+
+
+@case
+def order_older_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Each task has one place."""
+    ids = enqueue_limited(shard, 2, "chat:7")
+    allow(shard, "chat", ordered=True)
+
+    def check(_: Any) -> None:
+        places = shard.execute("ZRANGE", shard.key("limit-order:chat:7"), 0, -1)
+        assert [place.decode() for place in places] == ids
+
+    return calls.order_tasks("chat", ids), check

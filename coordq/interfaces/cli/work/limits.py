@@ -1,4 +1,4 @@
-"""`coordq queue limit`: limits of rate, concurrency and quota."""
+"""`coordq queue limit`: limits of rate, concurrency, quota and order."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ Examples:
   coordq queue limit set openai:gpt-4 --rate 20/min --concurrency 4
   coordq queue limit set queue:reports --concurrency 2
   coordq queue limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
+  coordq queue limit set chat --ordered                   # for each key of chat:<key>
   coordq queue limit set tenant --quota 50000/day        # for each tenant
 """
 
@@ -49,6 +50,11 @@ limit_command = CLIGroup(
     choices=("queue", "cancel-oldest", "cancel-newest", "skip"),
 )
 @option("--quota N/TIME", "Units to spend in a period: 50000/day.")
+@option(
+    "--ordered",
+    "Run the tasks of each key one at a time, in the order of enqueueing.",
+    is_flag=True,
+)
 def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Add a limit, or replace all its settings.
 

@@ -12,11 +12,17 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
-from coordq.work.explain.sentences import explain_step_retries, explain_suspended, explain_waiting
+from coordq.work.explain.sentences import (
+    explain_kept_key,
+    explain_place,
+    explain_step_retries,
+    explain_suspended,
+    explain_waiting,
+)
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.limits._sync.api import list_limits
-from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.calls import queries
@@ -36,6 +42,28 @@ def explain_task(engine: Engine, task_id: str) -> str:
         with suppress(FlowNotFound):
             return _explain_flow(engine, task_id)
         raise
+    place = details.place
+    if place is None:
+        return _explain_state(engine, details)
+    if place.before == 0:
+        return _explain_state(engine, details) + explain_kept_key(place)
+    if details.task.state is TaskState.READY:
+        return _explain_place(engine, place)
+    return f"{_explain_state(engine, details)} {_explain_place(engine, place)}"
+
+
+def _explain_place(engine: Engine, place: OrderedPlace) -> str:
+    """Names the task in front of an ordered key, and explains why that has not ended."""
+    try:
+        first = engine.run(queries.get_task(place.first_id))
+    except (TaskNotFound, UnrecognizedData):
+        advice = "Its record cannot be read. Free the key with `coordq queue audit --repair`."
+        return explain_place(place, "unknown", advice)
+    return explain_place(place, first.task.name, _explain_state(engine, first))
+
+
+def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
+    task_id = details.task.id
     if details.task.state is TaskState.WAITING:
         return _explain_waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:

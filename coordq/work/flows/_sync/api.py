@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
@@ -22,7 +23,9 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     CoordqError,
     FlowFailed,
+    FlowNotFound,
     InvalidFlow,
+    InvalidInput,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
@@ -129,7 +132,8 @@ class FlowsAPI(APIBase):
             force: Also while the fleet is read-only.
 
         Raises:
-            InvalidInput: The flow (`InvalidFlow`) or an option is not valid.
+            InvalidInput: The flow (`InvalidFlow`) or an option is not valid, or a task has an
+                ordered key (`cannot-order`).
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
             NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
@@ -139,8 +143,7 @@ class FlowsAPI(APIBase):
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=prepare_nodes(self._engine, compiled.nodes))
-            for call in calls.stage_pages(compiled, force=force):
-                self._engine.run(call)
+            self._stage(compiled, force=force)
             note([compiled])
             try:
                 self._engine.run(calls.start(compiled, force=force))
@@ -149,6 +152,16 @@ class FlowsAPI(APIBase):
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
+
+    def _stage(self, compiled: CompiledFlow, *, force: bool) -> None:
+        try:
+            for call in calls.stage_pages(compiled, force=force):
+                self._engine.run(call)
+        except InvalidInput as error:
+            if error.code == "cannot-order":  # no repeat can complete the earlier pages
+                with suppress(FlowNotFound):
+                    delete_flow(self._engine, compiled.id)
+            raise
 
     def result(self, flow_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""

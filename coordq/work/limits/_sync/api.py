@@ -7,17 +7,19 @@ A *slot* is the stored name of a limit or of one of its keys: `openai` or `opena
 from __future__ import annotations
 
 import builtins
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.number_validation import is_number
+from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.call import PAGE, SMALL_PAGE, chunks
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidInput, NotFound
 from coordq.work.limits import calls
 from coordq.work.limits.calls import LimitView
-from coordq.work.limits.model import PERIOD_MAX_S, encode_limit_name, make_limit
+from coordq.work.limits.model import LIMITS_SHARD, PERIOD_MAX_S, encode_limit_name, make_limit
 
 
 class LimitsAPI(APIBase):
@@ -41,16 +43,59 @@ class LimitsAPI(APIBase):
                 "cancel-newest" or "skip" (cancel the new task).
             quota (str | tuple): Units in a period, such as "50000/day"; see `cost=` and
                 `ctx.spend`.
+            ordered (bool): Runs the tasks of each key one at a time, in the order in which Redis
+                accepted them. A task keeps its key through retries and waits, until it has ended.
+                Tasks that exist already are ordered by their age, for which this call reads all
+                tasks once.
 
         Raises:
-            InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`).
+            InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`), or the limit has
+                an unfinished task that cannot be ordered (`cannot-order`).
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         limit = make_limit(name, **options)
+        becomes_ordered = limit.ordered and not self._is_ordered(limit.name)
+        if becomes_ordered:
+            self._check_tasks_can_be_ordered(limit.name)
         for shard in range(self._shards):
             self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
+        if becomes_ordered:
+            self._order_tasks(limit.name)
         self._wake(limit.name)
         return self.get(name)
+
+    def _is_ordered(self, slot: str) -> bool:
+        views = self._engine.run(calls.get_limits(LIMITS_SHARD, slot))
+        return any(view.limit is not None and view.limit.ordered for view in views)
+
+    def _check_tasks_can_be_ordered(self, slot: str) -> None:
+        """Raises InvalidInput if the order would make a dead letter of an unfinished task."""
+        for shard in range(self._shards):
+            for ids in self._scan_task_ids(shard):
+                refusal = self._engine.run(calls.find_order_refusal(shard, slot, ids))
+                if refusal is not None:
+                    task_id, reason = refusal
+                    raise InvalidInput(
+                        f"Limit {slot!r} was not changed, since it cannot be ordered until task "
+                        f"{task_id} has ended or is cancelled. {reason}",
+                        code="cannot-order",
+                        id=task_id,
+                    )
+
+    def _order_tasks(self, slot: str) -> None:
+        """Gives places to the tasks that were enqueued before a limit became ordered."""
+        for ids in self._scan_task_ids(LIMITS_SHARD):
+            self._engine.run(calls.order_tasks(slot, ids))
+
+    def _scan_task_ids(self, shard: int) -> Iterator[Sequence[str]]:
+        """Yields the ids of all tasks in pages. No index would do, as tasks move between them."""
+        prefix = keys.task(keys.root(self._engine.namespace, shard), "")
+        cursor = None
+        while cursor != b"0":
+            words = ("SCAN", cursor or "0", "MATCH", f"{prefix}*", "COUNT", PAGE)
+            cursor, names = self._engine.execute(shard, *words)
+            ids = [name.decode(errors="replace").removeprefix(prefix) for name in names]
+            yield from chunks(ids, calls.ORDER_PAGE)
 
     def _wake(self, name: str) -> None:
         """Lets the tasks that wait for a limit try again, on all shards."""
@@ -82,8 +127,11 @@ class LimitsAPI(APIBase):
         """Deletes a limit. Tasks that waited for it start. Raises NotFound (limit-not-found)."""
         slot = encode_limit_name(name)
         known = False
+        was_ordered = self._is_ordered(slot)
         for shard in range(self._shards):
             known |= self._engine.run(calls.delete_limit(shard, slot))
+        if not was_ordered and self._is_ordered(slot):  # the limit without a key applies now
+            self._order_tasks(slot)
         self._wake(slot)
         if not known:
             raise self._unknown(name)

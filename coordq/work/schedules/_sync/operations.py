@@ -11,6 +11,7 @@ from typing import Any, Final
 from coordq.base.names import check_name
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidArguments, InvalidInput, NotFound, UnrecognizedData
+from coordq.work.limits._sync.api import list_limits
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.changes import anchor_of, change_call, still_due
@@ -127,9 +128,11 @@ def add(
 
     Raises:
         Conflict: If another schedule has the name, and may not be replaced.
-        InvalidInput: If it would never run (`invalid-schedule`).
+        InvalidInput: If it would never run (`invalid-schedule`, `cannot-order`).
     """
     shard = shard_of_schedule(schedule.name, engine.shards)
+    if engine.shards > 1:
+        _refuse_ordered_key(engine, schedule)
     while True:
         page, old = _read_schedule(engine, schedule.name)
         readable = None if old is None or old.problem else old
@@ -157,6 +160,20 @@ def add(
         if new_version is not None:  # else the schedule has changed since it was read
             view = get(engine, schedule.name)
             return replace(view, change="added" if old is None else "replaced")
+
+
+def _refuse_ordered_key(engine: Engine, schedule: Schedule) -> None:
+    """Raises InvalidInput now, since schedules/fire would skip each run of such a schedule."""
+    slots = schedule.task_request(0, shard=0).template.spec.limits
+    views = list_limits(engine, *slots) if slots else []
+    for view in views:
+        if view.limit is not None and view.limit.ordered:
+            raise InvalidInput(
+                f"Schedule {schedule.name!r} cannot have the ordered key {view.slot}, because a "
+                "schedule chooses the shard of its tasks. Let it start a task which enqueues this "
+                "one.",
+                code="cannot-order",
+            )
 
 
 def _name_conflict(schedule: Schedule, old: ScheduleView) -> Conflict:

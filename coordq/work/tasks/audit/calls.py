@@ -45,6 +45,7 @@ _KINDS_BY_PREFIX: Final = {
     "queue:": "queue",
     "slots:": "slot",
     "limit-waiting:": "park",
+    "limit-order:": "order",
     "checkpoint:": "saved",
     "budget:": "budget",
     "journal:": "journal",
@@ -129,6 +130,8 @@ class ExpectedEntries:
     payloads: list[str] = field(default_factory=list)
     """Ids whose arguments are stored apart."""
     fences: dict[str, int] = field(default_factory=dict)
+    with_limits: list[str] = field(default_factory=list)
+    """Ids of tasks that name limits, and so may need a place in an ordered key."""
 
 
 def read_records(
@@ -173,6 +176,8 @@ def _add_unfinished(
     flags = (start["flags"] or b"").decode(errors="replace")
     if FLAG.HOLDS_SLOTS in flags:  # only the script can check its slots
         expected.suspects.append(("task", task_id))
+    elif f" {OPTION.LIMITS}=".encode() in start["options"]:
+        expected.with_limits.append(task_id)
     if OPTION.TOTAL_TIMEOUT in _options(start) and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
         expected.due.append(DUE.TOTAL_TIMEOUT + task_id)
     if state == STATE.RUNNING:

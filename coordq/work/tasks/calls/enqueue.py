@@ -39,6 +39,8 @@ class EnqueueResult(NamedTuple):
     """The queue was full of more urgent tasks: this one is a dead letter."""
     id_conflict: bool = False
     """Its id was enqueued before with another name or other arguments: nothing has happened."""
+    order_refusal: str = ""
+    """Why it cannot have its ordered key, if that is so: nothing has happened."""
 
 
 def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[EnqueueResult]:
@@ -142,6 +144,8 @@ def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
         return EnqueueResult(request.id, shed=True)
     if reply == ENQUEUED.ID_CONFLICT.encode():
         return EnqueueResult(request.id, created=False, id_conflict=True)
+    if reply[:1] == ENQUEUED.CANNOT_ORDER.encode():
+        return EnqueueResult(request.id, created=False, order_refusal=reply[1:].decode())
     if reply[:1] != ENQUEUED.DUPLICATE.encode():
         raise CoordqError(
             f"tasks/enqueue answered {reply!r}, which this version does not know.",
@@ -161,7 +165,9 @@ def id_conflict_error(task_id: str) -> InvalidInput:
 
 
 def check_duplicate(request: TaskRequest, result: EnqueueResult) -> None:
-    """Raises InvalidInput (id-conflict), or DuplicateTask if the request asks for that."""
+    """Raises InvalidInput (id-conflict, cannot-order), or DuplicateTask if that is asked for."""
+    if result.order_refusal:
+        raise InvalidInput(result.order_refusal, code="cannot-order")
     if result.id_conflict:
         raise id_conflict_error(result.id)
     if result.created or result.no_room or not request.template.reject_duplicate:

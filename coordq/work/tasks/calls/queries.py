@@ -11,7 +11,7 @@ from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, chunks
 from coordq.engine.codes import FLAG
 from coordq.errors import TaskNotFound
-from coordq.work.limits.calls import LimitWait, read_limit_wait
+from coordq.work.limits.calls import LimitWait, OrderedPlace, read_limit_wait, read_ordered_place
 from coordq.work.tasks.model import (
     StatusWord,
     Task,
@@ -81,6 +81,8 @@ class TaskDetails:
     """Why that happened the last time."""
     is_begun: bool = False
     """Whether a worker has had it, so that no agent outside workers gets it."""
+    place: OrderedPlace | None = None
+    """Only for an unfinished task with an ordered key."""
 
 
 def check_task_id(task_id: object) -> str:
@@ -105,7 +107,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
         if len(reply) == 1:
             raise unrecognized_record(task_id, reply[0])
         record, args, progress, lease_left, due_in, position, fields, expires, total, *rest = reply
-        _now_ms, turn, limit_wait, slots_kept_ms, retention, put_back = rest
+        _now_ms, turn, limit_wait, slots_kept_ms, retention, put_back, place = rest
         reported = parse_object(progress) if progress else None
         task = read_task(
             task_id,
@@ -132,6 +134,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             put_backs=put_backs,
             put_back_reason=put_back_reason.decode(errors="replace"),
             is_begun=FLAG.BEGUN_BY_WORKER.encode() in flags,
+            place=read_ordered_place(place),
         )
 
     return Call("tasks/get_task", shard_of(task_id), (task_id,), read)

@@ -20,8 +20,9 @@ _flow_turns = count(_first_turn)
 def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
     """Returns the shard for a new task.
 
-    Only a unique key needs a certain shard. The rest saves calls: a task stays with the task
-    `near`, which spawns it or which it depends on, or else with the limits that it names.
+    A unique key needs a certain shard. Otherwise a task stays with the task `near`, which spawns
+    it or which it depends on, or else with the limits that it names. That saves calls, and an
+    ordered limit requires it.
     """
     if shards == 1:
         return 0

@@ -173,7 +173,9 @@ class ContextBackend:
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
         options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
         delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
-        request = self._task_builder.build(name, args, options, near=claim.id)
+        # One of its limits may be ordered, and then it must be on their shard.
+        near = "" if options.get("limits") else claim.id
+        request = self._task_builder.build(name, args, options, near=near)
         if not child.after:
             task_id = child_id(claim.id, child.key, shard_of(request.id))
         template = request.template.for_child_of(claim.id, claim.spec)

@@ -33,6 +33,7 @@ from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.suspect_lock import POLL_S, SuspectLock
 from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.executor.unset_limits import UnsetLimitCheck
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 
 SUSPECT_CRASHES: Final = 2
@@ -89,6 +90,7 @@ class TaskRunner:
         self._reporter = reporter
         self._engine = engine
         self._input_loader = InputLoader(engine)
+        self._unset_limits = UnsetLimitCheck(engine, self._tasks)
         self._timeouts_ms = timeouts_ms
         self._delays_s = delays_s
         """How long a task may wait for its batch to fill, before its timeout begins."""
@@ -106,6 +108,8 @@ class TaskRunner:
     def start(self, claim: Claim, commit: Commit) -> None:
         """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
         self.started += 1
+        if claim.spec.limits:
+            self._unset_limits.check(claim.spec)
         if claim.unreadable:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
             self._fail_unreadable(active, claim.unreadable, commit)

@@ -82,3 +82,21 @@ def crashed_task_without_an_end_of_its_slots(
     shard.release(shard.claim_only(served=["gone"]), reason="crash")
     shard.execute("ZREM", shard.key("due"), f"h{gone}")
     return gone, "its reserved limit slots had no expiry"
+
+
+@planted_error
+def place_of_an_ended_task(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
+    """It would block its key for ever."""
+    set_limit(shard, "x", ordered=True)
+    shard.execute("ZADD", shard.key("limit-order:x"), 1, ids["failed"])
+    enqueue_limited(shard, 1, "x", queue="other")
+    return ids["failed"], "it had a place in ordered key x after its end"
+
+
+@planted_error
+def missing_place(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+    """Later tasks would overtake it."""
+    set_limit(shard, "x", ordered=True)
+    (delayed,) = enqueue_limited(shard, 1, "x", queue="other", delay=600)
+    shard.execute("DEL", shard.key("limit-order:x"))
+    return delayed, "it had no place in ordered key x"

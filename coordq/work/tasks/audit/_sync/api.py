@@ -170,11 +170,13 @@ class Audit:
         if expected.fences:
             last_fence = self._command("GET", keys.fence(self.root))
             suspects += calls.fences_ahead(expected.fences, last_fence)
+        if expected.with_limits and self._command("EXISTS", keys.ordered_limits(self.root)):
+            suspects += [("task", task_id) for task_id in expected.with_limits]
         self._repair(suspects)
 
     def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
         """Checks the keys of a page that are no tasks."""
-        for kind, size in (("line", SLOW_PAGE), ("slot", 1), ("park", 1)):
+        for kind, size in (("line", SLOW_PAGE), ("slot", 1), ("order", 1), ("park", 1)):
             self._repair([(kind, rest) for rest in indexes.get(kind, ())], size=size)
         self._check_flows(indexes.get("flow", ()))
         for kind in ("payload", "saved", "budget", "journal", "output", "need", "spawned", "needs"):

@@ -1,0 +1,51 @@
+"""Warns when a task runs with a key of a limit that nobody has set.
+
+Such a limit restricts nothing. Whoever gives it a key usually relies on it for an order or a lock,
+and would otherwise learn of the mistake only from damaged data.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.work.limits.calls import get_limits
+from coordq.work.limits.model import LIMITS_SHARD, UNIQUE_KEY_LIMIT
+from coordq.work.tasks.spec import TaskSpec
+
+NAMES_MAX: Final = 1000
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class UnsetLimitCheck:
+    """Looks each limit up once, beside the first task that has a key of it."""
+
+    def __init__(self, engine: AsyncEngine, tasks: BackgroundTasks) -> None:
+        self._engine = engine
+        self._tasks = tasks
+        self._checked_names = {UNIQUE_KEY_LIMIT}
+
+    def check(self, spec: TaskSpec) -> None:
+        """Starts the check for those limits of a task that are new to this process."""
+        for slot in spec.limits:
+            name, _, key = slot.partition(":")
+            if key and name not in self._checked_names and len(self._checked_names) < NAMES_MAX:
+                self._checked_names.add(name)
+                self._tasks.start(self._warn_if_unset(spec.name, slot))
+
+    async def _warn_if_unset(self, task_name: str, slot: str) -> None:
+        with suppress(CoordqError):  # an outage is reported elsewhere
+            for view in await self._engine.run(get_limits(LIMITS_SHARD, slot)):
+                if view.limit is None:
+                    _log.warning(
+                        "task %s runs with the limit %r, which nobody has set, so it is neither "
+                        "limited nor ordered. Set it with `coordq queue limit set %s`",
+                        task_name,
+                        view.slot,
+                        slot.partition(":")[0],
+                    )

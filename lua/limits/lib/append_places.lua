@@ -1,0 +1,17 @@
+--[[
+limits/lib/append_places: puts tasks at the end of an ordered key, see limits/lib/ordered_keys.
+]]
+--- @include lib/clock
+--- @include limits/lib/ordered_keys
+-- Puts ids behind all tasks of a key. Returns how many tasks it had before.
+local function append_places(slot, ids)
+  local key = KEYS[1] .. 'limit-order:' .. slot
+  local last_score = tonumber(redis.pcall('ZRANGE', key, '-1', '-1', 'WITHSCORES')[2] or 0)
+  local score = math.max(last_score, now_us)
+  local members = {}
+  for i, id in ipairs(ids) do
+    members[2 * i - 1], members[2 * i] = string.format('%.0f', score + i), id
+  end
+  add_places(key, unpack(members))
+  return redis.call('ZCARD', key) - #ids
+end

@@ -1,0 +1,66 @@
+--[[
+limits/lib/ordered_cycle: finds out whether a task would wait for one that is behind it in a key.
+
+A task keeps its ordered key while it waits, so such a wait would never end. flows/lib/cycle cannot
+find this, since no edges lead from the first task of a key to the others. This search goes in the
+other direction, from the awaited tasks to those that they wait for. It stays on this shard, and
+gives up after a hundred tasks.
+]]
+--- @include lib/work
+--- @include limits/lib/ordered_keys
+--- @include tasks/lib/record
+-- Returns the ids that a task waits for, and the key if it waits for the first task of that.
+local function awaited_ids(task, get_wait)
+  if task.state == STATE.SUSPENDED then return (get_wait(task) or {}).ids or {} end
+  local ids = {}
+  if task.state == STATE.WAITING then
+    for id in string.gmatch(option(task, OPTION.DEPENDS_ON) or '', '[^,]+') do
+      ids[#ids + 1] = id
+    end
+    return ids
+  end
+  local slot = has_flag(task, FLAG.HAS_PLACE) and ordered_key_of(task)
+  if not slot then return ids end
+  return redis.pcall('ZRANGE', KEYS[1] .. 'limit-order:' .. slot, 0, 0), slot
+end
+
+-- Returns the ids on a path from one of the tasks `others` to `waiter`, each waiting for the next,
+-- or nil. The path's field `ordered_key` names a key on it. `get_wait` is waits.get of
+-- tasks/lib/suspend.
+local function find_path_through_keys(waiter, others, get_wait)
+  local TASKS_MAX = 100
+  local queue = {} -- steps, each with a task, the step before it, and a key on the way there
+  local seen = {}
+  for _, other in ipairs(others) do
+    seen[other.id] = true
+    if not other.is_remote then queue[#queue + 1] = { task = other } end
+  end
+
+  local function path_to_waiter(step, slot)
+    local path = { waiter.id, ordered_key = slot }
+    while step do
+      table.insert(path, 1, step.task.id)
+      step = step.previous
+    end
+    return path
+  end
+
+  local loads_left = TASKS_MAX
+  for _, step in ipairs(queue) do
+    local ids, slot = awaited_ids(step.task, get_wait)
+    slot = slot or step.slot
+    spend_work(2)
+    for _, id in ipairs(ids) do
+      if id == waiter.id and slot then return path_to_waiter(step, slot) end
+      if not seen[id] and loads_left > 0 then
+        seen[id] = true
+        loads_left = loads_left - 1
+        local task = load_record(id)
+        if task and not has_ended(task) then
+          queue[#queue + 1] = { task = task, previous = step, slot = slot }
+        end
+      end
+    end
+  end
+  return nil
+end

@@ -1,0 +1,123 @@
+--[[
+limits/lib/ordered_waiting: lets only the first task of an ordered key start.
+
+limits/lib/ordered_keys keeps the order. The ready tasks behind the first one wait in ZSET
+limit-waiting:<slot>, like those of any limit, so lists, purges and audits find them there. They go
+there when they become ready, and so claims never have to skip them. When a task ends, the next one
+moves to its ready list. Claims check the order again, for tasks that got there in other ways.
+
+limits/lib/limit_state includes this, and makes it on first use.
+]]
+--- @include lib/clock
+--- @include lib/work
+--- @include limits/lib/append_places
+--- @include limits/lib/ordered_keys
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
+-- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+local function make_ordered_waiting(limits, internals)
+  local key = internals.key
+  local read_or_nil = internals.read_or_nil
+  local clean_up_if_empty = internals.clean_up_if_empty
+  local order = {
+    key_of = ordered_key_of,
+    has_place = has_place,
+    give_late_place = give_late_place,
+  }
+
+  local function first_id(slot)
+    return (read_or_nil('ZRANGE', key('limit-order:', slot), 0, 0) or {})[1]
+  end
+
+  -- Returns the first task of a key, or nil; and its entry, if it waits in limit-waiting:<slot>.
+  function order.first(slot)
+    local id = first_id(slot)
+    local task = id and load_record(id)
+    if not task or has_ended(task) then return nil end
+    for _, entry in ipairs({ limits.entries_of(task) }) do
+      if read_or_nil('ZSCORE', key('limit-waiting:', slot), entry) then return task, entry end
+    end
+    return task, nil
+  end
+
+  -- Returns the ordered key in which a task has a place, and how many tasks are before it; or nil.
+  function order.find_place(task)
+    for slot in named_slots(task.options) do
+      local before = read_or_nil('ZRANK', key('limit-order:', slot), task.id)
+      if before and (limits.get(slot) or {}).is_ordered then return slot, before end
+    end
+    return nil
+  end
+
+  -- Lets a ready task wait, and returns true, if other tasks of its key are before it.
+  function order.hold_back(task)
+    local slot, before = order.find_place(task)
+    if not slot or before == 0 then return false end
+    -- The entry is the bare id, so that a task which is in a ready list twice waits only once.
+    limits.add_waiting(slot, { task, task.id }, limits.FOR_EVER)
+    return true
+  end
+
+  -- Gives a task that is about to start a place, if it has none. Returns the refusal, if any.
+  function order.ensure_place(task)
+    if has_flag(task, FLAG.HAS_PLACE) and order.find_place(task) then return nil end
+    local slot, refusal = ordered_key_of(task)
+    if slot and not refusal then give_late_place(task, slot) end
+    return refusal
+  end
+
+  -- Moves the first task of a key to its ready list, if it waits and may start. Returns false if no
+  -- task has a place.
+  function order.wake(slot)
+    local first, entry = order.first(slot)
+    -- A first task without a record was lost or damaged, and would block its key for ever.
+    while not first and first_id(slot) and work_left > 0 do
+      redis.call('ZPOPMIN', key('limit-order:', slot))
+      spend_work(WORK.PER_TRANSITION)
+      first, entry = order.first(slot)
+    end
+    if not first then
+      if not first_id(slot) then return false end
+      limits.wake_at(slot, now)
+    end
+    if not entry then return true end
+
+    local room, later = limits.free_places_for(slot, first)
+    limits.first_waiting = limits.first_waiting or first
+    if room == 0 then
+      limits.wake_at(slot, later)
+      return true
+    end
+    redis.call('ZREM', key('limit-waiting:', slot), limits.entries_of(first))
+    clean_up_if_empty(slot)
+    limits.push_by_age(first, entry)
+    change_counter(first.queue, 'invited', 1)
+    spend_work(WORK.PER_TRANSITION)
+    return true
+  end
+
+  -- Takes its place from a task that ends, and lets the next one start.
+  function order.leave(task)
+    remove_flag(task, FLAG.HAS_PLACE)
+    for slot in named_slots(task.options) do
+      if read_or_nil('ZREM', key('limit-order:', slot), task.id) == 1 then
+        -- It is still listed here if it was started or shed through an old entry of a ready list.
+        if read_or_nil('ZREM', key('limit-waiting:', slot), task.id) == 1 then
+          clean_up_if_empty(slot)
+        end
+        limits.wake(slot)
+      end
+    end
+  end
+
+  -- Puts a task that had ended behind all tasks of its key. The caller writes the record.
+  function order.join_again(task)
+    local slot, refusal = ordered_key_of(task)
+    if not slot or refusal then return end -- a claim reports the refusal
+    redis.pcall('ZREM', key('limit-order:', slot), task.id) -- from a late declaration just now
+    append_places(slot, { task.id })
+    add_flag(task, FLAG.HAS_PLACE)
+  end
+
+  return order
+end
