@@ -74,6 +74,13 @@ BUGS: Final = {
         "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
+    "retry-frees-key": PlantedBug(
+        "lua/tasks/finish.lua",
+        "    change_counter(task.queue, 'retried', 1)\n",
+        "    change_counter(task.queue, 'retried', 1)\n"
+        "    if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end\n",
+        frozenset({"order"}),
+    ),
     "ack-on-delivery": PlantedBug(
         "lua/bus/lib/read_unread.lua",
         "  add_batch(receiver, group, stream, 1, entries)\n",

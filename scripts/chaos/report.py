@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from chaos.checks.checker import CheckResult
 from chaos.checks.messages import count_proven
+from chaos.checks.ordered_keys import count_chances_to_overtake
 from chaos.checks.violation import Violation
 from chaos.faults import InjectedFault
 from chaos.history.agent_run_history import AgentRun
@@ -170,6 +171,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         **_saga_figures(list(history.sagas.values())),
         **_agent_run_figures(list(history.agent_runs.values())),
         "waited for limits": kinds["waiting-for-limit"],
+        "chances to overtake in an ordered key": count_chances_to_overtake(history),
         "messages acknowledged": len(history.bus.messages),
         "turns acknowledged": len(history.bus.turns),
         "rejected by full channels at first": history.bus.rejected,

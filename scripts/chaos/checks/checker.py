@@ -32,6 +32,7 @@
 | `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `blame` | a task that kills its whole worker makes no other task a dead letter |
 | `limit` | a limit is never exceeded, and nobody keeps a slot |
+| `order` | a task of an ordered key starts only when all earlier ones have ended |
 | `message` | each group handles a message, or has a dead letter with a reason |
 | `unread` | no message is a dead letter before a handler had it |
 | `redelivered` | a group receives nothing that it has acknowledged |
@@ -88,6 +89,7 @@ from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
 from chaos.checks.memory import check_memory
 from chaos.checks.messages import check_messages
+from chaos.checks.ordered_keys import check_ordered_keys
 from chaos.checks.plans import check_plans
 from chaos.checks.sagas import check_sagas
 from chaos.checks.sessions import check_sessions
@@ -339,6 +341,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_agent_runs,
     check_sagas,
     check_limits,
+    check_ordered_keys,
     check_messages,
     check_deliveries,
     check_group_counters,

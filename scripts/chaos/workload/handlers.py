@@ -85,6 +85,13 @@ def _add_reliable_tasks(agent: Agent, recorder: Recorder) -> None:
         recorder.run_ended(ctx)
 
     @agent.task
+    async def nap(ctx: Context, seconds: float) -> None:
+        """Waits without a slot."""
+        recorder.run_began(ctx)
+        await ctx.sleep(seconds)
+        recorder.run_ended(ctx)
+
+    @agent.task
     def blocking(ctx: Context, seconds: float) -> None:
         """Blocks a thread."""
         recorder.run_began(ctx)

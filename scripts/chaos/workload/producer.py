@@ -24,7 +24,7 @@ from chaos.workload.messages import MessageProducer
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
 from chaos.workload.shared_state import FAULTS_ENDED, SharedStateThread
-from chaos.workload.tasks import PlannedTask, planned_tasks
+from chaos.workload.tasks import PlannedTask, is_ordered, planned_tasks
 from coordq import Client
 from coordq.base import clock
 from coordq.errors import CoordqError, InvalidInput
@@ -166,6 +166,8 @@ def _shard(task: PlannedTask, number: int, shards: int) -> int:
         return crc32(unique_digest(task.name, task.options["unique"]).encode()) % shards
     if any(slot.startswith("rate:") for slot in task.options.get("limits", ())):
         return LIMITS_SHARD  # only there a task's event has the moment at which it was counted
+    if any(map(is_ordered, task.options.get("limits", ()))):
+        return LIMITS_SHARD
     return number % shards
 
 

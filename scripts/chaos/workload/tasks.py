@@ -32,15 +32,19 @@ LIMITS: Final[dict[str, dict[str, Any]]] = {
     "slots": {"concurrency": 2},
     "rate": {"rate": (8, 1.0), "window": "sliding"},
     "latest": {"concurrency": 1, "on_conflict": "cancel-oldest"},
+    "ordered": {"concurrency": 1, "ordered": True},
 }
 """The limits that are set before anything is enqueued. Each key of a limit is counted by itself."""
 LIMIT_KEYS: Final = 2
 """So few that tasks wait for each other, and enough to keep up with the load."""
+ORDERED_KEYS: Final = 4
+"""More of these, because a task keeps its key through backoffs and until its lease has expired."""
 RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
 
 SHARES: Final = {
-    "quick": 557,  # does nothing
+    "quick": 507,  # does nothing
+    "ordered": 50,  # has an ordered key, and is delayed, retried, suspended or cancelled
     "booking": 12,  # handles the errors of its steps, see `sagas`
     "research": 6,  # has steps, output, approvals and a budget, see `agent_runs`
     "sleep": 80,  # waits asynchronously
@@ -72,6 +76,11 @@ class PlannedTask:
     options: dict[str, Any] = field(default_factory=dict)
     cancel: bool = False
     """Whether the producer cancels it."""
+
+
+def is_ordered(slot: str) -> bool:
+    """Returns whether the slot of a limit, such as `slots:1`, is an ordered key."""
+    return "ordered" in LIMITS[slot.partition(":")[0]]
 
 
 def planned_tasks(
@@ -119,6 +128,25 @@ def _limited(rng: random.Random) -> PlannedTask:
     return replace(task, options=task.options | {"limits": limits})
 
 
+def _ordered(rng: random.Random) -> PlannedTask:
+    """Most of them give the next task of their key a chance to overtake."""
+    seconds = {"seconds": _short_s(rng)}
+    tasks_and_shares = [
+        (PlannedTask("sleep", seconds), 35),
+        (PlannedTask("flaky", {"failures": 1}, {"max_attempts": 4}), 30),
+        (PlannedTask("nap", seconds, PERSISTENT), 15),
+        (PlannedTask("quick", options={"delay": 0.2}), 8),
+        (PlannedTask("failing", options={"max_attempts": 2}), 5),
+        (PlannedTask("sleep", seconds, cancel=True), 5),
+        (PlannedTask("snoozer"), 2),
+    ]
+    tasks, shares = zip(*tasks_and_shares, strict=True)
+    task: PlannedTask = rng.choices(tasks, shares)[0]
+    key = f"ordered:{rng.randrange(ORDERED_KEYS)}"
+    limits = (key, "slots:0") if rng.random() < 0.1 else (key,)
+    return replace(task, options=task.options | {"limits": limits})
+
+
 def _research(rng: random.Random) -> PlannedTask:
     """Half of them use up their budget, at any of their steps; half of those then get more."""
     cap = rng.choice((rng.randrange(10, 110, 5), AMPLE_BUDGET))
@@ -146,6 +174,7 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
         "sleep", {"seconds": 0.1}, {"unique": f"key-{rng.randrange(UNIQUE_KEYS)}"}
     ),
     "limited": lambda rng, *_: _limited(rng),
+    "ordered": lambda rng, *_: _ordered(rng),
     "cancelled": lambda rng, *_: _cancelled(rng),
     "research": lambda rng, *_: _research(rng),
     "booking": lambda *_: PlannedTask("booking", options=PERSISTENT),
