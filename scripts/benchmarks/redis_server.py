@@ -8,6 +8,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -35,10 +36,10 @@ class Snapshot:
 class BenchmarkServer:
     """A redis-server on a free loopback port, which ends with the object.
 
-    words: more arguments for it. port: 0 for any.
+    words: more arguments for it. port: 0 for any. launcher: a command that runs it.
     """
 
-    def __init__(self, *words: str, port: int = 0) -> None:
+    def __init__(self, *words: str, port: int = 0, launcher: Sequence[str] = ()) -> None:
         binary = find_binary()
         self.version = ".".join(map(str, binary.version))
         self._dir = tempfile.mkdtemp(prefix="coordq-bench-")
@@ -48,6 +49,7 @@ class BenchmarkServer:
         self.url = f"redis://127.0.0.1:{self.port}/0"
         self._process = subprocess.Popen(
             [
+                *launcher,
                 str(binary.path),
                 *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", self._dir),
                 *("--save", "", "--appendonly", "no", "--loglevel", "warning"),

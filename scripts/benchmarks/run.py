@@ -15,9 +15,11 @@ from benchmarks import (
     durability,
     fairness,
     flows,
+    instructions,
     limits,
     listeners,
     monitoring,
+    ordered_keys,
     report,
     routing,
     scaling,
@@ -69,6 +71,8 @@ STEPS: dict[str, Step] = {
     "suspended": lambda server: suspended_runs.suspended_runs(server.url),
     "fairness": fairness.fairness,
     "limits": limits.limits,
+    "ordered": ordered_keys.ordered_keys,
+    "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
     "memory-million": lambda server: memory.adds(server.url),
     "memory-postgres": lambda server: memory.with_postgres(server.url),
@@ -102,7 +106,9 @@ ONCE = (
     "verdicts",
     *("memory", "memory-million", "memory-postgres", "memory-quality"),
     "consensus",
+    "instructions",
     "monitoring",
+    "ordered",
     "overhead",
     "suspended",
     "thousand-agents",
@@ -126,9 +132,12 @@ def run(
 ) -> bool:
     """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
 
-    `against` is the Python of another checkout, with which `startup` compares this one.
+    `against` is the Python of another checkout, for `startup` and `instructions`.
     """
-    by_name = STEPS | {"startup": lambda server: startup.startup(server, against)}
+    by_name = STEPS | {
+        "startup": lambda server: startup.startup(server, against),
+        "instructions": lambda _: instructions.instructions(against),
+    }
     runs: dict[str, list[float]] = {}
     with BenchmarkServer() as server:
         facts = report.describe_conditions(server.version, reps)
