@@ -293,6 +293,11 @@ def limit_order(root: str, slot: str) -> str:
     return f"{root}limit-order:{slot}"
 
 
+def filling_keys(root: str) -> str:
+    """Tasks that a worker has claimed to fill keys that may be ordered: ZSET; expires."""
+    return f"{root}filling-keys"
+
+
 def ordered_limits(root: str) -> str:
     """The names of the limits that are ordered: SET."""
     return f"{root}ordered-limits"

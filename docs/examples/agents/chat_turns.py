@@ -11,7 +11,7 @@ def query(sql: str, *values: object) -> list[tuple[str]]:
         return database.execute(sql, values).fetchall()
 
 
-@agent.task(backoff=coordq.Backoff.fixed(0.2))
+@agent.task(limits=["chat:{chat_id}"], backoff=coordq.Backoff.fixed(0.2))
 async def answer(ctx: coordq.Context, chat_id: int, message: str) -> str:
     def ask_model() -> str:
         history = query("SELECT turn FROM turns WHERE chat = ? ORDER BY rowid", chat_id)
@@ -31,7 +31,6 @@ if __name__ == "__main__":
     query("CREATE TABLE IF NOT EXISTS turns (key TEXT UNIQUE, chat INTEGER, turn TEXT)")
     with coordq.connect() as client:
         client.limits.set("chat", ordered=True)
-        in_order = answer.options(limits=["chat:7"])
-        handles = [in_order.enqueue(client, 7, message) for message in ("one", "two", "three")]
+        handles = [answer.enqueue(client, 7, message) for message in ("one", "two", "three")]
         for handle in handles:
             print(handle.result(timeout=60))

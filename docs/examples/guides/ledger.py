@@ -1,20 +1,20 @@
 import coordq
 
 agent = coordq.Agent("ledger")
-booked: list[str] = []
+booked: dict[int, list[str]] = {}
 
 
-@agent.task(backoff=coordq.Backoff.fixed(0.2))
-async def book(ctx: coordq.Context, entry: str) -> list[str]:
+@agent.task(limits=["account:{account}"], backoff=coordq.Backoff.fixed(0.2))
+async def book(ctx: coordq.Context, account: int, entry: str) -> list[str]:
     if entry == "deposit" and ctx.attempt == 1:
         raise ConnectionError("the bank does not answer")
-    booked.append(entry)
-    return booked
+    booked.setdefault(account, []).append(entry)
+    return booked[account]
 
 
 if __name__ == "__main__":
     with coordq.connect() as client:
         client.limits.set("account", ordered=True)
         for entry in ["open", "deposit", "withdraw"]:
-            last = book.options(limits=["account:17"]).enqueue(client, entry)
+            last = book.enqueue(client, 17, entry)
         print(last.result(timeout=60))

@@ -317,15 +317,27 @@ local function get_admission()
 
   -- Returns true if a task is the first of its ordered key, and otherwise what `admit` returns.
   local function admit_by_order(task)
+    local FILLING_MS = 100
+    local order = limits.order()
     spend_checks(1)
-    local reason = limits.order().ensure_place(task)
+    local reason = order.ensure_place(task)
     if reason then
       cancelled_ids[task.id] = true
       remove_from_backlog(task)
       end_task(task, STATE.FAILED, reason_json('cannot-order', reason), 'cannot-order')
       return false
     end
-    return not limits.order().hold_back(task) or 'parked'
+    if order.hold_back(task) then return 'parked' end
+    if not order.is_older_being_filled(task, admitted) then return true end
+    hold_back(task, task.id, (order.find_place(task)), now + FILLING_MS)
+    return 'parked'
+  end
+
+  local function let_start(task)
+    admission.charge(task)
+    admitted[task.id] = task
+    if option(task, OPTION.LIMIT_TEMPLATES) then limits.order().note_filling(task) end
+    return true
   end
 
   -- Decides about a task that has left its ready list as `entry`. Returns true when the task may
@@ -344,11 +356,7 @@ local function get_admission()
       local slots = limits.shared().permit_slots(task)
       if #slots > 0 then return ask_or_wait(task, entry, slots) end
     end
-    if not slot then
-      admission.charge(task)
-      admitted[task.id] = task
-      return true
-    end
+    if not slot then return let_start(task) end
     if needs_slot and limit.policy ~= LIMIT_POLICY.QUEUE then
       local outcome = apply_policy(task, slot, limit)
       if outcome == 'gone' then return false end

@@ -8,6 +8,8 @@ FLAG.HAS_PLACE, from its creation to its end. All this is on shard 0, so that on
   ZSET limit-order:<slot>  ids of unfinished tasks, scored by when they were accepted, in
                            microseconds; a new score is always above the last one
   SET ordered-limits       the names of the limits that are ordered
+  ZSET filling-keys        ids of tasks that a worker has claimed to fill their keys, all with the
+                           score 0, so that the oldest is first; see limits/lib/set_filled_limits
 
 A task may be older than the setting, or get its limits from a late declaration. It then gets its
 place afterwards, by the time of its creation. Places stay when a limit is no longer ordered, but
@@ -94,15 +96,16 @@ local function has_place(task, slot)
     and type(redis.pcall('ZRANK', KEYS[1] .. 'limit-order:' .. slot, task.id)) == 'number'
 end
 
--- Gives a stored task a place by the time of its creation, and stores its record.
-local function give_late_place(task, slot)
+-- Gives a stored task a place by the time of its creation, and stores its record. `is_idle` says
+-- that its handler does not run, even if the task is still claimed.
+local function give_late_place(task, slot, is_idle)
   local created_ms = tonumber(string.sub(task.id, 1, LENGTH.TIME), 32) or 0
   -- The id of a child has the time of its parent, see complete_child of tasks/lib/spawn.
   if task.version == 1 and task.since ~= '0' then created_ms = tonumber(task.since) end
   local score = string.format('%.0f', 1000 * created_ms)
   add_places(KEYS[1] .. 'limit-order:' .. slot, score, task.id)
   add_flag(task, FLAG.HAS_PLACE)
-  if task.state == STATE.RUNNING then
+  if task.state == STATE.RUNNING and not is_idle then
     -- An older task may be first now. It has to wait for the end of this run.
     redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, string.format('%.0f', created_ms), task.id)
     add_flag(task, FLAG.HOLDS_SLOTS)

@@ -66,6 +66,31 @@ local function make_ordered_waiting(limits, internals)
     return refusal
   end
 
+  -- Notes that a task starts only for a worker to fill its keys, one of which may be ordered.
+  function order.note_filling(task)
+    local KEPT_MS = 600000
+    local can_be_ordered = limits.is_shard_0 and not option(task, OPTION.FLOW)
+    if not can_be_ordered or redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 0 then return end
+    add_places(KEYS[1] .. 'filling-keys', 0, task.id)
+    redis.call('PEXPIRE', KEYS[1] .. 'filling-keys', KEPT_MS)
+  end
+
+  -- Returns whether the keys of an older task are being filled, which may then come before it.
+  -- `admitted` has the tasks that this call starts, by id.
+  function order.is_older_being_filled(task, admitted)
+    local STALE_MAX = 8
+    local filling_key = KEYS[1] .. 'filling-keys'
+    local oldest =
+      read_or_nil('ZRANGEBYLEX', filling_key, '-', '(' .. task.id, 'LIMIT', 0, STALE_MAX)
+    for _, id in ipairs(oldest or {}) do
+      local other = admitted[id] or load_record(id)
+      local is_claimed = other and (admitted[id] or other.state == STATE.RUNNING)
+      if is_claimed and option(other, OPTION.LIMIT_TEMPLATES) then return true end
+      redis.call('ZREM', filling_key, id) -- its worker has died, or could not fill them
+    end
+    return oldest ~= nil and #oldest == STALE_MAX
+  end
+
   -- Moves the first task of a key to its ready list, if it waits and may start. Returns false if no
   -- task has a place.
   function order.wake(slot)

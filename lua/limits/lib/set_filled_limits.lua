@@ -4,7 +4,11 @@ limits/lib/set_filled_limits: replaces the OPTION.LIMIT_TEMPLATES of a task with
 A key such as "account:{account}" is normally filled by the client. It cannot do that if it does not
 know the task's declaration yet, or if the argument is the result of another task. Then the worker
 that claims the task fills the key, and gives the task back so that its limits can admit it.
+
+If the key is ordered, the task takes its place at once. Until then, limits/lib/ordered_waiting lets
+no younger task of any ordered key start.
 ]]
+--- @include limits/lib/ordered_keys
 -- The task must have released its slots. The caller writes the record.
 local function set_filled_limits(task, limits)
   local both_options = ' [' .. OPTION.LIMITS .. OPTION.LIMIT_TEMPLATES .. ']=[^ ]*'
@@ -15,4 +19,8 @@ local function set_filled_limits(task, limits)
   local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
   task.text = head .. string.sub(task.text, task.args_start)
   task.args_start = #head + 1
+
+  redis.pcall('ZREM', KEYS[1] .. 'filling-keys', task.id)
+  local ordered_key, refusal = ordered_key_of(task)
+  if ordered_key and not refusal then give_late_place(task, ordered_key, true) end
 end

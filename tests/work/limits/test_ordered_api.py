@@ -21,6 +21,7 @@ from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.limits.test_ordered_keys import claimed, run_all
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.audit.planted_errors import edit_record
 
 KEY = ("chat:7",)
 
@@ -169,6 +170,44 @@ def test_tasks_are_ordered_by_a_late_declaration(client: Client, shard: ShardCli
     assert run_all(shard) == ids
 
 
+def test_no_task_overtakes_one_whose_key_is_being_filled(
+    client: Client, shard: ShardClient
+) -> None:
+    """Workers fill the keys of tasks that are older than their declaration, in any order."""
+    client.limits.set("chat", ordered=True)
+    ids = [client.tasks.enqueue("job").id for _ in range(3)]
+    for task_id in ids:
+        edit_record(shard, task_id, b" G=-", b" V=x")
+    ids.append(enqueue(client))
+    first, *others = shard.claim(10).claims
+    assert len(others) == 2
+
+    for claim in others:
+        shard.finish_one(claim, "set-limits", b"chat:7")
+    assert claimed(shard) == []
+    shard.finish_one(first, "set-limits", b"chat:7")
+    assert run_all(shard) == ids
+
+
+def test_keys_from_arguments_order_tasks_that_came_before_any_worker(client: Client) -> None:
+    """The worker gives them back with their keys, each to the front of the queue."""
+    client.limits.set("chat", ordered=True)
+    agent = Agent("a")
+    started: list[int] = []
+
+    @agent.task(limits=["chat:{chat_id}"])
+    async def job(chat_id: int, number: int) -> None:
+        assert chat_id == 7
+        started.append(number)
+
+    for number in range(20):
+        client.tasks.enqueue("job", {"chat_id": 7, "number": number})
+    last = job.enqueue(client, 7, 20)
+    with InProcessWorker(client, agent):
+        last.result(timeout=60)
+    assert started == list(range(21))
+
+
 def test_a_worker_warns_of_a_key_whose_limit_is_not_set(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -220,6 +259,25 @@ def test_a_flow_and_depends_on_are_refused(client: Client, shard: ShardClient) -
         enqueue(client, depends_on=shard.enqueue())
     assert shard.queue().waiting == 0
     assert client.flows.list() == []
+
+
+def test_a_map_over_a_result_fails_at_once(client: Client) -> None:
+    """Its tasks are made only when the flow runs, and no retry could help."""
+    client.limits.set("chat", ordered=True)
+    agent = Agent("a")
+
+    @agent.task
+    async def numbers() -> list[int]:
+        return [1]
+
+    flow = Flow("f")
+    flow.map("job", flow.task(numbers), into="number", limits=KEY)
+    client.flows.run(flow)
+    run_burst(client, agent)
+
+    (dead,) = client.tasks.list(state="failed")
+    assert dead.attempt == 1
+    assert "part of a flow" in str(dead.error)
 
 
 def test_a_limit_is_not_ordered_over_a_task_that_cannot_be(client: Client) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.base import features
-from coordq.errors import InvalidArguments, InvalidInput, TooFewAnswers
+from coordq.errors import InvalidInput, TooFewAnswers
 from coordq.work.handlers import run_control
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
@@ -29,7 +29,7 @@ def builtin() -> Agent:
     for tasks in feature_tasks:
         tasks.add_to(agent)
 
-    @agent.task(name=EXPAND, no_retry_on=InvalidArguments)
+    @agent.task(name=EXPAND, no_retry_on=InvalidInput)
     async def expand(ctx: Context, **args: Any) -> list[str]:
         """Adds the tasks of a map to its flow; returns their ids. See work/flows/dynamic_map.py."""
         from coordq.work.flows.dynamic_map import expand
