@@ -250,6 +250,9 @@ class FakeContext(Context[Any]):
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
         return self._run_on_backend(method, answer)
 
+    def _is_around_sync_handler(self) -> bool:
+        return False  # an async test calls a sync handler on its own event loop
+
     def _winner_of(self, run: DurableRun, wait: Suspended) -> Any:
         return self._prepared_winner(wait, run.waits.winner_of(wait))
 

@@ -303,8 +303,11 @@ class Context(Generic[ClientT]):
     def client(self) -> ClientT:
         """A client of the worker's namespace: async in an async handler, sync in a sync one.
 
-        All runs of the process share it: do not close it.
+        In middleware it is always async. All runs of the process share it: do not close it.
         """
+        if self._is_around_sync_handler():
+            async_client: ClientT = self._provider(True)  # noqa: FBT003 - as ClientProvider
+            return async_client
         if self._client is None:
             self._client = self._provider(self._asynchronous)
         client: ClientT = self._client
@@ -866,7 +869,7 @@ class Context(Generic[ClientT]):
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
         claim: Any = self._claim
         how = "last" if last else "part"
-        if not self._asynchronous:
+        if not self._asynchronous and not self._is_around_sync_handler():
             return self._any_client.engine.run(claim.reply(body, how))
 
         async def send_reply() -> Any:
@@ -1072,6 +1075,16 @@ class Context(Generic[ClientT]):
     def _winner_of(self, run: DurableRun, wait: Suspended) -> Work:
         """Returns the coroutine of `wait_first`. FakeContext overrides it."""
         return run.waits.winner_of(wait)
+
+    def _is_around_sync_handler(self) -> bool:
+        """Returns whether the handler is sync, but the caller is on the worker's event loop.
+
+        Middleware runs there, and a blocking call would stall all other tasks of the process.
+        """
+        if self._asynchronous or not isinstance(self._main_task, asyncio.Task):
+            return False
+        caller = running_task()
+        return caller is not None and caller.get_loop() is self._main_task.get_loop()
 
     def _is_awaited(self) -> bool:
         """Returns whether the caller awaits. An async handler does, except in a step's thread."""

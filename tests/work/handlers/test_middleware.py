@@ -11,8 +11,9 @@ import pytest
 
 from coordq import connect
 from coordq.errors import InvalidInput
+from coordq.testing import run_burst
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.context import Context
+from coordq.work.handlers.context import Context, SyncContext
 from coordq.work.handlers.middleware import Hooks, Middleware, OutgoingTask
 from coordq.work.tasks.control_exceptions import ControlException, Reject, Retry, Snooze
 from tests.claims import claim_of, error_of, executed, outcome_of
@@ -109,6 +110,33 @@ def test_sync_handlers_are_wrapped_as_well() -> None:
 
     assert outcome_of(agent, claim_of(double, n=4)).body == b"8"
     assert "m after_run 8 None" in log
+
+
+def test_hooks_await_the_client_around_a_sync_handler(redis_url: str, namespace: str) -> None:
+    """One middleware serves both kinds of handlers, and must not block the event loop."""
+    seen: list[Any] = []
+
+    class Reader(Middleware):
+        async def wrap_run(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
+            seen.append((await ctx.client.tasks.get(ctx.task_id)).args)
+            result = await call_next()
+            seen.append((await ctx.client.tasks.get(ctx.task_id)).args)
+            return result
+
+    agent = Agent("a", middleware=[Reader()], task_defaults={"max_attempts": 1})
+
+    @agent.task
+    def export(ctx: SyncContext, job_id: int) -> list[Any]:
+        async def in_a_loop_of_its_own() -> str:
+            return ctx.client.tasks.get(ctx.task_id).name
+
+        return [job_id, ctx.client.tasks.get(ctx.task_id).name, asyncio.run(in_a_loop_of_its_own())]
+
+    with connect(redis_url, namespace=namespace) as client:
+        handle = export.enqueue(client, 7)
+        run_burst(client, agent)
+        assert handle.result(timeout=60) == [7, "export", "export"]
+    assert seen == [{"job_id": 7}] * 2
 
 
 def test_retries_and_dead_letters_call_hooks() -> None:
