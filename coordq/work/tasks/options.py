@@ -144,6 +144,7 @@ NAMES: Final = tuple(field.name for field in fields(TaskOptions))
 INSTEAD_OF: Final = {
     "acks_late": "a task is always acknowledged after it has run",
     "autoretry_for": "exceptions are retried by default; 'retry_on' limits that to those it lists",
+    "base": "put the hooks of the class into a coordq.Middleware, for Agent(middleware=[...])",
     "bind": "give the handler a first parameter `ctx: Context`",
     "countdown": "use 'delay'",
     "default_retry_delay": "use backoff=Backoff.fixed(seconds)",

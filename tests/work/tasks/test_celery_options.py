@@ -7,7 +7,8 @@ from coordq.errors import InvalidOption
 
 
 @pytest.mark.parametrize(
-    ("option", "advice"), [("bind", "ctx: Context"), ("time_limit", "use 'timeout'")]
+    ("option", "advice"),
+    [("base", "coordq.Middleware"), ("bind", "ctx: Context"), ("time_limit", "use 'timeout'")],
 )
 def test_an_option_of_celery_is_translated(option: str, advice: str) -> None:
     """The most similar names, `id` and `limits`, mean something else."""
