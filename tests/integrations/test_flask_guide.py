@@ -13,7 +13,7 @@ import pytest
 
 from coordq import Client
 from coordq.base import settings
-from tests.pages import DOCS
+from tests.pages import DOCS, read_page
 
 pytestmark = pytest.mark.integration
 
@@ -65,6 +65,20 @@ assert [type(one) for one in errors if one] == [KeyError]
 slow.enqueue(client)
 run_burst(client, agent)
 """
+APP_FIXTURE = """
+import pytest
+from sqlalchemy import create_engine, text
+from store import create_app
+
+@pytest.fixture
+def app():
+    app = create_app()
+    app.extensions["engine"] = create_engine("sqlite:///test")
+    with app.extensions["engine"].begin() as connection:
+        connection.execute(text("create table orders (email)"))
+    return app
+
+"""
 
 
 def test_each_task_has_its_own_application_context(
@@ -86,3 +100,19 @@ def test_each_task_has_its_own_application_context(
     subprocess.run(worker, cwd=tmp_path, env=variables, check=True, timeout=120)
 
     assert task.result(60) == 4  # with both rows of the task that timed out
+
+
+def test_tasks_in_a_test_get_the_application_of_that_test(tmp_path: Path) -> None:
+    """A second application would miss what the test has set, and might use the real database."""
+    pytest.importorskip("flask")
+    pytest.importorskip("sqlalchemy")
+    shutil.copytree(DOCS / "examples/guides/flask_store", tmp_path, dirs_exist_ok=True)
+    example = read_page("guides/flask").rpartition("```python\n")[2].partition("```")[0]
+    (tmp_path / "test_store.py").write_text(APP_FIXTURE + example)
+    variables = settings.environment(FLASK_DATABASE_URL="sqlite:///real")
+
+    subprocess.run(
+        [sys.executable, "-m", "pytest"], cwd=tmp_path, env=variables, check=True, timeout=120
+    )
+
+    assert not (tmp_path / "real").exists()

@@ -1,13 +1,14 @@
 from flask import Flask, g, request
 from sqlalchemy import create_engine
 
-from store_tasks import add_order
+from store_tasks import add_order, app_context
 
 
 def create_app() -> Flask:
     app = Flask(__name__)
     app.config.from_prefixed_env()
     app.extensions["engine"] = create_engine(app.config["DATABASE_URL"], pool_pre_ping=True)
+    app_context.init_app(app)
 
     @app.teardown_appcontext
     def close_session(error: BaseException | None) -> None:

@@ -1,6 +1,6 @@
 from collections.abc import Awaitable, Callable
 
-from flask import current_app, g
+from flask import Flask, current_app, g
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -8,17 +8,22 @@ from coordq import Agent, Context, Middleware
 
 
 class AppContext(Middleware):
+    def init_app(self, app: Flask) -> None:
+        self.app = app
+
     def before_worker_boot(self) -> None:
         from store import create_app  # here, because the application imports this module
 
-        self.app = create_app()
+        if not hasattr(self, "app"):  # a test has already created its own
+            create_app()
 
     async def wrap_run(self, ctx: Context, call_next: Callable[[], Awaitable[object]]) -> object:
         with self.app.app_context():
             return await call_next()
 
 
-agent = Agent("store", middleware=[AppContext()])
+app_context = AppContext()
+agent = Agent("store", middleware=[app_context])
 
 
 def get_session() -> Session:
