@@ -65,6 +65,28 @@ assert [type(one) for one in errors if one] == [KeyError]
 slow.enqueue(client)
 run_burst(client, agent)
 """
+THREAD_BOUND = """
+import functools, sqlite3
+from flask import g
+from coordq.testing import InlineRunner
+from store import create_app
+from store_tasks import agent, app_context
+
+@create_app().teardown_appcontext
+def close(error):
+    if "db" in g:
+        g.db.close()
+
+{decorator}
+
+@agent.task
+@with_app_context
+def connect() -> None:
+    g.db = sqlite3.connect(":memory:")
+
+with InlineRunner():
+    assert connect.delay().get().state == "succeeded"
+"""
 APP_FIXTURE = """
 import pytest
 from sqlalchemy import create_engine, text
@@ -116,3 +138,15 @@ def test_tasks_in_a_test_get_the_application_of_that_test(tmp_path: Path) -> Non
     )
 
     assert not (tmp_path / "real").exists()
+
+
+def test_the_decorator_tears_down_in_the_thread_of_the_task(tmp_path: Path) -> None:
+    """Flask's tutorial keeps a `sqlite3` connection in `g`, which no other thread may close."""
+    pytest.importorskip("flask")
+    pytest.importorskip("sqlalchemy")
+    shutil.copytree(DOCS / "examples/guides/flask_store", tmp_path, dirs_exist_ok=True)
+    decorator = read_page("guides/flask").partition("```python\n")[2].partition("```")[0]
+    command = [sys.executable, "-c", THREAD_BOUND.format(decorator=decorator)]
+    variables = settings.environment(FLASK_DATABASE_URL="sqlite://")
+
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=120)
