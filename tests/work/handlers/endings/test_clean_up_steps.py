@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import threading
@@ -121,6 +122,37 @@ def test_a_shutdown_leaves_the_clean_up_to_a_later_cancel(client: Client, log: s
     with InProcessWorker(client, agent):
         reach(handle, "cancelled")
     assert notes(log) == CLEANED
+
+
+def test_a_sync_task_keeps_its_input_until_it_is_cancelled(client: Client, tmp_path: Path) -> None:
+    """A shutdown raises the same exception as a cancel, but the next run needs the file."""
+    own = coordq.Agent("own")
+    upload = tmp_path / "upload"
+    upload.touch()
+    runs, was_requested = [], []
+
+    @own.task
+    def import_rows(ctx: coordq.SyncContext) -> None:
+        try:
+            runs.append(ctx.fence)
+            wait_until(lambda: ctx.cancelled)
+            ctx.raise_if_cancelled()
+        except asyncio.CancelledError:
+            was_requested.append(ctx.client.tasks.get(ctx.task_id).cancel_requested)
+            ctx.step("discard", os.remove, upload)
+            raise
+
+    handle = import_rows.enqueue(client)
+    with InProcessWorker(client, own, drain_timeout=0):
+        wait_until(lambda: runs)
+    wait_until(lambda: was_requested)
+    with InProcessWorker(client, own):
+        wait_until(lambda: len(runs) == 2)
+        assert upload.exists()
+        handle.cancel()
+        reach(handle, "cancelled")
+    assert not upload.exists()
+    assert was_requested == [False, True]
 
 
 def test_a_rewind_creates_the_sandbox_again(client: Client, log: str) -> None:
