@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal, get_args
 
 from coordq.base.durations import as_seconds
-from coordq.base.ids import is_id
+from coordq.base.ids import as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
@@ -57,7 +57,11 @@ def check_forgettable_id(entry_id: object) -> str:
 
     Raises InvalidInput (invalid-name).
     """
-    return entry_id if isinstance(entry_id, str) and is_id(entry_id) else check_id(entry_id)
+    # The id of an entry is a hash, which may happen to look like a task's UUID without its dashes.
+    if isinstance(entry_id, str) and _ID.fullmatch(entry_id):
+        return entry_id
+    task_id = as_id(entry_id)
+    return task_id if isinstance(task_id, str) and is_id(task_id) else check_id(entry_id)
 
 
 def check_fraction(option: str, value: object) -> float:

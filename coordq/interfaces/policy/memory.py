@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coordq.base.ids import as_id, is_id
+from coordq.base.ids import is_id
 from coordq.coordination.memory.stores.model import ANY_TEAM
 from coordq.coordination.memory.validation import GLOBAL, check_forgettable_id, check_scope
 from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVENT_TAG
@@ -63,9 +63,9 @@ class CallerMemory:
     async def forget(self, entry_id: str) -> bool:
         """Deletes an entry, or what is remembered of a task. Another's entry counts as missing."""
         self.policy.require("write")
-        entry_id = as_id(entry_id)
+        entry_id = check_forgettable_id(entry_id)
         try:
-            if not is_id(check_forgettable_id(entry_id)):
+            if not is_id(entry_id):
                 entry = await self.api.get(entry_id)
                 if not self._has(entry.scope):
                     return False

@@ -99,6 +99,16 @@ def test_a_forgotten_task_that_ends_again_is_past_work_again(client: Client) -> 
     assert ["disk is full" in one.content for one in client.memory.past_work()] == [True]
 
 
+def test_forget_tells_the_id_of_an_entry_from_the_uuid_of_a_task(client: Client) -> None:
+    """The hash of one text in 262,144 has the form of such a UUID without its dashes."""
+    entry = client.memory.add("fact 356343")
+    assert coordq.uuid_to_id(entry.id)
+    (task_id,) = run(client, "bob", "deploy", "f")
+
+    assert client.memory.forget(entry.id)
+    assert client.memory.forget(coordq.id_to_uuid(task_id))
+
+
 def test_a_full_redis_forgets_past_work(new_server: Callable[..., Server]) -> None:
     """The tombstone is a write that Redis would refuse if it came first."""
     server = new_server()

@@ -17,7 +17,7 @@ from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
 from coordq.base.durations import Duration, as_seconds
-from coordq.base.ids import Id, as_id, is_id, shard_of
+from coordq.base.ids import Id, is_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, json_lines, records, validation
@@ -243,8 +243,8 @@ class MemoryAPI(APIBase):
         It also takes the id of a task from `past_work`, which then no longer shows that outcome.
         The task's own record stays.
         """
-        entry_id = as_id(entry_id)
-        if is_id(validation.check_forgettable_id(entry_id)):
+        entry_id = validation.check_forgettable_id(entry_id)
+        if is_id(entry_id):
             return self._eraser.forget_task(entry_id)
         return self._eraser.forget_entries([entry_id])
 
