@@ -32,6 +32,17 @@ from tests.servers import Server
 from tests.waiting import wait_until
 
 
+def test_a_job_that_calls_delay_uses_the_redis_of_its_worker(
+    new_worker: NewWorker, queue: Queue, client: coordq.Client
+) -> None:
+    """The worker has it from `--url`, and the job would otherwise enqueue to an embedded server."""
+    job = queue.enqueue("ported_jobs.enqueue_greeting", "Ada")
+
+    new_worker()
+
+    assert client.tasks.get(result_of(job)).args == {"name": "Ada"}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("arguments", "order"), [((), "hhhlll"), (("--rq-fair",), "hlhlhl")])
 def test_queues_are_emptied_in_order_or_in_turn(

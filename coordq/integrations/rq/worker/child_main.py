@@ -51,6 +51,7 @@ from coordq.integrations.rq.worker.job_claims import (
     task_queue_of,
 )
 from coordq.integrations.rq.worker.job_scheduler import JobScheduler
+from coordq.work.handlers import default_client
 from coordq.work.worker import ipc
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
@@ -400,6 +401,11 @@ def main(argv: list[str]) -> int:
     settings = start.settings
     for handler in logging.getLogger().handlers:  # no horse may be forked while a thread logs
         os.register_at_fork(before=handler.acquire, after_in_parent=handler.release)
+    # For jobs that call `delay`. A Django project may keep its tasks apart from its RQ queues.
+    if settings.rq is not None and not settings.rq.django:
+        default_client.worker_options.update(
+            url=settings.url, namespace=settings.namespace, consensus=settings.consensus
+        )
     try:
         engine = open_engine(
             settings.url,
