@@ -370,7 +370,7 @@ class Agent:
 
         def define(fn: F) -> F:
             _check_function(self, fn, "listener")
-            where = f"listener {fn.__name__!r}"
+            where = f"listener {named_layer(fn).__name__!r}"
             errors = {
                 "retry_on": _check_exceptions(where, "retry_on", retry_on),
                 "no_retry_on": _check_exceptions(where, "no_retry_on", no_retry_on),
@@ -386,12 +386,15 @@ class Agent:
 
     def _add_listener(self, new: Listener) -> None:
         if new.name in self.listeners:
-            raise invalid_agent(f"agent {self.name!r} has a listener {new.fn.__name__!r} already.")
+            raise invalid_agent(
+                f"agent {self.name!r} has a listener {new.function_name!r} already."
+            )
         for other in self.listeners.values():
             if new.reads_mailbox and other.reads_mailbox and other.kind == new.kind:
                 kind = f"kind {new.kind!r}" if new.kind else "any kind"
                 raise invalid_agent(
-                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of {kind} already."
+                    f"agent {self.name!r}: {other.function_name!r} is for messages of {kind} "
+                    "already."
                 )
         self.listeners[new.name] = new
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_error
+from coordq.work.handlers.decorated import named_layer
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.topics import check_pattern
 from coordq.work.tasks.options import DEFAULTS, to_seconds
@@ -66,10 +67,11 @@ class Listener(Handler):
         visibility = VISIBILITY_S if visibility is None else visibility
         if max_deliveries is None:
             max_deliveries = MAX_ATTEMPTS if patterns else MAILBOX_DELIVERIES
+        self.function_name: str = named_layer(fn).__name__
         super().__init__(
             agent,
             fn,
-            name=f"@{agent.name}.{fn.__name__}",
+            name=f"@{agent.name}.{self.function_name}",
             options=DEFAULTS.merge(
                 max_attempts=whole("max_deliveries", max_deliveries, 1, DELIVERIES_MAX), **options
             ),
@@ -94,6 +96,11 @@ class Listener(Handler):
         self.max_deliveries: int = max_deliveries
         self.signature.ignores_extra = True
         shape = self.signature.shape
+        if shape.variadic:
+            raise InvalidInput(
+                f"*{shape.variadic} would get none of the fields of a message: name the "
+                f"parameters, or call one {BODY_PARAMETER!r}"
+            )
         self._takes_body = any(parameter.name == BODY_PARAMETER for parameter in shape.parameters)
         self._takes_nothing = not shape.parameters and shape.extra is inspect.Parameter.empty
         self.bind_json = self._bind_body
@@ -114,7 +121,7 @@ class Listener(Handler):
         if self.kind:
             raise InvalidInput("kind= is only for the mailbox; use a topic of its own instead")
         return check_name(
-            "group", f"{self.agent.name}.{self.fn.__name__}" if group is None else group
+            "group", f"{self.agent.name}.{self.function_name}" if group is None else group
         )
 
     def _bind_body(self, body: bytes) -> dict[str, Any]:
@@ -152,7 +159,8 @@ def make_listener(agent: Agent, fn: Any, options: Mapping[str, Any]) -> Listener
     except InvalidInput as error:
         if is_error(error, "invalid-agent"):
             raise
-        raise invalid_agent(f"agent {agent.name!r}, listener {fn.__name__!r}: {error}") from error
+        where = f"agent {agent.name!r}, listener {named_layer(fn).__name__!r}"
+        raise invalid_agent(f"{where}: {error}") from error
 
 
 def _check_patterns(patterns: Any) -> tuple[str, ...]:

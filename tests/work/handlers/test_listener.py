@@ -39,6 +39,31 @@ def test_a_listener_stays_a_plain_function() -> None:
     assert (listener.name, listener.group) == ("@ada.hears", "ada.hears")
 
 
+def test_a_listener_has_its_own_name_behind_a_decorator_without_wraps() -> None:
+    """Its consumer group would otherwise be named after the wrapper."""
+
+    def decorate(fn: Callable[..., Any]) -> Callable[..., Any]:
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return await fn(*args, **kwargs)
+
+        return wrapper
+
+    agent = Agent("ada")
+    agent.on("orders.*")(decorate(hears))
+
+    (listener,) = agent.listeners.values()
+    assert (listener.name, listener.group) == ("@ada.hears", "ada.hears")
+
+
+def test_a_listener_with_star_args_is_refused() -> None:
+    """It would be called with nothing, since fields without a parameter are ignored."""
+
+    async def takes_all(*fields: Any) -> None: ...
+
+    with raises_code("invalid-agent"):
+        Agent("ada").on("orders.*")(takes_all)
+
+
 def test_the_fields_of_a_body_are_the_parameters() -> None:
     """They are validated like arguments."""
     assert arguments_from(hears, b'{"order_id": "7", "amount": 2}') == {"order_id": 7, "amount": 2}
