@@ -17,10 +17,9 @@ async def answer(ctx: coordq.Context, question: str) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        handle = answer.enqueue(client, "What is the capital of France?")
-        for item in handle.stream(timeout=60):
-            if item.kind == "chunk":
-                print(item.chunk, end="", flush=True)
-            elif item.kind == "end":
-                print(f" [{item.state}]")
+    handle = answer.delay("What is the capital of France?")
+    for item in handle.stream(timeout=60):
+        if item.kind == "chunk":
+            print(item.chunk, end="", flush=True)
+        elif item.kind == "end":
+            print(f" [{item.state}]")

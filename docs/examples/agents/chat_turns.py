@@ -29,8 +29,7 @@ async def answer(ctx: coordq.Context, chat_id: int, message: str) -> str:
 
 if __name__ == "__main__":
     query("CREATE TABLE IF NOT EXISTS turns (key TEXT UNIQUE, chat INTEGER, turn TEXT)")
-    with coordq.connect() as client:
-        client.limits.set("chat", ordered=True)
-        handles = [answer.enqueue(client, 7, message) for message in ("one", "two", "three")]
-        for handle in handles:
-            print(handle.result(timeout=60))
+    coordq.get_client().limits.set("chat", ordered=True)
+    handles = [answer.delay(7, message) for message in ("one", "two", "three")]
+    for handle in handles:
+        print(handle.result(timeout=60))

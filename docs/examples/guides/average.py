@@ -1,5 +1,5 @@
 import coordq
-from coordq.testing import run_burst
+from coordq.testing import InlineRunner
 
 agent = coordq.Agent("statistics")
 
@@ -12,7 +12,5 @@ def average(numbers: list[float]) -> float:
 
 
 if __name__ == "__main__":
-    with coordq.connect("fake://") as client:
-        handle = average.enqueue(client, [1, 2, 6])
-        run_burst(client, agent, timeout=None)
-        print(handle.result())
+    with InlineRunner():
+        print(average.delay([1, 2, 6]).result())

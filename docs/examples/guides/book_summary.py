@@ -15,6 +15,5 @@ async def summarize_book(ctx: coordq.Context, chapters: list[str]) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        chapters = ["They meet. It rains.", "They part. It snows."]
-        print(summarize_book.enqueue(client, chapters).result(timeout=60))
+    chapters = ["They meet. It rains.", "They part. It snows."]
+    print(summarize_book.delay(chapters).result(timeout=60))

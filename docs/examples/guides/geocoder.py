@@ -10,11 +10,10 @@ def locate(city: str) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        client.limits.set("maps", rate="2/hour", window="sliding")
-        for city in ["Oslo", "Lima"]:
-            print(locate.enqueue(client, city).result(timeout=60))
-        try:
-            locate.enqueue(client, "Pune").result(timeout=0.5)
-        except WaitTimeout:
-            print("Pune has to wait")
+    coordq.get_client().limits.set("maps", rate="2/hour", window="sliding")
+    for city in ["Oslo", "Lima"]:
+        print(locate.delay(city).result(timeout=60))
+    try:
+        locate.delay("Pune").result(timeout=0.5)
+    except WaitTimeout:
+        print("Pune has to wait")

@@ -19,7 +19,6 @@ def remind(customer: str, invoice: Invoice) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        invoice = Invoice(total=Decimal("19.90"), due=date(2031, 3, 1))
-        handle = remind.enqueue(client, "Ada", invoice)
-        print(handle.result(timeout=60))
+    invoice = Invoice(total=Decimal("19.90"), due=date(2031, 3, 1))
+    handle = remind.delay("Ada", invoice)
+    print(handle.result(timeout=60))

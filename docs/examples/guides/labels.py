@@ -9,7 +9,6 @@ def print_label(text: str) -> None:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        for tenant, orders in [("megacorp", 4), ("bakery", 2)]:
-            for order in range(1, orders + 1):
-                print_label.options(tenant=tenant).enqueue(client, f"{tenant} {order}")
+    for tenant, orders in [("megacorp", 4), ("bakery", 2)]:
+        for order in range(1, orders + 1):
+            print_label.options(tenant=tenant).delay(f"{tenant} {order}")

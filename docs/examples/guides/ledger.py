@@ -13,8 +13,7 @@ async def book(ctx: coordq.Context, account: int, entry: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        client.limits.set("account", ordered=True)
-        for entry in ["open", "deposit", "withdraw"]:
-            last = book.enqueue(client, 17, entry)
-        print(last.result(timeout=60))
+    coordq.get_client().limits.set("account", ordered=True)
+    for entry in ["open", "deposit", "withdraw"]:
+        last = book.delay(17, entry)
+    print(last.result(timeout=60))

@@ -31,7 +31,6 @@ def renew(loan_id: str) -> str:  # its callers have always passed a number
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        print(send_reminders.name)
-        print(send_reminders.run(client, "Overdue", 4, 7, 9))
-        print(renew.run(client, 12))  # type: ignore[call-overload]
+    print(send_reminders.name)
+    print(send_reminders.delay("Overdue", 4, 7, 9).result(timeout=60))
+    print(renew.delay(12).result(timeout=60))  # type: ignore[arg-type]

@@ -9,6 +9,5 @@ def shout(text: str) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        result = shout.enqueue(client, "a" * 3_000_000).result(timeout=60)
-        print(len(result), result[:5])
+    result = shout.delay("a" * 3_000_000).result(timeout=60)
+    print(len(result), result[:5])

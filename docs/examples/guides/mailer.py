@@ -9,7 +9,6 @@ def send(subject: str) -> None:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        send.options(priority="low").enqueue(client, "Our newsletter")
-        send.enqueue(client, "Your receipt")
-        send.options(priority="critical").enqueue(client, "Reset your password")
+    send.options(priority="low").delay("Our newsletter")
+    send.delay("Your receipt")
+    send.options(priority="critical").delay("Reset your password")

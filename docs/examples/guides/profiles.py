@@ -9,7 +9,6 @@ def refresh_profile(user_id: int) -> None:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        for user_id in (1, 2, 1):
-            handle = refresh_profile.enqueue(client, user_id)
-            print(f"user {user_id}:", "enqueued" if handle.created else "already waiting")
+    for user_id in (1, 2, 1):
+        handle = refresh_profile.delay(user_id)
+        print(f"user {user_id}:", "enqueued" if handle.created else "already waiting")

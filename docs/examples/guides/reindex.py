@@ -9,13 +9,12 @@ def reindex(page: str, revision: int) -> None:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        once = reindex.options(unique="home")
-        first = once.enqueue(client, "home", revision=1)
-        second = once.enqueue(client, "home", revision=2)
-        print("same task:", first.id == second.id, second.get().args)
+    once = reindex.options(unique="home")
+    first = once.delay("home", revision=1)
+    second = once.delay("home", revision=2)
+    print("same task:", first.id == second.id, second.get().args)
 
-        debounced = reindex.options(unique="news", on_duplicate="debounce", delay=30)
-        first = debounced.enqueue(client, "news", revision=1)
-        second = debounced.enqueue(client, "news", revision=2)
-        print("same task:", first.id == second.id, second.get().args)
+    debounced = reindex.options(unique="news", on_duplicate="debounce", delay=30)
+    first = debounced.delay("news", revision=1)
+    second = debounced.delay("news", revision=2)
+    print("same task:", first.id == second.id, second.get().args)

@@ -11,10 +11,9 @@ def remind(text: str) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        soon = remind.options(delay=0.5).enqueue(client, "the tea is ready")
-        tomorrow = datetime.now(UTC) + timedelta(days=1)
-        later = remind.options(at=tomorrow).enqueue(client, "water the plants")
+    soon = remind.options(delay=0.5).delay("the tea is ready")
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    later = remind.options(at=tomorrow).delay("water the plants")
 
-        print(soon.result(timeout=60))
-        print(later.get().state)
+    print(soon.result(timeout=60))
+    print(later.get().state)

@@ -14,9 +14,8 @@ def charge(ctx: coordq.SyncContext, cents: int) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        print(charge.enqueue(client, 500).result(timeout=60))
-        try:
-            charge.enqueue(client, -1).result(timeout=60)
-        except TaskFailed as error:
-            print(error)
+    print(charge.delay(500).result(timeout=60))
+    try:
+        charge.delay(-1).result(timeout=60)
+    except TaskFailed as error:
+        print(error)

@@ -29,6 +29,5 @@ def classify(text: str, model: LoadedModel = INJECTED) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        for text in ["a good book", "a dull book"]:
-            print(classify.enqueue(client, text).result(timeout=60))
+    for text in ["a good book", "a dull book"]:
+        print(classify.delay(text).result(timeout=60))

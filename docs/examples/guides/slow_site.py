@@ -12,8 +12,7 @@ async def download(url: str) -> None:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        try:
-            download.enqueue(client, "https://example.org").result(timeout=60)
-        except TaskFailed as error:
-            print("failed:", error.reason)
+    try:
+        download.delay("https://example.org").result(timeout=60)
+    except TaskFailed as error:
+        print("failed:", error.reason)

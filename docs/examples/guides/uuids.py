@@ -9,7 +9,6 @@ def export(user_id: int) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        task_uuid = export.enqueue(client, 7).uuid  # save it with the user's request
-        print(type(task_uuid).__name__)
-        print(client.tasks.result(task_uuid))
+    task_uuid = export.delay(7).uuid  # save it with the user's request
+    print(type(task_uuid).__name__)
+    print(coordq.get_client().tasks.result(task_uuid))

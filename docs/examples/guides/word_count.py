@@ -9,12 +9,10 @@ def count_words(text: str) -> int:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        handle = count_words.enqueue(client, "to be or not to be")
-        print(handle.result(timeout=60))
-        task_id = handle.id
+    handle = count_words.delay("to be or not to be")
+    print(handle.result(timeout=60))
+    task_id = handle.id
 
     # Later, or in another process, the id is enough.
-    with coordq.connect() as client:
-        task = client.tasks.get(task_id)
-        print(task.state, task.result)
+    task = coordq.get_client().tasks.get(task_id)
+    print(task.state, task.result)

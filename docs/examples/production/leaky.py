@@ -11,6 +11,5 @@ def resize(name: str) -> str:
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        for handle in [resize.enqueue(client, name) for name in ("a.png", "b.png", "c.png")]:
-            print(handle.result(timeout=60))
+    for handle in [resize.delay(name) for name in ("a.png", "b.png", "c.png")]:
+        print(handle.result(timeout=60))

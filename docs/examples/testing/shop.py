@@ -20,4 +20,4 @@ def ask_for_review(ctx: coordq.SyncContext, order: int) -> str:
 
 def place_order(order: int) -> None:
     confirm.delay(order)
-    ask_for_review.options(delay=7 * 86400).delay(order)
+    ask_for_review.options(delay="7d").delay(order)

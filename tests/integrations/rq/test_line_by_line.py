@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import pytest
 import rq
 
-import coordq
+from coordq.work.handlers.default_client import forget_clients
 from tests import pages
 from tests.integrations.rq.rq_sources import ROOT, installed, python_path
 from tests.servers import Server, dying_with_parent
@@ -50,8 +50,8 @@ from rq.job import Job
     "coordq": """
 import coordq
 from coordq import Backoff, Flow
-from coordq.testing import InlineRunner, run_burst
-client = coordq.connect()
+from coordq.testing import InlineRunner
+client = coordq.get_client()
 """,
 }
 MODULES = {"rq": "rq.cli", "celery": "celery", "coordq": "coordq"}
@@ -133,11 +133,10 @@ def open_column(page: str, library: str, folder: Path, url: str) -> Iterator[Col
         for variable in ("RQ_REDIS_URL", "REDIS_URL", "COORDQ_URL"):
             patch.setenv(variable, url)
         stack.callback(sys.modules.pop, f"{library}_app", None)
+        forget_clients()  # each column has a server of its own
+        stack.callback(forget_clients)
         column = Column(folder, stack, library)
         yield column
-        for value in column.names.values():
-            if isinstance(value, coordq.Client):
-                value.close()
         column.names.clear()
 
 
