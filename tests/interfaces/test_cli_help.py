@@ -104,7 +104,7 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
     [
         ("logs", "task logs"),
         ("limit", "queue limit"),
-        ("beat", "supervisor"),
+        ("beat", "schedule"),
         ("verdicts show", "judges"),
         ("task list", "coordq list"),
         ("flow approve", "coordq approve"),

@@ -76,9 +76,9 @@ class AsyncFleetAPI(AsyncAPIBase):
         """Measures the round trip to each agent, through its worker. Returns them by name.
 
         Args:
-            timeout: Duration, up to 60. An agent that has not answered by then is called silent.
-                Agents outside of workers are not asked; their heartbeats tell of them. Defaults to
-                2.
+            timeout: How long to wait, up to a minute. An agent that has not answered by then is
+                called silent. Agents outside of workers are not asked; their heartbeats tell of
+                them. Defaults to 2 seconds.
 
         Raises:
             InvalidOption: An argument is not valid.

@@ -61,7 +61,7 @@ def discover_agents() -> list[Agent]:
 def _import_what_views_import() -> None:
     """Runs the system checks, since projects rely on their imports for tasks and receivers.
 
-    Their findings are for `manage.py check`, and keep no worker from starting.
+    What they find is ignored here, so a failed check does not stop the worker.
     """
     checks.run_checks(databases=[])
 

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.global_options import OPTIONS, Function, GlobalOption
 
 SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 _INSTEAD_OF_CELERY: Final = {
-    "beat": "supervisor",
+    "beat": "schedule",
     "flower": "top",
     "inspect": "fleet workers",
     "purge": "queue purge",

@@ -198,7 +198,7 @@ class Agent:
             name: The task's name; by default the function's, after the path of its module if the
                 agent has `qualified_names`.
             isolation: "process" runs each task in the main thread of a new process that can be
-                killed. The usual value is "none".
+                killed. Defaults to "none".
             batch: How tasks are collected for one call. Each parameter is then a list with one
                 entry for each task, and so is the result.
             schedule: A cron expression in UTC, an interval such as 30 or "5m", a dict of
@@ -206,8 +206,9 @@ class Agent:
                 worker stores it when it starts, under the task's name.
             retry_on: Try again only after these exceptions; by default after all.
             no_retry_on: These exceptions make a dead letter at once.
-            check_hints: False is for functions whose type hints are wrong: arguments are then
-                passed as they are. Hints still restore UUIDs, dates, times and decimals.
+            check_hints: Whether arguments are checked against the type hints. Defaults to True.
+                With False they are passed as they are, which helps if the hints are wrong. Hints
+                then still restore UUIDs, dates, times and decimals.
             validate_by: A role. A result counts only if an agent with this role accepts it: its
                 task `validate(task, args, result)` returns true, false, or {"ok": ..., "note":
                 ...}. Otherwise the attempt fails with CoordqError (result-rejected).

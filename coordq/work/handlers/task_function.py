@@ -53,7 +53,7 @@ DirectR = TypeVar("DirectR")
 _INSTEAD_OF_CELERY: Final = {
     "delay_on_commit": "use {task}.delay(...), which waits for the commit",
     "apply_async": "use {task}.options(delay=..., queue=...).delay(...)",
-    "apply": "call {task}(...) to run it here, or {task}.delay(...).result() in a worker",
+    "apply": "call {task}(...) to run it here, or {task}.delay(...) to let a worker run it",
     "retry": "raise coordq.Retry in the handler; other exceptions are retried, too",
     "request": "give the handler a first parameter `ctx: Context`",
     **dict.fromkeys(
