@@ -303,6 +303,11 @@ def ordered_limits(root: str) -> str:
     return f"{root}ordered-limits"
 
 
+def limits_to_order(root: str) -> str:
+    """The ordered limits whose older tasks may have no places yet: SET; shard 0 only."""
+    return f"{root}limits-to-order"
+
+
 def outboxes(root: str) -> str:
     """Shards for which the outbox has entries: SET."""
     return f"{root}outboxes"

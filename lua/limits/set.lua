@@ -7,12 +7,23 @@ ARGV[1]  name      the limit
 ARGV[2]  text      its definition, see limits/lib/limit_state; "" deletes it
 
 Returns  1 when there was one of that name before, else 0
+
+A limit that becomes ordered stays in SET limits-to-order until a client has given places to its
+older tasks with limits/order_tasks. So a client that repeats the call knows whether that is left.
 ]]
 --- @include lib/layout
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'limits')
 local policy = string.match(ARG.text, '^%d+ %d+ %d+ %a %d+ (%l) ')
-local command = policy == LIMIT_POLICY.ORDERED and 'SADD' or 'SREM'
-redis.call(command, KEYS[1] .. 'ordered-limits', ARG.name)
+if policy == LIMIT_POLICY.ORDERED then
+  local becomes_ordered = redis.call('SADD', KEYS[1] .. 'ordered-limits', ARG.name) == 1
+  local is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
+  if becomes_ordered and is_shard_0 then
+    redis.call('SADD', KEYS[1] .. 'limits-to-order', ARG.name)
+  end
+else
+  redis.call('SREM', KEYS[1] .. 'ordered-limits', ARG.name)
+  redis.call('SREM', KEYS[1] .. 'limits-to-order', ARG.name)
+end
 if ARG.text == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARG.name) end
 return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARG.name, ARG.text)

@@ -55,13 +55,12 @@ class AsyncLimitsAPI(AsyncAPIBase):
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         limit = make_limit(name, **options)
-        becomes_ordered = limit.ordered and not await self._is_ordered(limit.name)
-        if becomes_ordered:
+        if limit.ordered and not await self._is_ordered(limit.name):
             await self._check_tasks_can_be_ordered(limit.name)
         for shard in range(self._shards):
             await self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
-        if becomes_ordered:
-            await self._order_tasks(limit.name)
+        if limit.ordered:
+            await self._finish_ordering(limit.name)
         await self._wake(limit.name)
         return await self.get(name)
 
@@ -82,6 +81,13 @@ class AsyncLimitsAPI(AsyncAPIBase):
                         code="cannot-order",
                         id=task_id,
                     )
+
+    async def _finish_ordering(self, slot: str) -> None:
+        """Orders a limit's older tasks, unless an earlier call has done so to the end."""
+        key = keys.limits_to_order(keys.root(self._engine.namespace, LIMITS_SHARD))
+        if await self._engine.execute(LIMITS_SHARD, "SISMEMBER", key, slot):
+            await self._order_tasks(slot)
+            await self._engine.execute(LIMITS_SHARD, "SREM", key, slot)
 
     async def _order_tasks(self, slot: str) -> None:
         """Gives places to the tasks that were enqueued before a limit became ordered."""

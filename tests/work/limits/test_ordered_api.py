@@ -93,6 +93,21 @@ def test_tasks_that_are_older_than_the_limit_are_ordered(
     assert run_all(shard) == ids[1:]
 
 
+def test_a_second_call_orders_the_tasks_that_the_first_has_left(
+    client: Client, shard: ShardClient
+) -> None:
+    """The first has stored the setting, and then has died or is still reading the tasks."""
+    older = enqueue(client, delay=600)
+    shard.run(calls.set_limit(0, make_limit("chat", ordered=True), shards=1))
+
+    client.limits.set("chat", ordered=True)
+    younger = enqueue(client)
+
+    assert run_all(shard) == []
+    shard.make_due(older)
+    assert run_all(shard) == [older, younger]
+
+
 def test_an_older_task_waits_for_one_that_runs_already(client: Client, shard: ShardClient) -> None:
     """The younger one started without any limit, and so without a slot."""
     older, younger = enqueue(client, queue="other"), enqueue(client)

@@ -54,13 +54,12 @@ class LimitsAPI(APIBase):
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
         limit = make_limit(name, **options)
-        becomes_ordered = limit.ordered and not self._is_ordered(limit.name)
-        if becomes_ordered:
+        if limit.ordered and not self._is_ordered(limit.name):
             self._check_tasks_can_be_ordered(limit.name)
         for shard in range(self._shards):
             self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
-        if becomes_ordered:
-            self._order_tasks(limit.name)
+        if limit.ordered:
+            self._finish_ordering(limit.name)
         self._wake(limit.name)
         return self.get(name)
 
@@ -81,6 +80,13 @@ class LimitsAPI(APIBase):
                         code="cannot-order",
                         id=task_id,
                     )
+
+    def _finish_ordering(self, slot: str) -> None:
+        """Orders a limit's older tasks, unless an earlier call has done so to the end."""
+        key = keys.limits_to_order(keys.root(self._engine.namespace, LIMITS_SHARD))
+        if self._engine.execute(LIMITS_SHARD, "SISMEMBER", key, slot):
+            self._order_tasks(slot)
+            self._engine.execute(LIMITS_SHARD, "SREM", key, slot)
 
     def _order_tasks(self, slot: str) -> None:
         """Gives places to the tasks that were enqueued before a limit became ordered."""
