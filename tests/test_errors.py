@@ -32,6 +32,7 @@ EXPECTED = {
     "budget-exceeded": ("BudgetExceeded", 1),
     "breaker-not-found": ("NotFound", 3),
     "breaker-open": ("BreakerOpen", 5),
+    "cannot-order": ("InvalidInput", 2),
     "channel-full": ("ChannelFull", 5),
     "channel-not-found": ("NotFound", 3),
     "client-closed": ("ClientClosed", 1),

@@ -89,7 +89,8 @@ def place_of_an_ended_task(shard: ShardClient, ids: dict[str, str]) -> tuple[str
     """It would block its key for ever."""
     set_limit(shard, "x", ordered=True)
     shard.execute("ZADD", shard.key("limit-order:x"), 1, ids["failed"])
-    enqueue_limited(shard, 1, "x", queue="other")
+    # A ready one would be a second finding, unless the audit happens to come to the place first.
+    enqueue_limited(shard, 1, "x", queue="other", delay=600)
     return ids["failed"], "it had a place in ordered key x after its end"
 
 
