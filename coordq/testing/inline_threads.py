@@ -79,11 +79,18 @@ class _SharedThread:
         self._requests: list[Callable[[], None]] = []
 
     def run(self, work: Work[T]) -> T:
-        main: asyncio.Future[T] | None = None
+        main: asyncio.Future[None] | None = None
+        outcome: Future[T] = Future()
+
+        async def run_work() -> None:
+            try:
+                outcome.set_result(await work(InlinePool(self._call_blocking)))
+            except (KeyboardInterrupt, SystemExit) as error:  # they would break out of the loop
+                outcome.set_exception(error)
 
         def start() -> None:
             nonlocal main
-            main = BackgroundTasks.start_awaited(work(InlinePool(self._call_blocking)))
+            main = BackgroundTasks.start_awaited(run_work())
             main.add_done_callback(lambda _: loop.stop())
 
         # With a factory, the runner leaves the thread's current event loop as it is.
@@ -97,7 +104,8 @@ class _SharedThread:
             # This uses up a stop that is left, which would interrupt the closing of the runner.
             loop.stop()
             loop.run_forever()
-            return main.result()
+            main.result()
+        return outcome.result()
 
     async def _call_blocking(self, call: Callable[[], None]) -> None:
         context = contextvars.copy_context()

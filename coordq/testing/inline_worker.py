@@ -180,6 +180,10 @@ class InlineWorker:
         if outcome.kind == "suspend" and read_json(outcome.body)["kind"] == "time":
             self._timers.sleeping.add(claimed.id)
         await self._engine.run(finish(0, [outcome]))
+        _, error = self._errors.get(claimed.id, (None, None))
+        if error is not None and _ends_the_test(error):
+            await self._client.tasks.cancel(claimed.id)  # its retry would end a later run too
+            raise error
         return True
 
     async def _claim(self) -> Claim | None:
@@ -251,6 +255,11 @@ class InlineWorker:
         asks_for_retry = isinstance(error, Retry) and outcome.kind == "retry"
         if not asks_for_retry:
             self._errors[failed.id] = failed, error
+
+
+def _ends_the_test(error: BaseException) -> bool:
+    """Returns whether an error is meant for the test, as those of Ctrl-C and `pytest.fail` are."""
+    return not isinstance(error, Exception | SystemExit | asyncio.CancelledError)
 
 
 def _in_this_process(handler: Handler) -> Handler:

@@ -351,3 +351,22 @@ def test_a_task_that_repeats_for_ever_ends_the_test(runner: InlineRunner) -> Non
 
     with pytest.raises(WaitTimeout, match="repeats for ever"):
         runner.run(skip_delays=True)
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, pytest.fail.Exception])
+def test_an_interrupt_is_neither_retried_nor_hidden(
+    runner: InlineRunner, kind: type[BaseException]
+) -> None:
+    """A worker treats it as any other failure, but here it is meant for the test."""
+    runner.skip_delays, runner.raise_errors = True, False
+
+    @Agent("local").task
+    def interrupted() -> None:
+        events.append("run")
+        raise kind("stop")
+
+    with pytest.raises(kind):
+        interrupted.delay()
+
+    assert events == ["run"]
+    assert note.delay(1).result() == 1
