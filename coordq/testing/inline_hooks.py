@@ -24,7 +24,7 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import CoordqError, Refused
 from coordq.testing.inline_threads import InlinePool, run_in_this_thread, run_on_this_loop
 from coordq.testing.inline_timers import Timers
-from coordq.testing.inline_worker import InlineWorker, KnownAgents
+from coordq.testing.inline_worker import InlineWorker, KnownAgents, WorkerActivity
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.middleware import OutgoingTask
@@ -106,6 +106,7 @@ class InlineHooks:
         self.namespace = f"test-{secrets.token_hex(6)}"
         self._agents = KnownAgents(self._given_agents)
         self._timers = Timers()
+        self._activity = WorkerActivity()
         self._clients: tuple[Client, AsyncClient] | None = None
         self._lock = threading.Lock()
 
@@ -192,17 +193,19 @@ class InlineHooks:
         is_ours = engine.namespace == self.namespace
         return is_ours and self._runner.eager and not inline.is_running_tasks.get()
 
-    def before_wait(self, engine: EngineBase, kind: CompletionKind[Any], subject: str) -> None:
+    def before_wait(
+        self, engine: EngineBase, kind: CompletionKind[Any], subject: str, timeout: float | None
+    ) -> None:
         """Runs tasks until a task or flow has ended. Raises WaitTimeout if it never would."""
         if self._runs_for_wait(engine):
-            run_in_this_thread(partial(self._run_until_ended, kind, subject))
+            run_in_this_thread(partial(self._run_until_ended, kind, subject, timeout))
 
     async def before_wait_async(
-        self, engine: EngineBase, kind: CompletionKind[Any], subject: str
+        self, engine: EngineBase, kind: CompletionKind[Any], subject: str, timeout: float | None
     ) -> None:
         """Does the same for an async client."""
         if self._runs_for_wait(engine):
-            await run_on_this_loop(partial(self._run_until_ended, kind, subject))
+            await run_on_this_loop(partial(self._run_until_ended, kind, subject, timeout))
 
     def _runs_for_wait(self, engine: EngineBase) -> bool:
         # A task that blocks on another one gets the same error as in a worker.
@@ -219,13 +222,20 @@ class InlineHooks:
             worker.raise_first_error()
 
     async def _run_until_ended(
-        self, kind: CompletionKind[Any], subject: str, pool: InlinePool
+        self, kind: CompletionKind[Any], subject: str, timeout: float | None, pool: InlinePool
     ) -> None:
         async with self._worker(pool) as worker:
-            await worker.run_until_ended(kind, subject)
+            await worker.run_until_ended(kind, subject, timeout)
         if self._runner.raise_errors:
             worker.raise_first_error(awaited=subject)
 
     def _worker(self, pool: InlinePool) -> InlineWorker:
         self._timers.follow_frozen_time(self.client.engine)
-        return InlineWorker(self.client, self.async_client, self._agents, self._timers, pool)
+        return InlineWorker(
+            self.client,
+            self.async_client,
+            self._agents,
+            self._timers,
+            pool,
+            activity=self._activity,
+        )

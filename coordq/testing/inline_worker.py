@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 import secrets
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
@@ -12,6 +13,7 @@ from typing import Any, Final, Self
 
 from coordq._sync.client import Client
 from coordq.base import blocking_waits, inline
+from coordq.base.clock import monotonic
 from coordq.base.json_fields import read_json
 from coordq.client import AsyncClient
 from coordq.engine import keys
@@ -43,6 +45,7 @@ LEASE_MS: Final = 3_600_000
 RUNS_MAX: Final = 10_000
 SKIPS_MAX: Final = 1000
 """After so many runs or skipped delays in one call, the tasks are taken to go on for ever."""
+POLL_S: Final = 0.005
 
 _builtin_agent: Final = cache(builtin)
 
@@ -73,6 +76,16 @@ class KnownAgents:
         return None
 
 
+class WorkerActivity:
+    """What the workers of one runner know of each other. Threads and `gather` start several."""
+
+    def __init__(self) -> None:
+        self.busy: set[InlineWorker] = set()
+        """The workers that do not just wait for the others."""
+        self.last_run = object()
+        """Is replaced whenever a run has ended."""
+
+
 class InlineWorker:
     """A worker that lives for one call of the test, since the next may have another event loop."""
 
@@ -83,6 +96,8 @@ class InlineWorker:
         agents: KnownAgents,
         timers: Timers,
         pool: InlinePool,
+        *,
+        activity: WorkerActivity,
     ) -> None:
         self._sync_client = sync_client
         self._client = client
@@ -90,6 +105,7 @@ class InlineWorker:
         self._agents = agents
         self._timers = timers
         self._pool = pool
+        self._activity = activity
         self._reporter = ProgressReporter(self._engine, asyncio.get_running_loop())
         self._executors: dict[Agent, Executor] = {}
         self._cleanup = AsyncExitStack()
@@ -107,9 +123,11 @@ class InlineWorker:
         ]
         for variable, value in values:
             self._cleanup.callback(variable.reset, variable.set(value))
+        self._activity.busy.add(self)
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._activity.busy.discard(self)
         await self._cleanup.aclose()
 
     def _provide_client(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider
@@ -120,17 +138,48 @@ class InlineWorker:
         while await self._run_next() or (skip_delays and self._skip(with_timeouts=False)):
             pass
 
-    async def run_until_ended(self, kind: CompletionKind[Any], subject: str) -> None:
-        """Runs tasks and skips time until a task or flow has ended. Raises WaitTimeout."""
+    async def run_until_ended(
+        self, kind: CompletionKind[Any], subject: str, timeout: float | None
+    ) -> None:
+        """Runs tasks and skips time until a task or flow has ended. Raises WaitTimeout.
+
+        Args:
+            timeout: Seconds after which it no longer waits for the tasks that other callers run.
+        """
         watch = kind.watch([subject], "inline")
+        deadline = monotonic() + (math.inf if timeout is None else timeout)
+        last_run = self._activity.last_run
         while await self._engine.run(watch) == [None]:
-            if await self._run_next():
+            is_running = not await self._run_next() and await self._is_running(subject)
+            is_alone = self._activity.busy == {self}
+            if self._activity.last_run is not last_run:
+                # That run, ours or not, may have ended the subject or made a task ready.
+                last_run = self._activity.last_run
                 continue
-            with suppress(TaskNotFound):  # it is a flow
-                if (await self._client.tasks.get(subject)).state is TaskState.RUNNING:
-                    return  # another thread runs it, so the caller's wait will end
-            if not self._skip(with_timeouts=True):
+            if is_alone and is_running:
+                return  # a real worker runs it, so the caller's wait will end
+            # A wait must not time out while another caller may be running what it waits for.
+            if self._skip(with_timeouts=is_alone):
+                continue
+            if is_alone:
                 raise WaitTimeout(await self._explain_endless_wait(kind, subject), id=subject)
+            if not await self._wait_for_others(last_run, deadline):
+                raise kind.too_late(subject, timeout or 0)
+
+    async def _is_running(self, subject: str) -> bool:
+        with suppress(TaskNotFound):  # it is a flow
+            return (await self._client.tasks.get(subject)).state is TaskState.RUNNING
+        return False
+
+    async def _wait_for_others(self, last_run: object, deadline: float) -> bool:
+        """Waits until another worker has ended a run, or none is busy. False: it is too late."""
+        activity = self._activity
+        activity.busy.discard(self)
+        # It polls, since the others may have other threads and event loops.
+        while activity.busy and activity.last_run is last_run and monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        activity.busy.add(self)
+        return monotonic() < deadline
 
     async def _explain_endless_wait(self, kind: CompletionKind[Any], subject: str) -> str:
         if self._unknown_routes:
@@ -155,13 +204,15 @@ class InlineWorker:
                 raise error
 
     def _skip(self, *, with_timeouts: bool) -> bool:
-        self._skips += 1
-        if self._skips > SKIPS_MAX:
+        if self._skips >= SKIPS_MAX:
             raise WaitTimeout(
                 f"The InlineRunner has skipped {SKIPS_MAX:,} delays, and there is still another. "
                 "For a task that repeats for ever, use client.tasks.retry(id) to skip one delay."
             )
-        return self._timers.skip_to_next(self._sync_client.engine, with_timeouts=with_timeouts)
+        engine = self._sync_client.engine
+        has_skipped = self._timers.skip_to_next(engine, with_timeouts=with_timeouts)
+        self._skips += has_skipped
+        return has_skipped
 
     async def _run_next(self) -> bool:
         """Runs the most urgent ready task. Returns False if there is none."""
@@ -180,6 +231,7 @@ class InlineWorker:
         if outcome.kind == "suspend" and read_json(outcome.body)["kind"] == "time":
             self._timers.sleeping.add(claimed.id)
         await self._engine.run(finish(0, [outcome]))
+        self._activity.last_run = object()
         _, error = self._errors.get(claimed.id, (None, None))
         if error is not None and _ends_the_test(error):
             await self._client.tasks.cancel(claimed.id)  # its retry would end a later run too

@@ -370,3 +370,28 @@ def test_an_interrupt_is_neither_retried_nor_hidden(
 
     assert events == ["run"]
     assert note.delay(1).result() == 1
+
+
+@pytest.mark.parametrize("is_eager", [True, False])
+def test_concurrent_waits_run_each_others_tasks(runner: InlineRunner, *, is_eager: bool) -> None:
+    """None of them gives up, or lets a wait time out, while another one runs its task."""
+    runner.eager = is_eager
+    local = Agent("local")
+
+    @local.task
+    async def child(ctx: Context, number: int) -> int:
+        await ctx.sleep(600)
+        return number
+
+    @local.task
+    async def parent(ctx: Context, number: int) -> Any:
+        return await ctx.wait_for(await ctx.spawn(child, {"number": number}), timeout="1w")
+
+    async def call(number: int) -> Any:
+        handle = await parent.delay_async(number)
+        return await handle.result(timeout=30)
+
+    async def call_all() -> list[Any]:
+        return await asyncio.gather(*map(call, range(5)))
+
+    assert asyncio.run(call_all()) == [0, 1, 2, 3, 4]

@@ -49,7 +49,7 @@ class AsyncCompletionWaiter(Generic[T]):
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
         if inline.runner is not None and timeout != 0:
-            await inline.runner.before_wait_async(self._engine, self._kind, subject)
+            await inline.runner.before_wait_async(self._engine, self._kind, subject, timeout)
         with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:

@@ -63,7 +63,7 @@ class CompletionWaiter(Generic[T]):
     def wait(self, subject: str, timeout: float | None) -> T:
         """Returns how a task or flow ends, or has ended. Raises NotFound, WaitTimeout."""
         if inline.runner is not None and timeout != 0:
-            inline.runner.before_wait(self._engine, self._kind, subject)
+            inline.runner.before_wait(self._engine, self._kind, subject, timeout)
         with self.expect(subject) as wait:
             (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is None and (timeout is None or timeout > 0):
