@@ -288,6 +288,16 @@ def limit_waiting(root: str, slot: str) -> str:
     return f"{root}limit-waiting:{slot}"
 
 
+def limit_counters(root: str, slot: str) -> list[str]:
+    """What the rate and the quota of a limit have counted; see limits/lib/limit_state."""
+    return [f"{root}{kind}:{slot}" for kind in ("bucket", "window", "spent")]
+
+
+def limit_pauses(root: str) -> str:
+    """Until when limits or their slots are paused: ZSET, in milliseconds."""
+    return f"{root}pauses"
+
+
 def limit_order(root: str, slot: str) -> str:
     """The unfinished tasks of an ordered key: ZSET of ids, in their order; shard 0 only."""
     return f"{root}limit-order:{slot}"

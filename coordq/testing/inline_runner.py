@@ -83,7 +83,8 @@ class InlineRunner:
 
         Args:
             skip_delays: Also runs delayed tasks and retries, in the order in which they are due,
-                and ends `ctx.sleep`. Waits for signals and approvals do not time out.
+                and ends `ctx.sleep` and waits for rate limits. Waits for signals and approvals do
+                not time out.
 
         Raises:
             Exception: What the first task has raised whose last attempt failed. The other tasks

@@ -12,8 +12,8 @@ from coordq.work.tasks.options import to_unix_ms
 
 DELAY: Final = ""
 """The prefix of the timer that makes a scheduled task ready: it has none."""
-MOVABLE: Final = (DELAY, DUE.WAIT_TIMEOUT, DUE.QUEUE_TIMEOUT, DUE.TOTAL_TIMEOUT)
-"""The others are housekeeping, or belong to rate limits, which look at Redis's clock again."""
+MOVABLE: Final = (DELAY, DUE.LIMIT_ROOM, DUE.WAIT_TIMEOUT, DUE.QUEUE_TIMEOUT, DUE.TOTAL_TIMEOUT)
+"""The others are housekeeping."""
 FROZEN_FROM_MS: Final = 500
 """Python's clock counts as frozen or moved if it differs from Redis's by more than this."""
 ROUNDING_MS: Final = 50
@@ -30,7 +30,9 @@ class Timers:
         """How far Python's clock was ahead of Redis's at the last look."""
 
     def skip_to_next(self, engine: Engine, *, with_timeouts: bool) -> bool:
-        """Lets time pass until the next delay or sleep is over. Returns False if there is none.
+        """Lets time pass until the next delay, sleep or wait for a rate limit is over.
+
+        Returns False if there is none.
 
         Args:
             with_timeouts: Also until a wait for a signal, an approval or other tasks times out.
@@ -38,7 +40,8 @@ class Timers:
         timers = _read_timers(engine)
         for member, due_ms in timers.items():
             prefix, task_id = _split(member)
-            is_delay = prefix == DELAY or (prefix == DUE.WAIT_TIMEOUT and task_id in self.sleeping)
+            is_sleep = prefix == DUE.WAIT_TIMEOUT and task_id in self.sleeping
+            is_delay = is_sleep or prefix in {DELAY, DUE.LIMIT_ROOM}
             if is_delay or (with_timeouts and prefix == DUE.WAIT_TIMEOUT):
                 _move(engine, timers, by_ms=max(0, due_ms - _redis_ms(engine)))
                 return True
@@ -87,5 +90,15 @@ def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
     scores_and_members: list[str | int] = []
     for member, due_ms in timers.items():
         scores_and_members += [due_ms - by_ms, member]
+        prefix, slot = _split(member)
+        if prefix == DUE.LIMIT_ROOM and due_ms - by_ms <= _redis_ms(engine):
+            _refill_limit(engine, slot)
     if timers:
         engine.execute(0, "ZADD", key, "XX", *scores_and_members)
+
+
+def _refill_limit(engine: Engine, slot: str) -> None:
+    """Forgets what a limit has counted, and its pause, since it looks at Redis's clock again."""
+    root = keys.root(engine.namespace, 0)
+    engine.execute(0, "DEL", *keys.limit_counters(root, slot))
+    engine.execute(0, "ZREM", keys.limit_pauses(root), slot, slot.partition(":")[0])

@@ -395,3 +395,20 @@ def test_concurrent_waits_run_each_others_tasks(runner: InlineRunner, *, is_eage
         return await asyncio.gather(*map(call, range(5)))
 
     assert asyncio.run(call_all()) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    "limit", [{"rate": "1/h"}, {"rate": "1/h", "window": "sliding"}, {"quota": "1/day"}]
+)
+def test_the_wait_for_a_limit_is_skipped_like_a_delay(
+    runner: InlineRunner, limit: dict[str, str]
+) -> None:
+    """Until then the limit holds."""
+    runner.client.limits.set("mail", **limit)
+    handles = [note.options(limits=["mail"]).delay(number) for number in range(3)]
+    assert events == [0]
+
+    assert handles[1].result() == 1
+    runner.run(skip_delays=True)
+
+    assert events == [0, 1, 2]
