@@ -207,6 +207,16 @@ class InlineHooks:
         if self._runs_for_wait(engine):
             await run_on_this_loop(partial(self._run_until_ended, kind, subject, timeout))
 
+    def between_reads(self, engine: EngineBase, subject: str) -> None:
+        """Lets a task or flow go on a little, for a caller that follows it or reads its output."""
+        if self._runs_for_wait(engine):
+            run_in_this_thread(partial(self._advance, subject))
+
+    async def between_reads_async(self, engine: EngineBase, subject: str) -> None:
+        """Does the same for an async client."""
+        if self._runs_for_wait(engine):
+            await run_on_this_loop(partial(self._advance, subject))
+
     def _runs_for_wait(self, engine: EngineBase) -> bool:
         # A task that blocks on another one gets the same error as in a worker.
         may_wait = blocking_waits.refused_namespace.get() != self.namespace
@@ -226,6 +236,12 @@ class InlineHooks:
     ) -> None:
         async with self._worker(pool) as worker:
             await worker.run_until_ended(kind, subject, timeout)
+        if self._runner.raise_errors:
+            worker.raise_first_error(awaited=subject)
+
+    async def _advance(self, subject: str, pool: InlinePool) -> None:
+        async with self._worker(pool) as worker:
+            await worker.advance()
         if self._runner.raise_errors:
             worker.raise_first_error(awaited=subject)
 

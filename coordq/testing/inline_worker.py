@@ -138,6 +138,12 @@ class InlineWorker:
         while await self._run_next() or (skip_delays and self._skip(with_timeouts=False)):
             pass
 
+    async def advance(self) -> None:
+        """Runs the tasks that are ready, or else those that are after the next delay."""
+        await self.run_all(skip_delays=False)
+        if not self._runs and self._skip(with_timeouts=False):
+            await self.run_all(skip_delays=False)
+
     async def run_until_ended(
         self, kind: CompletionKind[Any], subject: str, timeout: float | None
     ) -> None:

@@ -412,3 +412,25 @@ def test_the_wait_for_a_limit_is_skipped_like_a_delay(
     runner.run(skip_delays=True)
 
     assert events == [0, 1, 2]
+
+
+def test_following_and_streaming_run_the_task(runner: InlineRunner) -> None:
+    """The reader can answer what the task waits for."""
+    runner.eager = False
+
+    @Agent("local").task
+    def talks(ctx: SyncContext) -> None:
+        ctx.sleep(600)
+        ctx.step("ask", ctx.emit, "may I?")
+        ctx.wait_signal("yes")
+
+    followed = talks.delay()
+    for task in followed.follow(timeout=30):
+        if task.state == "suspended":
+            runner.client.tasks.signal("yes")
+    streamed = talks.delay()
+    for item in streamed.stream(timeout=30):
+        if item.kind == "chunk":
+            runner.client.tasks.signal("yes")
+
+    assert [task.state for task in runner.enqueued] == ["succeeded", "succeeded"]

@@ -7,7 +7,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
+from typing import Final
 
+from coordq.base import inline
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
@@ -18,12 +20,15 @@ from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
 
+INLINE_READ_S: Final = 0.05
+"""How long a read waits in a test with an InlineRunner, whose tasks run between the reads."""
+
 
 class AsyncOutputStreams:
     """Runs readers on an event loop, where they share their connections."""
 
     def __init__(self, engine: AsyncEngine) -> None:
-        self._namespace = engine.namespace
+        self._engine = engine
         self._runner = AsyncLoopRunner()
         make = partial(OutputWatcher, engine.address, engine.redis_timeout_s, engine.loss_detector)
         self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
@@ -38,12 +43,15 @@ class AsyncOutputStreams:
     async def _items(
         self, reader: OutputReader, task_id: str, timeout: float | None
     ) -> AsyncIterator[OutputItem]:
-        check_may_wait(self._namespace, "task", task_id)
+        check_may_wait(self._engine.namespace, "task", task_id)
         began = monotonic()
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:
                 raise TASKS.too_late(task_id, timeout or 0)
+            if inline.runner is not None:
+                await inline.runner.between_reads_async(self._engine, task_id)
+                left_s = INLINE_READ_S
             for item in await self._runner.run(partial(reader.read, left_s)):
                 yield item
                 if item.kind == "end":

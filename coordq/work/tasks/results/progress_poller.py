@@ -14,6 +14,7 @@ from itertools import groupby
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from coordq.base import inline
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -94,6 +95,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             if late:
                 raise self._completion.too_late(subject, timeout or 0)
             check_may_wait(self._namespace, self._completion.noun, subject)
+            if inline.runner is not None:
+                await inline.runner.between_reads_async(self._engine, subject)
 
     async def _read(self, polls: AsyncPollSequence[T], subject: str) -> T:
         snapshot = None

@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from coordq.base import inline
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -93,6 +94,8 @@ class ProgressPoller(APIBase, Generic[T]):
             if late:
                 raise self._completion.too_late(subject, timeout or 0)
             check_may_wait(self._namespace, self._completion.noun, subject)
+            if inline.runner is not None:
+                inline.runner.between_reads(self._engine, subject)
 
     def _read(self, polls: PollSequence[T], subject: str) -> T:
         snapshot = None
