@@ -188,6 +188,11 @@ class InlineHooks:
         if self._runs_at_once(engine):
             await run_on_this_loop(self.run_tasks)
 
+    def runs_new_tasks_next(self, engine: EngineBase) -> bool:
+        """Returns whether tasks run right after the caller, which so need not wait for room."""
+        is_ours = engine.namespace == self.namespace
+        return is_ours and (self._runner.eager or inline.is_running_tasks.get())
+
     def _runs_at_once(self, engine: EngineBase) -> bool:
         # What a task enqueues runs after that task, in the call that has started it.
         is_ours = engine.namespace == self.namespace

@@ -434,3 +434,18 @@ def test_following_and_streaming_run_the_task(runner: InlineRunner) -> None:
             runner.client.tasks.signal("yes")
 
     assert [task.state for task in runner.enqueued] == ["succeeded", "succeeded"]
+
+
+def test_nobody_waits_for_room_that_only_the_runner_can_make(runner: InlineRunner) -> None:
+    """In production, workers would empty the queue during the wait."""
+    runner.client.queues.set("default", max_backlog=2)
+
+    @Agent("local").task
+    def fans_out() -> None:
+        for number in range(4):
+            note.delay(number)
+
+    fans_out.delay()
+    runner.client.tasks.enqueue_many(note.item(number) for number in range(4, 8))
+
+    assert events == list(range(8))

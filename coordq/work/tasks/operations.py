@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from coordq.base import inline
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -53,6 +54,8 @@ async def _retry_until_room(
 ) -> EnqueueResult:
     if engine.shards > 1 or request.template.on_full == "shed":
         return await enqueue_one(engine, request, make_call)
+    if inline.runner is not None and inline.runner.runs_new_tasks_next(engine):
+        return await engine.run(make_call(request, on_full="force"))
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)
     space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)
