@@ -449,3 +449,12 @@ def test_nobody_waits_for_room_that_only_the_runner_can_make(runner: InlineRunne
     runner.client.tasks.enqueue_many(note.item(number) for number in range(4, 8))
 
     assert events == list(range(8))
+
+
+def test_a_triggered_schedule_runs_at_once(runner: InlineRunner) -> None:
+    """It is the way to test a schedule, since none fires by itself."""
+    runner.client.schedules.add("daily", note, {"text": "due"}, cron="@daily")
+
+    runner.client.schedules.trigger("daily")
+
+    assert events == ["due"]

@@ -11,6 +11,7 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from coordq.base import inline
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -173,6 +174,8 @@ class AsyncSchedulesAPI(AsyncAPIBase):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":
+                if inline.runner is not None:
+                    await inline.runner.after_enqueue_async(self._engine)
                 return AsyncTaskHandle(self._tasks, EnqueueResult(done.detail))
 
     async def delete(self, name: str) -> None:

@@ -10,6 +10,7 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from coordq.base import inline
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -171,6 +172,8 @@ class SchedulesAPI(APIBase):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":
+                if inline.runner is not None:
+                    inline.runner.after_enqueue(self._engine)
                 return TaskHandle(self._tasks, EnqueueResult(done.detail))
 
     def delete(self, name: str) -> None:
