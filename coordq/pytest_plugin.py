@@ -41,27 +41,37 @@ def coordq_client(
     coordq_url: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[coordq.Client]:
     """A client for an empty namespace, which `delay` and `coordq.connect()` use too."""
-    from coordq.base import settings
+    from coordq.base import inline, settings
     from coordq.work.handlers.default_client import forget_clients
 
     if "coordq_runner" in request.fixturenames:
         yield request.getfixturevalue("coordq_runner").client
         return
+    _set_django_settings_aside(monkeypatch)
+    monkeypatch.setattr(inline, "runner", None)  # one for the whole session would take the tasks
     address, _, query = coordq_url.partition("?")
     query = "&".join(part for part in query.split("&") if not part.startswith("ns="))
     monkeypatch.setenv("COORDQ_URL", f"{address}?{query}" if query else address)
     monkeypatch.setenv("COORDQ_NAMESPACE", f"test-{secrets.token_hex(6)}")
     for name in settings.OTHER_SERVERS:
         monkeypatch.delenv(f"COORDQ_{name}", raising=False)
-    django_conf = sys.modules.get("django.conf")
-    if django_conf is not None and django_conf.settings.configured:
-        # Not override_settings, which leaks if pytest-django's `settings` is undone after it.
-        for key in ("URL", "NAMESPACE", "CONSENSUS"):
-            monkeypatch.delitem(getattr(django_conf.settings, "COORDQ", {}), key, raising=False)
     forget_clients()
     with coordq.connect() as client:
         yield client
     forget_clients()
+
+
+def _set_django_settings_aside(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the setting `COORDQ` from choosing the Redis of the default client."""
+    django_conf = sys.modules.get("django.conf")
+    if django_conf is None or not django_conf.settings.configured:
+        return
+    from coordq.integrations.django.conf import stop_eager_runner
+
+    stop_eager_runner()
+    # Not override_settings, which leaks if pytest-django's `settings` is undone after it.
+    for key in ("URL", "NAMESPACE", "CONSENSUS", "EAGER"):
+        monkeypatch.delitem(getattr(django_conf.settings, "COORDQ", {}), key, raising=False)
 
 
 @pytest.fixture

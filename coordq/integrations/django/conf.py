@@ -79,6 +79,11 @@ def start_eager_runner() -> None:
             _eager_runner.enter_context(InlineRunner(skip_delays=True))
 
 
+def stop_eager_runner() -> None:
+    """Ends that runner. If `EAGER` is still set, the next use of the default client starts one."""
+    _eager_runner.close()
+
+
 def prepare_eager_mode() -> None:
     """With `EAGER`, watches transactions from now on: the first task may come inside of one."""
     configured = getattr(settings, "COORDQ", {})
@@ -92,7 +97,7 @@ def prepare_eager_mode() -> None:
 def _follow_override_settings(*, setting: str, **_: Any) -> None:
     if setting == "COORDQ":
         forget_clients()
-        _eager_runner.close()
+        stop_eager_runner()
         prepare_eager_mode()
 
 

@@ -65,3 +65,13 @@ def test_a_commit_waits_for_a_missing_redis_only_once(
     output = project.shell(OUTAGE.format(pid=server.pid))
 
     assert output.count("could not be enqueued after its transaction had committed") == 30
+
+
+def test_the_fixtures_for_a_real_worker_override_eager(tmp_path: Path) -> None:
+    """The cases are in `project/checks/fixtures.py`."""
+    project = Project(tmp_path, COORDQ={"URL": NO_SERVER, "EAGER": True})
+    plugins = ("--disable-plugin-autoload", "-pcoordq.pytest_plugin", "-ppytest_django.plugin")
+
+    output = project.run("-m", "pytest", *plugins, "--ds=mysite.settings", "checks/fixtures.py")
+
+    assert "4 passed" in output
