@@ -807,11 +807,14 @@ class Context(Generic[ClientT]):
             args: All arguments of the next run, by name. The present ones are not carried over.
 
         Raises:
-            InvalidArguments: The arguments do not fit the handler.
+            InvalidArguments: The arguments do not fit the handler, or would change the key of one
+                of its limits.
             InvalidInput: It was called inside a step (`inside-step`).
             PayloadTooLarge: The arguments are too large.
         """
+        from coordq.base.json_fields import read_json
         from coordq.work.tasks.blobs.model import VALUE_MAX
+        from coordq.work.tasks.key_templates import check_same_limits, has_templates
         from coordq.work.tasks.payload import dump_args
 
         self._refuse_inside_step("continue_as_new")
@@ -823,6 +826,9 @@ class Context(Generic[ClientT]):
         arguments = dump_args(self.name, args, VALUE_MAX)
         if self._handler is not None:
             self._handler.bind_json(arguments)  # as the next run will
+            if has_templates(limits := self._handler.declared_options.get("limits")):
+                old_args = read_json(self._claim.args)
+                check_same_limits(self._claim.spec, limits, old_args, read_json(arguments))
         run.requested_arguments = arguments
         raise mark_replayed(ContinuedAsNew(arguments))
 

@@ -150,6 +150,29 @@ def filled_limits(
     return (*map(encode_limit_name, limits), *spec.limits)
 
 
+def check_same_limits(spec: TaskSpec, limits: Any, old_args: Any, new_args: Any) -> None:
+    """Raises InvalidArguments if new arguments of a running task belong to other keys of limits.
+
+    Args:
+        limits: The declared ones, which have templates.
+    """
+    options = {"limits": limits, "headers": spec.headers}
+    try:
+        old_limits = fill_keys(spec.name, old_args, options)["limits"]
+    except InvalidArguments:
+        return  # so the call has given limits of its own
+    new_limits = fill_keys(spec.name, new_args, options)["limits"]
+    for limit in old_limits:
+        if limit not in new_limits and encode_limit_name(limit) in spec.limits:
+            raise InvalidArguments(
+                f"task {spec.name!r}: it keeps its limit {limit!r}, but the new arguments belong "
+                "to another key. Enqueue a new task for them.",
+                task=spec.name,
+                parameter="",
+                problem="another key",
+            )
+
+
 def _fill_limit(task: str, limit: str, values: Mapping[str, str]) -> str:
     if type(limit) is not KeyTemplate:
         return limit

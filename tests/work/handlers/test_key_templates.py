@@ -297,3 +297,19 @@ def test_remote_callers_get_filled_keys_and_cannot_avoid_them(url: str) -> None:
     ids = asyncio.run(call_as_tenants())
     assert len(set(ids)) == 3
     assert ids[0] == ids[3]
+
+
+def test_a_task_cannot_continue_with_the_arguments_of_another_key() -> None:
+    """It keeps its limits, so it would run beside the tasks of that key, and before them."""
+
+    @Agent("local").task(limits=["account:{account}"], max_attempts=1)
+    async def moves(ctx: Context, account: int, to: int | None) -> int:
+        if to is not None:
+            await ctx.continue_as_new({"account": to, "to": None})
+        return account
+
+    with InlineRunner():
+        assert moves.delay(1, to=1).result() == 1
+        assert moves.options(limits=["api"]).delay(1, to=2).result() == 2
+        with pytest.raises(InvalidArguments, match="keeps its limit 'account:1'"):
+            moves.delay(1, to=2)
