@@ -170,7 +170,10 @@ class TaskFunction(Generic[P, R]):
     """A function that is a task: enqueue it, or call it as a plain function."""
 
     __name__: str
+    __qualname__: str
     __wrapped__: Callable[..., Any]
+    _made_from: tuple[TaskFunction[P, R], Mapping[str, Any]] | None = None
+    """The task and the arguments of the call of `options` that has returned this one."""
 
     def __init__(self, handler: Handler, options: Mapping[str, Any] | None = None) -> None:
         self.handler = handler
@@ -191,7 +194,9 @@ class TaskFunction(Generic[P, R]):
         """
         options = merge_options(self._options, changes)
         DEFAULTS.merge(**options)
-        return TaskFunction(self.handler, options)
+        changed: TaskFunction[P, R] = TaskFunction(self.handler, options)
+        changed._made_from = self, changes
+        return changed
 
     def item(
         self, /, *args: P.args, **kwargs: P.kwargs
@@ -361,6 +366,13 @@ class TaskFunction(Generic[P, R]):
                 return object.__getattribute__(self, name)  # raises the usual error
             advice = _INSTEAD_OF_CELERY[name].format(task=self.__name__)
             raise AttributeError(f"A task of coordq has no {name!r}: {advice}.")
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        # By name, as a function is pickled. Otherwise a copy would include the whole agent.
+        if self._made_from is None:
+            return self.__qualname__
+        original, changes = self._made_from
+        return functools.partial(original.options, **changes), ()
 
     def __repr__(self) -> str:
         return f"<task {self.name} of agent {self.handler.agent.name}>"

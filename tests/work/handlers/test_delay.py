@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import multiprocessing
+import pickle
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -151,3 +153,14 @@ def test_all_code_in_a_worker_reaches_its_redis(
 
     notes = [client.tasks.get(task.id).args for task in client.tasks.list(name="note")]
     assert sorted(args["origin"] for args in notes if args) == ["import", "process", "thread"]
+
+
+def test_a_task_is_pickled_and_copied_like_a_function() -> None:
+    """A pool of processes pickles `task.delay`, and Django copies what `setUpTestData` keeps."""
+    changed = send_mail.options(priority="high").options(delay=5)
+
+    delay = pickle.loads(pickle.dumps(changed.delay))  # noqa: S301 - our own data
+
+    assert delay.__self__.item(1) == changed.item(1)
+    assert delay.__self__.handler is send_mail.handler
+    assert copy.deepcopy(send_mail) is send_mail
