@@ -336,6 +336,12 @@ class GivenOptions(tuple[str, ...]):
     __slots__ = ()
 
 
+class GivenOptionsBesideOrder(GivenOptions):
+    """The same in a namespace with several shards and an ordered limit, which the task may name."""
+
+    __slots__ = ()
+
+
 class FunctionName(str):
     """The name in a call of a task function, which has its declared options already."""
 
@@ -407,6 +413,8 @@ class TaskTemplate:
     """Whether it is enqueued even while the fleet is read-only."""
     on_duplicate: str = ""
     """What happens to a waiting task when another comes with its unique key."""
+    may_be_ordered: bool = False
+    """Whether a later declaration may give it an ordered key, which needs the limits' shard."""
 
     def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
         """Returns a copy for a task that `parent` spawns.
@@ -453,7 +461,8 @@ def template_of_call(name: str, options: Mapping[str, Any]) -> TaskTemplate:
         return make_template(name, DEFAULTS.merge(**options))
     unmarked = {option: value for option, value in options.items() if option != UNDECLARED}
     given = tuple(option for option in mark if option in NAMES)
-    return make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
+    template = make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
+    return replace(template, may_be_ordered=isinstance(mark, GivenOptionsBesideOrder))
 
 
 def make_template(

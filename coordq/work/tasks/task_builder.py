@@ -80,7 +80,10 @@ class TaskBuilder:
             line = f"{template.spec_line} I={digest(name, read_json(text))}"
             template = replace(template, spec_line=line)
         else:
-            task_id = new_id(shard_of_task(template.spec, self.shards, near=near))
+            shard = shard_of_task(
+                template.spec, self.shards, near=near, may_be_ordered=template.may_be_ordered
+            )
+            task_id = new_id(shard)
         return TaskRequest(task_id, template, text, mailbox)
 
     def _with_trace(self, template: TaskTemplate) -> TaskTemplate:

@@ -40,7 +40,7 @@ def test_a_job_that_calls_delay_uses_the_redis_of_its_worker(
 
     new_worker()
 
-    assert client.tasks.get(result_of(job)).args == {"name": "Ada"}
+    assert client.tasks.get(str(result_of(job))).args == {"name": "Ada"}
 
 
 @pytest.mark.long

@@ -328,6 +328,14 @@ def test_a_schedule_that_is_older_than_the_order_enqueues_nothing(sharded: Clien
     assert sharded.tasks.list() == []
 
 
+def test_a_task_that_may_get_an_ordered_key_stays_on_its_shard(sharded: Client) -> None:
+    """In a first deployment, tasks may be enqueued by name before any worker has declared them."""
+    handles = [sharded.tasks.enqueue("job") for _ in range(3)]
+    handles += sharded.tasks.enqueue_many([("job", {})] * 3, max_attempts=1)
+
+    assert {shard_of(handle.id) for handle in handles} == {0}
+
+
 def test_a_task_that_gets_its_key_too_late_is_a_dead_letter(sharded: Client) -> None:
     """It is on another shard, where it would run out of order."""
     task_id = sharded.tasks.enqueue("job", id=coordq.new_id(2)).id

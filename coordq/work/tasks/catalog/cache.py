@@ -11,9 +11,11 @@ from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
+from coordq.engine import keys
 from coordq.engine.async_concurrency import AsyncSingleFlight
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.catalog.declared_options import Declaration, get_declarations, resolve
 from coordq.work.tasks.options import is_by_name
@@ -31,6 +33,8 @@ class _CachedName(NamedTuple):
     default_options: Mapping[str, Any]
     """What `resolve` returns for a call without options."""
     fresh_until: float
+    may_be_ordered: bool
+    """Whether the name is not declared, and its tasks have to stay on the shard of the limits."""
 
 
 _entries: Final[WeakKeyDictionary[AsyncEngine, dict[str, _CachedName]]] = WeakKeyDictionary()
@@ -51,7 +55,9 @@ class AsyncCatalogCache:
             if not is_by_name(name):
                 return options
             entry = await self._get(name)
-        return resolve(entry.declarations, options) if options else entry.default_options
+        if not options:
+            return entry.default_options
+        return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
 
     async def declarations(self, name: str) -> list[Declaration]:
         """Returns the versions of a task, in the order of `get_declarations`."""
@@ -77,16 +83,27 @@ class AsyncCatalogCache:
         try:
             declarations = await self._engine.run(get_declarations(name), deadline)
             fresh_s = FRESH_S if declarations else MISSING_FRESH_S
+            may_be_ordered = not declarations and await self._needs_shard_for_order()
         except RedisUnreachable:
             if fallback is None:
                 raise
             declarations = fallback.declarations
             fresh_s = FRESH_S
+            may_be_ordered = fallback.may_be_ordered
         if len(self._entries) >= NAMES_MAX:
             self._entries.clear()
-        entry = _CachedName(declarations, resolve(declarations, {}), monotonic() + fresh_s)
+        default_options = resolve(declarations, {}, may_be_ordered=may_be_ordered)
+        entry = _CachedName(declarations, default_options, monotonic() + fresh_s, may_be_ordered)
         self._entries[name] = entry
         return entry
+
+    async def _needs_shard_for_order(self) -> bool:
+        """Returns whether some limit is ordered, and a task on another shard could not have it."""
+        if self._engine.shards == 1:
+            return False
+        key = keys.ordered_limits(keys.root(self._engine.namespace, 0))
+        with skip_replica_wait():
+            return bool(await self._engine.execute(0, "EXISTS", key))
 
 
 def clear_caches() -> None:

@@ -16,6 +16,7 @@ from coordq.work.tasks.options import (
     DEFAULTS,
     UNDECLARED,
     GivenOptions,
+    GivenOptionsBesideOrder,
     make_template,
     merge_options,
     options_from_json,
@@ -105,16 +106,19 @@ def choose(declarations: Sequence[Declaration], options: Mapping[str, Any]) -> D
     return next(declaration for declaration in declarations if declaration.agent == agent)
 
 
-def resolve(declarations: Sequence[Declaration], options: Mapping[str, Any]) -> Mapping[str, Any]:
+def resolve(
+    declarations: Sequence[Declaration], options: Mapping[str, Any], *, may_be_ordered: bool = False
+) -> Mapping[str, Any]:
     """Returns the options of a call, with the declared ones or with the mark of their absence."""
     if not declarations:
-        return mark_undeclared(options)
+        return mark_undeclared(options, may_be_ordered=may_be_ordered)
     return merge_options(choose(declarations, options).options, options)
 
 
-def mark_undeclared(options: Mapping[str, Any]) -> dict[str, Any]:
+def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False) -> dict[str, Any]:
     """Returns the options of a call for a task that has yet to get its declared ones."""
-    return {**options, UNDECLARED: GivenOptions(options)}
+    mark = GivenOptionsBesideOrder if may_be_ordered else GivenOptions
+    return {**options, UNDECLARED: mark(options)}
 
 
 def routing_of(spec: TaskSpec) -> dict[str, Any]:

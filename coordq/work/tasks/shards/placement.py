@@ -17,12 +17,17 @@ _task_turns = count(_first_turn)
 _flow_turns = count(_first_turn)
 
 
-def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
+def shard_of_task(
+    spec: TaskSpec, shards: int, *, near: str = "", may_be_ordered: bool = False
+) -> int:
     """Returns the shard for a new task.
 
     A unique key needs a certain shard. Otherwise a task stays with the task `near`, which spawns
     it or which it depends on, or else with the limits that it names. That saves calls, and an
     ordered limit requires it.
+
+    Args:
+        may_be_ordered: The task is not declared yet, and may turn out to name an ordered limit.
     """
     if shards == 1:
         return 0
@@ -30,7 +35,7 @@ def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
         return crc32(spec.unique.encode()) % shards
     if near:
         return shard_of(near)
-    return LIMITS_SHARD if spec.limits else next(_task_turns) % shards
+    return LIMITS_SHARD if spec.limits or may_be_ordered else next(_task_turns) % shards
 
 
 def shard_of_flow(shards: int) -> int:

@@ -10,7 +10,9 @@ from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
+from coordq.engine import keys
 from coordq.engine.deadline import Deadline
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import SingleFlight
 from coordq.engine.sync_engine import Engine
 from coordq.errors import RedisUnreachable
@@ -30,6 +32,8 @@ class _CachedName(NamedTuple):
     default_options: Mapping[str, Any]
     """What `resolve` returns for a call without options."""
     fresh_until: float
+    may_be_ordered: bool
+    """Whether the name is not declared, and its tasks have to stay on the shard of the limits."""
 
 
 _entries: Final[WeakKeyDictionary[Engine, dict[str, _CachedName]]] = WeakKeyDictionary()
@@ -50,7 +54,9 @@ class CatalogCache:
             if not is_by_name(name):
                 return options
             entry = self._get(name)
-        return resolve(entry.declarations, options) if options else entry.default_options
+        if not options:
+            return entry.default_options
+        return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
 
     def declarations(self, name: str) -> list[Declaration]:
         """Returns the versions of a task, in the order of `get_declarations`."""
@@ -76,16 +82,27 @@ class CatalogCache:
         try:
             declarations = self._engine.run(get_declarations(name), deadline)
             fresh_s = FRESH_S if declarations else MISSING_FRESH_S
+            may_be_ordered = not declarations and self._needs_shard_for_order()
         except RedisUnreachable:
             if fallback is None:
                 raise
             declarations = fallback.declarations
             fresh_s = FRESH_S
+            may_be_ordered = fallback.may_be_ordered
         if len(self._entries) >= NAMES_MAX:
             self._entries.clear()
-        entry = _CachedName(declarations, resolve(declarations, {}), monotonic() + fresh_s)
+        default_options = resolve(declarations, {}, may_be_ordered=may_be_ordered)
+        entry = _CachedName(declarations, default_options, monotonic() + fresh_s, may_be_ordered)
         self._entries[name] = entry
         return entry
+
+    def _needs_shard_for_order(self) -> bool:
+        """Returns whether some limit is ordered, and a task on another shard could not have it."""
+        if self._engine.shards == 1:
+            return False
+        key = keys.ordered_limits(keys.root(self._engine.namespace, 0))
+        with skip_replica_wait():
+            return bool(self._engine.execute(0, "EXISTS", key))
 
 
 def clear_caches() -> None:
