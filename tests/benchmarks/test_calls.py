@@ -27,8 +27,11 @@ LARGE: Final = SMALL._replace(tasks=4000, queues=1200, groups=400)
 LEFT_OUT: Final = by_form(short="whole_audit", long="")
 """It takes as long as all others together, and `repairs` calls the same scripts."""
 GROWTH_MAX: Final = 2.5
-FLOORS: Final = {"work": 1000, "size": 200_000}
-"""Commands with the elements of their replies, and bytes. So little may be one full page."""
+FLOORS: Final = {"work": 1000, "size": 300_000}
+"""Commands with the elements of their replies, and bytes. So little may be one full page.
+
+A page has up to 256 KiB and one more value. How many outcomes share one depends on timing.
+"""
 PLANTED: Final = {
     "planted/commands": "for _ = 1, redis.call('DBSIZE') do redis.call('EXISTS', 'a') end",
     "planted/reply": "return #redis.call('KEYS', '*')",

@@ -36,9 +36,18 @@ from tests.work.shard_client import claim_request, error_body, task_request
 pytestmark = pytest.mark.integration
 
 CRASHES_MAX = 3
-AFTER = {"continue": TaskState.READY, "release": TaskState.READY, "suspend": TaskState.SUSPENDED}
-REFUNDED = {"snooze", "reroute", "rate-limited", "release", "suspend"}
-BODIES = {"suspend": b'{"kind":"approval","key":"k"}', "rate-limited": b"remote"}
+AFTER = {
+    "continue": TaskState.READY,
+    "release": TaskState.READY,
+    "set-limits": TaskState.READY,
+    "suspend": TaskState.SUSPENDED,
+}
+REFUNDED = {"snooze", "reroute", "rate-limited", "release", "set-limits", "suspend"}
+BODIES = {
+    "suspend": b'{"kind":"approval","key":"k"}',
+    "rate-limited": b"remote",
+    "set-limits": b"account:7",
+}
 """Of runs that end by waiting, for an answer and for a limit; others end with an error."""
 any_of = st.integers(0, 10_000)
 """Which one, of however many there are."""
