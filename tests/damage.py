@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -24,13 +25,24 @@ def damaged(text: bytes, random: Random) -> bytes:
         return other
     if way < 0.25:
         return text[: random.randrange(len(text))]
-    if way < 0.75 and (found := re.search(rb'\{".*\}\Z', text)):
+    if way < 0.75 and (found := _json_at_end(text)):
         value = json.loads(found[0])
         parent, key = random.choice(list(_values_in(value)))
         parent[key] = "<here>"
         return text[: found.start()] + json.dumps(value).encode().replace(b'"<here>"', other)
     word = random.choice(words)
     return text[: word.start()] + other + text[word.end() :]
+
+
+def _json_at_end(text: bytes) -> re.Match[bytes] | None:
+    """Finds the JSON object with which a text ends, also if another one comes before it."""
+    start = 0
+    while found := re.compile(rb'\{".*\}\Z').search(text, start):
+        with suppress(ValueError):
+            json.loads(found[0])
+            return found
+        start = found.start() + 1
+    return None
 
 
 def _values_in(value: Any) -> Iterator[tuple[Any, Any]]:
