@@ -13,7 +13,7 @@ if not redis.acl_check_cmd then return denied end
 for i = ARG_INDEX.commands, #ARGV do
   local command = string.match(ARGV[i], '^%l+')
   local subcommand = string.match(ARGV[i], '|(%l+)')
-  local words = { command, subcommand or key, key, key, key, key }
+  local words = { command, subcommand or key, key, key, key, key, key } -- XREADGROUP needs seven
   for amount = #words, 1, -1 do
     -- an unknown command raises, and a server may also check the number of arguments
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words, 1, amount))
