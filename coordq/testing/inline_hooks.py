@@ -189,7 +189,7 @@ class InlineHooks:
             await run_on_this_loop(self.run_tasks)
 
     def runs_new_tasks_next(self, engine: EngineBase) -> bool:
-        """Returns whether tasks run right after the caller, which so need not wait for room."""
+        """Returns whether the runner will empty a full queue, so that no enqueue waits for room."""
         is_ours = engine.namespace == self.namespace
         return is_ours and (self._runner.eager or inline.is_running_tasks.get())
 

@@ -139,7 +139,7 @@ class InlineWorker:
             pass
 
     async def advance(self) -> None:
-        """Runs the tasks that are ready, or else those that are after the next delay."""
+        """Runs the tasks that are ready, or if there are none, skips the next delay first."""
         await self.run_all(skip_delays=False)
         if not self._runs and self._skip(with_timeouts=False):
             await self.run_all(skip_delays=False)
@@ -156,7 +156,8 @@ class InlineWorker:
         deadline = monotonic() + (math.inf if timeout is None else timeout)
         last_run = self._activity.last_run
         while await self._engine.run(watch) == [None]:
-            is_running = not await self._run_next() and await self._is_running(subject)
+            has_run_a_task = await self._run_next()
+            is_running = not has_run_a_task and await self._is_running(subject)
             is_alone = self._activity.busy == {self}
             if self._activity.last_run is not last_run:
                 # That run, ours or not, may have ended the subject or made a task ready.
@@ -266,9 +267,8 @@ class InlineWorker:
         root = keys.root(self._engine.namespace, 0)
         ranks: dict[str, float] = {}
         routes: set[str] = set()
-        for queue in map(
-            bytes.decode, await self._engine.execute(0, "SMEMBERS", keys.queues(root))
-        ):
+        queue_names = await self._engine.execute(0, "SMEMBERS", keys.queues(root))
+        for queue in map(bytes.decode, queue_names):
             index = keys.ready_index(root, queue)
             if reply := await self._engine.execute(0, "ZRANGE", index, 0, -1, "WITHSCORES"):
                 ranks[queue] = float(reply[1])

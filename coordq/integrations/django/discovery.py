@@ -32,7 +32,7 @@ def set_up() -> None:
                 f"COORDQ[{key!r}] is set in Django's settings, which are read too late here: use "
                 f"`manage.py coordq`, or set the variable COORDQ_{key} to the same value."
             )
-    _import_what_views_import()
+    _run_system_checks()
     if is_first:
         connections.close_all()  # an app may have used them, and this thread runs the event loop
 
@@ -53,15 +53,15 @@ def discover_agents() -> list[Agent]:
     names = [f"{app.name}.{name}" for app in configs if module_has_submodule(app.module, name)]
     for module in (*names, *values["IMPORTS"]):
         import_module(module)
-    _import_what_views_import()
+    _run_system_checks()
     return [*imported_agents(), *_backend_agents()]
 
 
 @cache
-def _import_what_views_import() -> None:
-    """Runs the system checks, since projects rely on their imports for tasks and receivers.
+def _run_system_checks() -> None:
+    """Imports the URLconf and the views, which projects rely on for tasks and signal receivers.
 
-    What they find is ignored here, so a failed check does not stop the worker.
+    What the checks find is ignored here, so a failed check does not stop the worker.
     """
     checks.run_checks(databases=[])
 

@@ -336,8 +336,8 @@ class GivenOptions(tuple[str, ...]):
     __slots__ = ()
 
 
-class GivenOptionsBesideOrder(GivenOptions):
-    """The same in a namespace with several shards and an ordered limit, which the task may name."""
+class GivenOptionsMaybeOrdered(GivenOptions):
+    """Marks an undeclared task that may turn out to be ordered, and so must be on shard 0."""
 
     __slots__ = ()
 
@@ -462,7 +462,7 @@ def template_of_call(name: str, options: Mapping[str, Any]) -> TaskTemplate:
     unmarked = {option: value for option, value in options.items() if option != UNDECLARED}
     given = tuple(option for option in mark if option in NAMES)
     template = make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
-    return replace(template, may_be_ordered=isinstance(mark, GivenOptionsBesideOrder))
+    return replace(template, may_be_ordered=isinstance(mark, GivenOptionsMaybeOrdered))
 
 
 def make_template(

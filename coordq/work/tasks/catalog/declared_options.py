@@ -16,7 +16,7 @@ from coordq.work.tasks.options import (
     DEFAULTS,
     UNDECLARED,
     GivenOptions,
-    GivenOptionsBesideOrder,
+    GivenOptionsMaybeOrdered,
     make_template,
     merge_options,
     options_from_json,
@@ -117,7 +117,7 @@ def resolve(
 
 def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False) -> dict[str, Any]:
     """Returns the options of a call for a task that has yet to get its declared ones."""
-    mark = GivenOptionsBesideOrder if may_be_ordered else GivenOptions
+    mark = GivenOptionsMaybeOrdered if may_be_ordered else GivenOptions
     return {**options, UNDECLARED: mark(options)}
 
 
