@@ -63,7 +63,7 @@ local function sweep_entry(queue, list, entry)
   end
   if task.state ~= STATE.READY or not belongs_here() then return true end
   if not declare(task) or belongs_here() then return false end
-  get_limits().push_by_age(task, entry)
+  push_ready(task.queue, ready_list_of(task), { entry }, true)
   return true
 end
 
