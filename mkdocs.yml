@@ -155,6 +155,7 @@ nav:
       - production/backup.md
       - production/upgrading.md
       - production/logging.md
+      - production/history.md
       - production/dashboard.md
       - production/dashboard-mounting.md
       - production/metrics.md
@@ -181,6 +182,7 @@ nav:
       - Python API:
           - reference/api/client.md
           - reference/api/tasks.md
+          - reference/api/history.md
           - reference/api/catalog.md
           - reference/api/queues.md
           - reference/api/dead_letters.md

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.catalog.api import AsyncCatalogAPI
     from coordq.work.tasks.dead_letters.api import AsyncDeadLettersAPI
     from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.history.api import AsyncHistoryAPI
     from coordq.work.tasks.queues.api import AsyncQueuesAPI
     from coordq.work.tasks.queues.calls import NamespaceStats
     from coordq.work.tasks.tenants.api import AsyncTenantsAPI
@@ -52,6 +53,8 @@ class AsyncClient:
     """List, pause, configure and purge queues."""
     dead_letters: AsyncDeadLettersAPI
     """Tasks that have used up their retries."""
+    history: AsyncHistoryAPI
+    """Tasks that have ended, statistics for each task name, and deploys."""
     catalog: AsyncCatalogAPI
     """The tasks that workers have declared, with their schemas and options."""
     tenants: AsyncTenantsAPI

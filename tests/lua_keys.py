@@ -122,7 +122,13 @@ LUA_KEYS = {
     "code-versions": (
         "The versions of the code that workers have run recently: ZSET on shard 0, expires."
     ),
-    "ended": "Recently succeeded or cancelled tasks, newest first: LIST, capped.",
+    "earlier-runs:<id>": "The errors and the cost of an unfinished task or a dead letter: STRING.",
+    "releases": "The latest release of each set of agents: HASH, capped; shard 0 only.",
+    "task-history": "The newest page of the history of ended tasks: STRING, expires.",
+    "task-history:<number>": "An older page of the history: STRING, expires.",
+    "task-history:pages": "The older pages, by the time of their last task: ZSET, expires.",
+    "task-history:settings": "The bounds of the history, if they were changed: HASH.",
+    "task-history:totals": "How many tasks and bytes the older pages have: HASH, expires.",
     "epoch": "The highest epoch of a leader that was seen: STRING.",
     "epoch-server": (
         "The server that stored the epoch, by its run id and its last promotion: STRING."

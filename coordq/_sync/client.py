@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.catalog._sync.api import CatalogAPI
     from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
     from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.history._sync.api import HistoryAPI
     from coordq.work.tasks.queues._sync.api import QueuesAPI
     from coordq.work.tasks.queues.calls import NamespaceStats
     from coordq.work.tasks.tenants._sync.api import TenantsAPI
@@ -51,6 +52,8 @@ class Client:
     """List, pause, configure and purge queues."""
     dead_letters: DeadLettersAPI
     """Tasks that have used up their retries."""
+    history: HistoryAPI
+    """Tasks that have ended, statistics for each task name, and deploys."""
     catalog: CatalogAPI
     """The tasks that workers have declared, with their schemas and options."""
     tenants: TenantsAPI

@@ -47,6 +47,7 @@ FEATURES: Final = {
         client={
             "tasks": "coordq.work.tasks.api:AsyncTasksAPI",
             "catalog": "coordq.work.tasks.catalog.api:AsyncCatalogAPI",
+            "history": "coordq.work.tasks.history.api:AsyncHistoryAPI",
             "queues": "coordq.work.tasks.queues.api:AsyncQueuesAPI",
             "dead_letters": "coordq.work.tasks.dead_letters.api:AsyncDeadLettersAPI",
             "tenants": "coordq.work.tasks.tenants.api:AsyncTenantsAPI",

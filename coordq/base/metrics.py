@@ -111,6 +111,9 @@ TASK_RUN: Final = _recorded(
 TASK_RUNS: Final = _recorded(
     "coordq_task_runs_total", "Runs of handlers, by how they ended.", "task", "outcome"
 )
+TASK_SPENT: Final = _recorded(
+    "coordq_task_spent_units_total", "Units that runs have reported as their cost.", "task"
+)
 MESSAGE_WAIT: Final = _recorded(
     "coordq_message_wait_duration_seconds",
     "Time from the publication of a message until a listener began with it.",

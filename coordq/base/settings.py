@@ -19,6 +19,7 @@ SETTINGS = {
     "DEBUG": "Makes commands print the traceback of an error.",
     "WORKER_TARGETS": "The files or modules that `coordq worker` loads. Defaults to `./workers`.",
     "WORKER_RQ": "Makes `coordq worker` run the jobs of RQ, like `--rq`.",
+    "RELEASE": "The version of your code in the history of tasks. Defaults to a hash of the code.",
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",
     "CONSENSUS": "The address of etcd. Without it, consensus uses the namespace's Redis.",

@@ -18,7 +18,7 @@ from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import acl, connect_errors, fake, schema
 from coordq.engine.async_socket import AsyncSocketConnection, is_plain
 from coordq.engine.async_timeout import AnswerTimeout
-from coordq.engine.call import Argument, Call, blocking, next_page
+from coordq.engine.call import Argument, Call, blocking, next_page, trim_history
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
@@ -54,6 +54,7 @@ from coordq.errors import (
     NotFound,
     NotReplicated,
     RedisAccessDenied,
+    RedisFull,
     SchemaMismatch,
     TaskNotFound,
 )
@@ -513,6 +514,11 @@ class DedicatedConnection:
             await self._look_for_loss()
             await self._engine.confirm_layout(self.shard, self._deadline)
             return await self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
+        except RedisFull:
+            trim = trim_history(self.shard)
+            if not await self._run_by_sha_or_source(trim, self._engine.encoder.pack(trim)):
+                raise
+        return await self._run_script(call, packed)  # Redis had refused it before its first write
 
     async def _look_for_loss(self) -> None:
         """Checks the shard on the way to another call, which a refusal here must not fail."""

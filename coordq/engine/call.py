@@ -90,6 +90,14 @@ def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
     return Call(call.script, call.shard, (*args_before_cursor, cursor), join)
 
 
+def trim_history(shard: int, *settings: Argument) -> Call[int]:
+    """Returns the call that deletes old pages of the history. Its result is how many.
+
+    It is here because the engines make it when Redis is full, before they give up on a script.
+    """
+    return Call("history/trim", shard, settings, int)
+
+
 def sum_of_pages(reply: list[Any]) -> int:
     """Reads the reply of a paged script that returns `{cursor, {count}}`."""
     return int(sum(reply[1]))

@@ -32,6 +32,8 @@ class LENGTH:
     """A time in base32hex, such as the one that begins an id."""
     UNIQUE_DIGEST: Final = 22
     """The digest of a unique key."""
+    HISTORY_PAGE: Final = 16_384
+    """A page of the history is closed when it has so many bytes."""
     INLINE_MAX: Final = 2048
     """Longer arguments and outcomes are stored outside the record."""
     PAGE: Final = 262_144

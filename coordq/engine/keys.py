@@ -178,6 +178,16 @@ def history(root: str, hour: int | str) -> str:
     return f"{root}history:{hour}"
 
 
+def task_stats(root: str, period: str, number: int | str) -> str:
+    """Attempts by task name in a minute (m) or hour (h): HASH, expires, see history/lib/writer."""
+    return f"{root}task-stats:{period}{number}"
+
+
+def deploys(root: str) -> str:
+    """The times and releases of the latest deploys: LIST, capped, see history/add_deploy."""
+    return f"{root}deploys"
+
+
 def log(root: str, task_id: str) -> str:
     """A task's log lines: LIST, capped, expires."""
     return f"{root}log:{task_id}"

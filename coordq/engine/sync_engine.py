@@ -23,7 +23,7 @@ import redis
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.engine import acl, connect_errors, fake, schema
-from coordq.engine.call import Argument, Call, next_page
+from coordq.engine.call import Argument, Call, next_page, trim_history
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
@@ -46,6 +46,7 @@ from coordq.errors import (
     NotFound,
     NotReplicated,
     RedisAccessDenied,
+    RedisFull,
     SchemaMismatch,
     TaskNotFound,
 )
@@ -269,6 +270,11 @@ class Engine(EngineBase):
             self._look_for_loss(call.shard, deadline)
             self._confirm_layout(call.shard, deadline)
             return self._run_by_sha_or_source(call, self.encoder.pack(call), deadline)
+        except RedisFull:
+            trim = trim_history(call.shard)
+            if not self._run_by_sha_or_source(trim, self.encoder.pack(trim), deadline):
+                raise
+        return self._run_script(call, packed, deadline)  # it was refused before its first write
 
     def _run_by_sha_or_source(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
         shard = call.shard
@@ -424,7 +430,7 @@ class Engine(EngineBase):
             return self.run(call, deadline)
         try:
             reply = self._round_trip(connection, call.shard, b"", call.script, deadline)
-        except (ConnectionLost, NoScriptError, SchemaMismatch):
+        except (ConnectionLost, NoScriptError, RedisFull, SchemaMismatch):
             return self.run(call, deadline)
         return self._read(call, reply)
 

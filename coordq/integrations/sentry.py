@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.masking import mask_texts
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
-from coordq.work.process.logs import FAILURE_LOGGER
+from coordq.work.process.logs import TASK_LOGGER
 from coordq.work.tasks.control_exceptions import Retry
 from coordq.work.tasks.secret_arguments import current_secrets
 
@@ -59,7 +59,7 @@ class SentryMiddleware(Middleware):
         """Keeps Sentry's logging integration from reporting each failure a second time."""
         in_version_2 = sentry_logging.ignore_logger
         ignore_logger = getattr(sentry_logging, "ignore_logger_for_events", in_version_2)
-        ignore_logger(FAILURE_LOGGER)
+        ignore_logger(TASK_LOGGER)
 
     async def wrap_run(self, ctx: Context, call_next: CallNext) -> object:
         with sentry_sdk.isolation_scope() as scope:

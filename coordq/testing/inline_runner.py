@@ -76,7 +76,8 @@ class InlineRunner:
         while page.cursor:
             page = self.client.tasks.list(cursor=page.cursor)
             tasks |= {task.id: task for task in page}
-        return [self.client.tasks.get(task_id) for task_id in sorted(tasks)]
+        ids = sorted(task.id for task in tasks.values() if not task.expired)
+        return [self.client.tasks.get(task_id) for task_id in ids]
 
     def run(self, *, skip_delays: bool = False) -> None:
         """Runs tasks until none is ready, including those that they enqueue.

@@ -5,6 +5,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim
 ARGV[2]  default   the outcome if none was committed; "": then the claim stays
+ARGV[3]  release   of the worker; "-" if it is not known
+ARGV[4]  name      under which the history has the job
 
 Returns  the state in which the task has ended (s, f or c) | "open": it has no outcome | "stale":
          the claim is lost
@@ -27,6 +29,7 @@ if not state then return 'open' end
 if redis.call('ZREM', KEYS[1] .. 'lease', ARG.member) == 0 then return 'stale' end
 redis.call('UNLINK', key)
 change_counter(task.queue, 'running', -1)
+get_task_runs().note_run(task, ARG.release, nil, ARG.name)
 end_task(
   task,
   state,

@@ -6,10 +6,12 @@ KEYS[1]  root      prefix of every key of the shard
 Returns  {running, due, dead, ended}
 
 `due` counts timers, not tasks: beside scheduled tasks, ZSET due has timeouts and other DUE members.
+`ended` counts the tasks in the history.
 ]]
+--- @include history/lib/pages
 return {
   redis.call('ZCARD', KEYS[1] .. 'lease'),
   redis.call('ZCARD', KEYS[1] .. 'due'),
   redis.call('ZCARD', KEYS[1] .. 'dead'),
-  redis.call('LLEN', KEYS[1] .. 'ended'),
+  read_history_totals().tasks + measure_page(read_page(HISTORY_KEY)),
 }

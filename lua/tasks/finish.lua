@@ -9,7 +9,8 @@ ARGV[3]  want      how many to claim, 0 for none
 ARGV[4]  lease_ms  as in tasks/claim
 ARGV[5]  queues    as in tasks/claim
 ARGV[6]  served    as in tasks/claim
-ARGV[7...] outcomes  of about 256 KiB with their records, each:
+ARGV[7]  release   of the code that has run the tasks; "-" if it is not known
+ARGV[8...] outcomes  of about 256 KiB with their records, each:
          kind      an OUTCOME, or "<OUTCOME> <units> <last_write>". The units are all that the run
                    has spent, or "-". If Redis lacks the last write of the run, the task is released
                    instead; see journal/lib/writes. A further " 1" or " 0" says whether the handler
@@ -40,7 +41,7 @@ ZREM, which Redis allows at maxmemory, and then it allows all that follows in th
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/lease
 --- @include tasks/lib/plain_finish
-local plain_statuses = finish_plain(ARGV, ARG_INDEX.outcomes)
+local plain_statuses = finish_plain(ARGV, ARG_INDEX.outcomes, ARG.release)
 local plain_reply
 if plain_statuses and ARG.want == '0' then
   plain_reply = { {}, -1, 0, -1, -1 } -- nothing is claimed, and nothing was looked up
@@ -58,6 +59,7 @@ elseif plain_statuses then
 end
 if plain_reply then
   write_counters()
+  write_task_history()
   write_events()
   return { plain_statuses, unpack(plain_reply) }
 end
@@ -112,6 +114,7 @@ local function finish()
     if kind == OUTCOME.RETRY_STEP then task.attempt = math.max(0, task.attempt - 1) end
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     change_counter(task.queue, 'retried', 1)
+    get_task_runs().add(task, body)
     forget_put_backs(task)
     put_back(task, STATE.SCHEDULED, delay_ms, body, 'retrying')
   end
@@ -217,6 +220,7 @@ local function finish()
     if #kind > 1 then
       kind, units, body = read_long_kind(task, kind, body)
     end
+    get_task_runs().note_run(task, ARG.release, units)
     local is_rate_limited = kind == OUTCOME.RATE_LIMITED
     if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
       get_limits().end_claim(task, kind, units)
@@ -275,6 +279,8 @@ local function finish()
         task.id = string.sub(member, 1, LENGTH.ID)
         committed[member] = true
         statuses[i] = commit(task, kind, delay_ms or 0, body)
+        -- It waits or was put back. The end of an attempt has taken its run already.
+        if task.run then get_task_runs().add(task) end
         if string.sub(kind, 1, 1) == OUTCOME.SUSPEND then has_waits = true end
       else
         statuses[i] = refuse_outcome(member, task, leased[i])

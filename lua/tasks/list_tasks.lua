@@ -3,7 +3,7 @@ tasks/list_tasks: finds the tasks of a state that match a filter, up to 40 entri
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  states    one letter of STATE, or those of SUCCEEDED and CANCELLED together
+ARGV[1]  states    one letter of STATE; history/list has SUCCEEDED and CANCELLED
 ARGV[2]  position  from an earlier reply for the same states and queue; "" to begin
 ARGV[3]  want      it stops after this many tasks
 ARGV[4]  queue     "" for all
@@ -131,10 +131,9 @@ end
 
 -- Walks a LIST from its newest entry. New entries move the last one that was read, so that is
 -- searched for.
-local function walk_list(key, path, newest_at_head)
+local function walk_list(key, path)
   local MOVED_MAX = 2000
   local function read(from, amount)
-    if newest_at_head then return redis.call('LRANGE', key, from, from + amount - 1) end
     local entries = redis.call('LRANGE', key, -from - amount, -from - 1)
     for i = 1, #entries / 2 do
       entries[i], entries[#entries + 1 - i] = entries[#entries + 1 - i], entries[i]
@@ -313,9 +312,7 @@ elseif states == STATE.RUNNING then
   stop = walk_members('ZSCAN', KEYS[1] .. 'lease', '', nil, true)
 elseif states == STATE.SCHEDULED then
   stop = walk_sorted(KEYS[1] .. 'due', '', 'ZRANGE')
-elseif states == STATE.FAILED then
-  stop = walk_sorted(KEYS[1] .. 'dead', '', 'ZREVRANGE')
 else
-  stop = walk_list(KEYS[1] .. 'ended', '', true)
+  stop = walk_sorted(KEYS[1] .. 'dead', '', 'ZREVRANGE')
 end
 return { scanned, stop or '', tonumber(last_ms), unpack(rows) }

@@ -72,6 +72,7 @@ STEPS: dict[str, Step] = {
     "fairness": fairness.fairness,
     "limits": limits.limits,
     "ordered": ordered_keys.ordered_keys,
+    "log-line": tasks.log_line,
     "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
     "memory-million": lambda server: memory.adds(server.url),
@@ -132,10 +133,11 @@ def run(
 ) -> bool:
     """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
 
-    `against` is the Python of another checkout, for `startup` and `instructions`.
+    `against` is the Python of another checkout, for `startup`, `log-line` and `instructions`.
     """
     by_name = STEPS | {
         "startup": lambda server: startup.startup(server, against),
+        "log-line": lambda server: tasks.log_line(server, against),
         "instructions": lambda _: instructions.instructions(against),
     }
     runs: dict[str, list[float]] = {}

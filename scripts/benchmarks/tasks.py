@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 import time
 from statistics import quantiles
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer, cpu_seconds, pss_mb
@@ -101,14 +102,14 @@ def enqueue_bulk(server: BenchmarkServer) -> Figures:
     }
 
 
-def drain(server: BenchmarkServer, children: int) -> Figures:
+def drain(server: BenchmarkServer, children: int, **worker_options: Any) -> Figures:
     """Runs tasks that were enqueued before the worker starts; keeps results, writes events."""
     run_times = RunTimesFile(DRAIN)
     with connect(server.url) as client:
         enqueue(client, DRAIN)
         before = server.snapshot()
         try:
-            with worker(server.url, run_times, children=children):
+            with worker(server.url, run_times, children=children, **worker_options):
                 records = run_times.wait_for(DRAIN)
                 while client.queues.get("default").succeeded < DRAIN:
                     time.sleep(0.01)
@@ -123,6 +124,26 @@ def drain(server: BenchmarkServer, children: int) -> Figures:
     if children == 1:
         figures["Redis CPU per drained task, us"] = (after.cpu_s - before.cpu_s) / DRAIN * 1e6
         figures["commands per drained task"] = (after.calls - before.calls) / DRAIN
+    return figures
+
+
+def log_line(server: BenchmarkServer, against: str | None = None) -> Figures:
+    """Drains without and with a log line for each task, and without it in another checkout."""
+    rate, cpu = "drain, 1 process /s", "Redis CPU per drained task, us"
+    quiet = drain(server, 1)
+    with tempfile.TemporaryFile() as log:
+        logged = drain(server, 1, log=log)
+    figures = {
+        "drain without the log line /s": quiet[rate],
+        "drain with the log line /s": logged[rate],
+        "log line of a task, us": 1e6 / logged[rate] - 1e6 / quiet[rate],
+    }
+    if against:
+        other = drain(server, 1, python=against)
+        figures["drain, share of the other checkout's"] = quiet[rate] / other[rate]
+        figures["Redis CPU per drained task, share of the other checkout's"] = (
+            quiet[cpu] / other[cpu]
+        )
     return figures
 
 

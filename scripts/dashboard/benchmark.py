@@ -156,6 +156,8 @@ def addresses(client: coordq.Client, more: dict[str, list[str]]) -> list[str]:
         "/queues": ["", "sort=backlog", "q=queue-7"],
         "/tasks": ["", *states, "queue=queue-7", "name=job-3", "tenant=tenant-7", "name=missing"],
         "/tasks/show": [f"id={ready}", f"id={failed}"],
+        "/statistics": ["", "range=day"],
+        "/statistics/show": ["name=job-3"],
         "/tasks/json": [f"id={failed}"],
         "/tasks/output": [f"id={failed}"],
         "/dead-letters": ["", f"group={group}", "error=order+777", "since=1h"],

@@ -21,6 +21,7 @@ from coordq.errors import TaskFailed
 SHOP: Final = Path(__file__).with_name("shop.py")
 QUEUES: Final = "default,mail,payments"
 TENANTS: Final = ("acme", "globex", "initech")
+RELEASE: Final = "2.4.0"
 GATEWAY_ERRORS: Final = 300
 WAIT_S: Final = 120
 
@@ -41,7 +42,7 @@ def running(client: Client, *words: str) -> Iterator[subprocess.Popen[str]]:
 @contextmanager
 def shop_fleet(client: Client) -> Iterator[None]:
     """A supervisor and a worker for the shop."""
-    worker = ("worker", str(SHOP), "--queues", QUEUES, "--drain-timeout", "0")
+    worker = ("worker", str(SHOP), "--queues", QUEUES, "--drain-timeout", "0", "--release", RELEASE)
     with ExitStack() as stack:
         stack.enter_context(running(client, "supervisor"))
         stack.enter_context(running(client, *worker, "--name", "shop-1", "--zone", "eu-west"))
@@ -205,6 +206,32 @@ def add_history(client: Client) -> None:
         counts = struct.pack(">6q", done, failed, 0, 2 * failed, done, waited_ms)
         key = keys.history(keys.root(client.namespace, 0), minute // 60)
         client.engine.execute(0, "SETRANGE", key, minute % 60 * len(counts), counts)
+    _add_deploy(client, now)
+
+
+def _add_deploy(client: Client, now: int) -> None:
+    """Makes up an hour of one task, which a deploy has made slow 18 minutes before `now`."""
+    draw = random.Random(7)
+    root = keys.root(client.namespace, 0)
+    deployed = now - 18
+    deploys = (f"{deployed * 60_000} {RELEASE}", f"{(now - 300) * 60_000} 2.3.1")
+    client.engine.execute(0, "DEL", keys.deploys(root))
+    client.engine.execute(0, "RPUSH", keys.deploys(root), *deploys)
+    for minute in range(now - 59, now + 2):
+        release, bucket, retries = (RELEASE, 44, 9) if minute >= deployed else ("2.3.1", 31, 0)
+        amounts = {
+            f"succeeded {bucket + draw.randint(-1, 0)}": draw.randint(60, 90),
+            f"succeeded {bucket + draw.randint(2, 5)}": draw.randint(8, 14),
+            f"retried {bucket}": retries + draw.randint(0, 2),
+            "failed -": draw.randint(0, retries // 4),
+            "cost": draw.randint(20_000, 30_000),
+        }
+        for field, amount in amounts.items():
+            for key in (
+                keys.task_stats(root, "m", minute),
+                keys.task_stats(root, "h", minute // 60),
+            ):
+                client.engine.execute(0, "HINCRBY", key, f"check_facts {release} {field}", amount)
 
 
 def wait_for(is_true: Callable[[], object]) -> None:

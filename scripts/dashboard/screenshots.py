@@ -17,7 +17,7 @@ from dashboard.chromium import find_chromium
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
 DESKTOP: Final[ViewportSize] = {"width": 1280, "height": 800}
 PHONE: Final[ViewportSize] = {"width": 390, "height": 844}
-IN_THE_DOCS: Final = ("overview", "task", "dead-letters", "approvals", "flow")
+IN_THE_DOCS: Final = ("overview", "task", "dead-letters", "approvals", "flow", "task-statistics")
 Look = tuple[str, ViewportSize, Literal["light", "dark"]]
 LOOKS: Final[tuple[Look, ...]] = (
     ("", DESKTOP, "light"),
@@ -42,6 +42,8 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
         "task": f"/tasks/show?id={ids['write_report']}",
         "stuck-task": f"/tasks/show?id={ids['resize_image']}",
         "failed-task": f"/tasks/show?id={client.dead_letters.list(group=group)[0].id}",
+        "statistics": "/statistics",
+        "task-statistics": "/statistics/show?name=check_facts",
         "approvals": "/approvals",
         "dead-letters": "/dead-letters",
         "dead-letter-group": f"/dead-letters?group={group}",

@@ -61,7 +61,7 @@ def test_dead_letters_are_listed_requeued_and_purged(
     assert shell.json("queue", "dead-letter", "requeue", first) == {"requeued": 1}
     assert client.tasks.get(first).state == "ready"
     assert shell.json("queue", "dead-letter", "purge", "--queue", "mail", "--yes") == {"deleted": 1}
-    assert shell("show", third).exit_code == 3
+    assert shell.json("show", third)["expired"]
     assert shell.json("queue", "dead-letter", "requeue", "--all") == {"requeued": 1}
 
 

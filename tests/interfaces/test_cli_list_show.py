@@ -76,7 +76,7 @@ def test_show_as_json(shell: Shell, client: Client) -> None:
 
     shown = shell.json("show", handle.id)
     assert (shown["state"], shown["result"]) == ("succeeded", {"a": 1})
-    assert shown.keys() == client.tasks.get(handle.id).to_json().keys()
+    assert shown.keys() >= client.tasks.get(handle.id).to_json().keys()
 
 
 def test_result(shell: Shell, client: Client) -> None:

@@ -579,7 +579,9 @@ class AsyncMemoryAPI(AsyncAPIBase):
                 search = AsyncTaskSearch(self._engine, Selection(state))
                 page = await search.page(RECORDS_PAGE, cursor, max_scanned=RECORDS_PAGE)
                 ended = (
-                    record_entry(task, agent_of(task.worker or "", task.name)) for task in page
+                    record_entry(task, agent_of(task.worker or "", task.name))
+                    for task in page
+                    if not task.expired  # then only a summary counts, which can be forgotten
                 )
                 summaries += await task_summaries.without_forgotten(self._engine, matching(ended))
                 if (cursor := page.cursor) is None or len(summaries) >= wanted:

@@ -153,12 +153,15 @@ def _decode_all(texts: list[bytes]) -> tuple[str, ...]:
     return tuple(text.decode(errors="replace") for text in texts)
 
 
-def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
+def finish_job(
+    claim: Claim, default: bytes = b"", *, release: str = "", name: str = TASK_NAME
+) -> Call[bytes]:
     """Ends a task with its committed outcome, else with `default`.
 
-    The reply is SUCCEEDED, FAILED, CANCELLED; b"open" without any outcome; or b"stale".
+    The reply is SUCCEEDED, FAILED, CANCELLED; b"open" without any outcome; or b"stale". The history
+    has the task under `name`.
     """
-    return Call("rq/finish", 0, (claim.key, default), bytes)
+    return Call("rq/finish", 0, (claim.key, default, release or "-", name), bytes)
 
 
 def renew_started(job_prefix: str, started_key: str) -> Call[int]:

@@ -13,6 +13,7 @@ from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.task_history import find_summary
 from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.builtin_names import VERDICT
 
@@ -89,8 +90,8 @@ def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> 
 
 
 @contextmanager
-def pointing_to_flow(client: Client, task_id: str, command: str) -> Iterator[None]:
-    """Names `coordq flow <command>` if the block finds no task because the id is a flow's."""
+def explaining_missing_task(client: Client, task_id: str, command: str) -> Iterator[None]:
+    """Says so if the block finds no task because the id is a flow's, or the task has expired."""
     try:
         yield
     except TaskNotFound as error:
@@ -100,6 +101,13 @@ def pointing_to_flow(client: Client, task_id: str, command: str) -> Iterator[Non
                 f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
                 id=task_id,
                 flow=name,
+            ) from error
+        if summary := find_summary(client, task_id):
+            raise TaskNotFound(
+                f"Task {summary.id} ({summary.name}) has ended as {summary.state}, and its "
+                f"arguments and result are gone. `coordq show {summary.id}` shows what is left.",
+                id=summary.id,
+                state=summary.state.value,
             ) from error
         raise
 

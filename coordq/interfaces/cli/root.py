@@ -52,6 +52,11 @@ SECTIONS: Final[Sections] = {
             "work.tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
         ),
         "stats": CommandSpec("work.workers", "Show totals of tasks and workers, and rates."),
+        "history": CommandSpec(
+            "work.history",
+            "Show statistics for each task name, list deploys, and set how long tasks are "
+            "remembered.",
+        ),
         "dashboard": CommandSpec("work.dashboard", "Serve the web dashboard."),
         "api": CommandSpec("work.api", "Serve an HTTP API for services in other languages."),
         "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),

@@ -14,6 +14,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
+    explain_expired,
     explain_kept_key,
     explain_place,
     explain_step_retries,
@@ -29,6 +30,7 @@ from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.journal.api import get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues.stats import read_workers
@@ -42,6 +44,8 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     except TaskNotFound:
         with suppress(FlowNotFound):
             return await _explain_flow(engine, task_id)
+        if summary := await find_summary(engine, task_id):
+            return explain_expired(summary)
         raise
     place = details.place
     if place is None:

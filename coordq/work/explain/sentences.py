@@ -17,6 +17,7 @@ from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
+from coordq.work.tasks.history.model import TaskSummary
 from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import WorkerView
@@ -467,6 +468,16 @@ _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
     TaskState.SUCCEEDED: lambda task: f"It succeeded at attempt {task.attempt}.",
     TaskState.CANCELLED: lambda task: f"It was cancelled: {_message(task)}.",
 }
+
+
+def explain_expired(summary: TaskSummary) -> str:
+    """Says how a task has ended that only the history knows."""
+    task = summary.as_task()
+    if task.state is TaskState.FAILED:
+        return f"It failed: {_message(task)}. Its dead letter has been deleted."
+    if task.state is TaskState.CANCELLED:
+        return f"It was cancelled: {_message(task)}. Its arguments have expired."
+    return f"It succeeded at attempt {task.attempt}. Its arguments and its result have expired."
 
 
 def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int, of: int) -> str:

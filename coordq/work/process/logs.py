@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
 Format = Literal["text", "json"]
-FAILURE_LOGGER: Final = "coordq.task"
-"""The name of the logger for failed attempts."""
+TASK_LOGGER: Final = "coordq.task"
+"""The name of the logger for tasks that end, and for failed attempts."""
 _LEVELS: Final = {"WARNING": "warning: ", "ERROR": "error: ", "CRITICAL": "error: "}
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", "span_id"))
-_WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", FAILURE_LOGGER})
+_WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", TASK_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
 _PID: Final = os.getpid()
 _PYTHONS_BASIC_CONFIG: Final = logging.basicConfig
@@ -168,7 +168,7 @@ def _task_prefix(record: logging.LogRecord) -> str:
         ids = "".join(f" {name}={task[name]}" for name in names if name in task)
         return f"task {task['task_id']}{more} ({task['task_name']}){ids}: "
     trace_id = vars(record).get("trace_id")
-    if record.name == FAILURE_LOGGER and trace_id:
+    if record.name == TASK_LOGGER and trace_id:
         return f"trace_id={trace_id} span_id={vars(record).get('span_id')}: "
     return ""
 

@@ -505,6 +505,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         due. The others come newest first within each queue or flow. Without `state`, the states
         share each page equally, and the page is sorted by state.
 
+        Succeeded and cancelled tasks come from `client.history`. Once their `result_ttl` is over,
+        `expired` is true, and they have no arguments and no result.
+
         A page has no task twice, but the pages are not a snapshot: a task that changes its state
         meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
 

@@ -93,6 +93,8 @@ class Task(JSONFields):
     """How many tasks are before it in its ready list; None when it is not ready or far back."""
     lease_left_ms: int | None = None
     due_in_ms: int | None = None
+    expired: bool = False
+    """Whether only the history knows it, so that it has no `args` and no `result` any more."""
     raw: str | None = field(default=None, repr=False)
     """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
 

@@ -27,11 +27,12 @@ class ChildMetrics:
         """Starts the counts of these tasks at 0, or Prometheus would miss their first failures."""
         if len(tasks) <= metrics.LABEL_VALUES_MAX:  # else the series go to those that do run
             outcomes = ("succeeded", "retry", "failed")
-            zeros = [
+            zeros: list[metrics.Change] = [
                 (metrics.TASK_RUNS.name, (task, outcome), [0])
                 for task in tasks
                 for outcome in outcomes
             ]
+            zeros += [(metrics.TASK_SPENT.name, (task,), [0]) for task in tasks]
             self._send({"event": "metrics", "changes": zeros, "cpu_s": 0, "memory_mb": rss_mb()})
 
     def report(self) -> None:

@@ -196,6 +196,7 @@ class ChildPool:
                     child.agents = message["agents"]
                     child.queues = message["queues"]
                     child.code_version = message.get("code_version", "")
+                    child.release = message.get("release", "")
                     if child.phase is ChildPhase.STARTING:
                         child.phase = ChildPhase.SERVING
                     self.ever_served = True

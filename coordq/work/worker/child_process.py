@@ -52,6 +52,7 @@ class ChildProcess:
         self.phase = ChildPhase.STARTING
         self.started_at = clock.monotonic()
         self.code_version = ""
+        self.release = ""
         self.agents: list[dict[str, Any]] = []
         self.queues: list[str] = []
         self.stalled = False

@@ -17,6 +17,7 @@ from coordq.work.worker.rq_settings import RQSettings
 PROCESSES_MAX: Final = 256
 CONCURRENCY_MAX: Final = 4096
 LEASE_BEATS: Final = 5
+RELEASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@+:/-]{0,63}\Z")
 CLAIMANTS: Final = "abc"
 """A child claims under three names, `<worker>/<child>.<generation>:<a, b or c>`: see
 `work/worker/executor/task_consumer.py`."""
@@ -83,6 +84,10 @@ class WorkerSettings:
     """kill: kill a stalled child after twice that time."""
     log_format: Literal["text", "json"] = "text"
     log_level: str = "info"
+    log_tasks: bool = True
+    """Whether to log each task that succeeds or is cancelled. Failures are always logged."""
+    release: str = ""
+    """The name of the application's release; empty for a hash of its code."""
     spawner_fds: tuple[int, ...] = ()
     """File descriptors of the spawner that started it, if any; see `spawner_link.py`."""
     rq: RQSettings | None = None
@@ -115,6 +120,7 @@ class WorkerSettings:
                 check_range(f"the weight of {queue}", weight, 1, 1000)
         if self.zone:
             check_name("zone", self.zone)
+        _check_release(self.release)
         if self.name:
             check_name("worker", self.name)
             if ":" in self.name:
@@ -146,6 +152,15 @@ class WorkerSettings:
         tuples = {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
         rq = RQSettings.from_dict(fields["rq"]) if fields.get("rq") else None
         return cls(**{**fields, **tuples, "queues": queues, "rq": rq})
+
+
+def _check_release(name: str) -> None:
+    if name and not RELEASE.match(name):
+        raise InvalidOption(
+            f"{name!r:.80} cannot be the name of a release: use up to 64 letters, digits and any "
+            "of _.@+:/-, beginning with a letter or digit.",
+            option="release",
+        )
 
 
 def format_queues(queues: WeightedQueues) -> str:

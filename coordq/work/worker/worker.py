@@ -34,6 +34,7 @@ from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.process.spawner_link import SpawnerLink
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.stores import has_store, open_store
+from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters, flow_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
@@ -94,6 +95,7 @@ class Worker:
         self._health: HealthServer | None = None
         self._children_cpu_s = 0.0
         self._example = ""
+        self._release = ""
         self._files: reload.Snapshot = {}
         self._engine: AsyncEngine
         self._child_pool: ChildPool
@@ -256,7 +258,7 @@ class Worker:
         was_killed = self._shutdown.stage is ShutdownStage.KILLED
         code = 1 if never_started or was_killed or self._failed else 0
         totals = self._child_pool.totals()
-        _log.info("ended: %d succeeded, %d failed", totals.succeeded, totals.failed)
+        _log.info("ended: %d succeeded, %d with errors", totals.succeeded, totals.failed)
         return code
 
     # -- events --------------------------------------------------------------------------------
@@ -328,6 +330,7 @@ class Worker:
         if child.index == 0:
             _warn_of_typos(child.queues, ready.get("named_queues", []))
         self._watch_listeners(child, ready)
+        self._report_release(child)
         if ready["example"] not in ("", self._example):
             self._example = ready["example"]
             _log.info("Try: %s", self._example)
@@ -337,6 +340,13 @@ class Worker:
         self._heartbeat.beat_now()
         if self._settings.burst:
             self._burst.restart(self._child_pool.children)
+
+    def _report_release(self, child: ChildProcess) -> None:
+        """Reports each release once, or a recycled child would undo the deploy of other workers."""
+        if child.release and child.release != self._release:
+            self._release = child.release
+            agents = [agent["name"] for agent in child.agents]
+            self._run_in_background(add_deploy(child.release, agents))
 
     def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
         """Starts the heartbeats for the consumer groups of a child's listeners, if it has any."""
@@ -453,6 +463,7 @@ class Worker:
             "queues": newest.queues if newest else [name for name, _ in settings.queues],
             "agents": newest.agents if newest else [],
             "code_version": newest.code_version if newest else "",
+            "release": newest.release if newest else "",
             "running": self._child_pool.running(),
             "succeeded": totals.succeeded,
             "failed": totals.failed,

@@ -2,8 +2,8 @@
 tasks/lib/finalize_task: ends a task, and cleans up what belongs to it.
 
 end_task is the entry point. It frees the task's limit slots, ordered key, unique key and timers,
-stores the record, and tells waiting clients, the schedule and the plan. Children and flows are only
-noted: the script must end with flush_changes(), which tells them through
+stores the record and the history, and tells waiting clients, the schedule and the plan. Children and
+flows are only noted: the script must end with flush_changes(), which tells them through
 flows/lib/propagate_completion.
 
 The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it
@@ -13,7 +13,7 @@ them, see tasks/lib/retention.
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/checkpoints
---- @include tasks/lib/ended
+--- @include tasks/lib/mailboxes
 --- @include limits/lib/limit_state
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/put_backs
@@ -22,13 +22,22 @@ them, see tasks/lib/retention.
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
 --- @include tasks/lib/suspend
-local ended_ids = {} -- for LIST ended, see tasks/lib/ended
+--- @include history/lib/writer
 local ended_tasks = {} -- with children or a flow, see flows/lib/propagate_completion
 
 local function take_ended_tasks()
   local tasks = ended_tasks
   ended_tasks = {}
   return tasks
+end
+
+-- Most calls end no task, so this is made on first use.
+local task_runs_module
+local function get_task_runs()
+  if task_runs_module then return task_runs_module end
+  --- @include history/lib/runs
+  task_runs_module = task_runs
+  return task_runs_module
 end
 
 -- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see
@@ -163,14 +172,11 @@ local function write_ended_record(task, text)
   local needs_review = has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED)
   if task.state == STATE.FAILED then
     add_dead_letter(task, text)
+  elseif is_in_flow or needs_review or has_flag(task, FLAG.NEEDED_BY_OTHERS) then
+    -- It must not expire yet. tasks/lib/retention decides when it goes.
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
   else
-    ended_ids[#ended_ids + 1] = task.id
-    if is_in_flow or needs_review or has_flag(task, FLAG.NEEDED_BY_OTHERS) then
-      -- It must not expire yet. tasks/lib/retention decides when it goes.
-      redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
-    else
-      write_expiring_record(task, text, result_ttl_ms(task, text))
-    end
+    write_expiring_record(task, text, result_ttl_ms(task, text))
   end
   if needs_review then
     if task.state == STATE.CANCELLED then get_retention().cancel_children(task) end
@@ -207,6 +213,11 @@ local function end_task(task, state, outcome, detail)
     if has_open_waits then get_waits().withdraw(task) end
   end
 
+  local counter = 'succeeded'
+  if state == STATE.FAILED then counter = 'failed' end
+  if state == STATE.CANCELLED then counter = 'cancelled' end
+  get_task_runs().summarize(task, state, counter, outcome)
+
   task.state = state
   task.version = task.version + 1
   task.since = now
@@ -216,9 +227,6 @@ local function end_task(task, state, outcome, detail)
   write_ended_record(task, text)
   notify_clients(task, text, outcome)
 
-  local counter = 'succeeded'
-  if state == STATE.FAILED then counter = 'failed' end
-  if state == STATE.CANCELLED then counter = 'cancelled' end
   change_counter(task.queue, counter, 1)
   add_event(task.id, is_skipped and 'skipped' or counter, task, detail)
 end
@@ -281,7 +289,6 @@ end
 local function flush_changes()
   propagate_completions()
   write_counters()
-  write_ended_list(ended_ids)
-  ended_ids = {}
+  write_task_history()
   write_events()
 end

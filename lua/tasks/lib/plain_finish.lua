@@ -10,10 +10,11 @@ mostly have the same head. Neighbours with the same head form a group, which is 
 The digit after the state is the version: 1 when enqueued, 2 when claimed, and 3 when finished.
 ]]
 --- @include tasks/lib/plain_spec
---- @include tasks/lib/ended
+--- @include tasks/lib/mailboxes
 --- @include lib/clock
 --- @include lib/event
 --- @include tasks/lib/queue
+--- @include history/lib/writer
 -- Returns the claims ("id|fence"), ids, record keys and results of the outcomes; or nil unless all
 -- are successes of different tasks, with results that fit into their records.
 local function read_plain_outcomes(values, first)
@@ -38,10 +39,10 @@ local function read_plain_outcomes(values, first)
 end
 
 -- Returns a new group for a record; or nil unless its task is plain, and in its first run.
-local function read_plain_group(text, head_start)
+local function read_plain_group(text, head_start, release)
   -- The first attempt, no crashes, since, worker, mailbox, no flags, and the spec line.
-  local HEAD = '^( 1 0 %d+ ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)'
-  local head, worker, mailbox, spec = string.match(text, HEAD, head_start)
+  local HEAD = '^( 1 0 (%d+) ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)'
+  local head, since, worker, mailbox, spec = string.match(text, HEAD, head_start)
   if not head then return nil end
   local queue, name, options = read_plain_spec(spec)
   if not queue then return nil end
@@ -52,7 +53,23 @@ local function read_plain_group(text, head_start)
     if #ttl_s > 10 or not string.find(ttl_s, '^%d+$') then return nil end
     ttl_ms = string.format('%d', 1000 * math.max(5, tonumber(ttl_s)))
   end
+  local duration_ms = math.max(0, now - tonumber(since))
+  local priority = options ~= '' and string.match(options, ' ' .. OPTION.PRIORITY .. '=[0-3]')
+  -- See history/lib/writer: the first attempt, no cost, and no errors.
+  local SUMMARY = STATE.SUCCEEDED .. ' %s %s %d 1 0 %s %s %s %s%s\t[]'
   return {
+    summary = string.format(
+      SUMMARY,
+      now_text,
+      since,
+      duration_ms,
+      worker,
+      release,
+      queue,
+      name,
+      priority or ''
+    ),
+    duration_ms = duration_ms,
     head = head,
     new_head = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' -\n' .. spec .. '\n{',
     ttl_ms = ttl_ms,
@@ -69,7 +86,7 @@ end
 
 -- Returns the group of each claim, and where the head of its record ends; or nil unless all claims
 -- are still held, and plain.
-local function group_plain_claims(members, texts)
+local function group_plain_claims(members, texts, release)
   local sub = string.sub
   local FIRST_RUN = STATE.RUNNING .. '2 '
   -- A member contains its fence, so this also finds the claims that another worker has taken over.
@@ -82,7 +99,7 @@ local function group_plain_claims(members, texts)
     local fence_length = #members[i] - (LENGTH.ID + 1)
     local fence_end = #FIRST_RUN + fence_length
     if not group or sub(text, fence_end + 1, fence_end + #group.head) ~= group.head then
-      group = read_plain_group(text, fence_end + 1)
+      group = read_plain_group(text, fence_end + 1, release)
       if not group then return nil end
     end
     group.size = group.size + 1
@@ -93,13 +110,13 @@ local function group_plain_claims(members, texts)
 end
 
 -- Stores the outcomes that the list `values` has from the index `first` on. Returns their statuses;
--- or nil, and then nothing has changed. The caller writes counters and events.
-local function finish_plain(values, first)
+-- or nil, and then nothing has changed. The caller writes counters, history and events.
+local function finish_plain(values, first, release)
   local members, ids, keys, results = read_plain_outcomes(values, first)
   if not members then return nil end
   if #members == 0 then return {} end
   local texts = redis.call('MGET', unpack(keys))
-  local groups, head_ends = group_plain_claims(members, texts)
+  local groups, head_ends = group_plain_claims(members, texts, release)
   if not groups then return nil end
 
   redis.call('ZREM', KEYS[1] .. 'lease', unpack(members)) -- first, as Redis allows it at maxmemory
@@ -114,14 +131,15 @@ local function finish_plain(values, first)
     if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
     group.fence = fence
     add_event(ids[i], 'succeeded', group, '')
+    add_to_history(group.summary, ids[i])
     local is_last_of_group = group ~= groups[i + 1]
     if is_last_of_group then
       if group.messages then notify_mailboxes(group.mailbox, group.messages) end
       change_counter(group.queue, 'running', -group.size)
       change_counter(group.queue, 'succeeded', group.size)
+      count_attempts(group.name, release, 'succeeded', group.duration_ms, group.size)
     end
     statuses[i] = 'ok'
   end
-  write_ended_list(ids)
   return statuses
 end

@@ -31,6 +31,7 @@ local function release_claim(task, what, crashed)
   local transitions = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
   change_counter(task.queue, 'running', -1)
+  get_task_runs().note_run(task)
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
   if crashed and not was_waiting then task.crashes = task.crashes + 1 end
@@ -51,6 +52,7 @@ local function release_claim(task, what, crashed)
       'poison'
     )
   else
+    if crashed then get_task_runs().add(task, reason_json('crashed', REASON_BY_EVENT[what])) end
     count_put_back(task, REASON_BY_EVENT[what])
     task.state = STATE.READY
     task.version = task.version + 1

@@ -183,6 +183,7 @@ local function get_retention()
       key('output:', id),
       key('o:', id),
       key('put-backs:', id),
+      key('earlier-runs:', id),
       key('children:', id),
       key('pending-parents:', id),
       key('spawned:', id),

@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
 import coordq
-from coordq.engine.call import Call, chunks
+from coordq.base.clock import redis_now_ms
+from coordq.engine import keys
+from coordq.engine.call import Call, chunks, trim_history
 from coordq.fleet.agents.calls import set_hosted_agents
 from coordq.fleet.agents.model import AgentProfile
 from coordq.fleet.bus.calls.consumer_group import new_group
@@ -158,6 +160,21 @@ async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
         await client.bus.add_group(new_group(f"group-{index}", shared, f"topic-{index}.*"))
         await client.bus.publish(f"topic-{index}.created", index)
     await _add_fleet(client, sizes.workers)
+    await add_history(client, sizes)
+
+
+async def add_history(client: coordq.AsyncClient, sizes: Sizes) -> None:
+    """Fills the history with tasks that have ended one by one, whose lines are the longest to read.
+
+    Running so many would take minutes, so their lines are made up.
+    """
+    key = f"{keys.root(client.namespace, 0)}task-history"
+    for some in chunks(range(min(100_000, 3 * sizes.tasks)), 140):
+        now_ms = redis_now_ms()
+        summary = f"s {now_ms} {now_ms} 0 1 0 host.4711-07af/0.1:a v1 default remembered\t[]"
+        lines = "".join(f"{summary}\t{coordq.new_id()}\n" for _ in some)
+        await client.engine.execute(0, "APPEND", key, lines)
+        await client.engine.run(trim_history(0))
 
 
 async def _add_fleet(client: coordq.AsyncClient, amount: int) -> None:

@@ -12,6 +12,7 @@ import coordq
 from benchmarks.calls.scenarios import (
     HOUR_S,
     ScenarioRun,
+    add_history,
     agent,
     run_concurrently,
     scenario,
@@ -26,7 +27,11 @@ from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
 from coordq.work.tasks.calls import heartbeat
-from coordq.work.tasks.calls.code_versions import list_code_versions, register_code_version
+from coordq.work.tasks.calls.code_versions import (
+    add_deploy,
+    list_code_versions,
+    register_code_version,
+)
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.catalog import calls as catalog
 from coordq.work.tasks.catalog import late_declarations
@@ -329,6 +334,20 @@ async def overviews(run: ScenarioRun) -> None:
         await run.client.tasks.count(state=state, name="missing")
     _ = [event async for event in run.client.events()]
     await run.client.agents.stats()
+
+
+@scenario
+async def history(run: ScenarioRun) -> None:
+    """Searches the whole history, reads its statistics, and deletes most of it."""
+    await run.call(add_deploy(coordq.new_id(), [run.name]))
+    await run.client.history.errors(coordq.new_id())
+    await run.client.tasks.count(state="succeeded", max_scanned=None)
+    await run.client.tasks.count(state="cancelled", name="remembered", max_scanned=None)
+    await run.client.history.stats("hour")
+    await run.client.history.info()
+    await run.client.history.set(max_tasks=0)
+    await run.client.history.set(max_tasks=100_000)
+    await add_history(run.client, run.sizes)
 
 
 @scenario

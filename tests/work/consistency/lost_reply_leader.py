@@ -54,7 +54,7 @@ def delete_old_dead_letters(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert shard.execute("ZRANGE", shard.key("dead"), 0, -1) == [young.encode()]
 
-    return maintenance.cleanup(0, maintenance.ScanCursor(), dead_ms=60_000), check
+    return maintenance.cleanup(0, dead_ms=60_000), check
 
 
 @case

@@ -12,7 +12,6 @@ from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowCleanupPage
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.calls.maintenance import ScanCursor
 from coordq.work.tasks.calls.maintenance import cleanup as cleanup_tasks
 from coordq.work.tasks.calls.task_data import checkpoint
 from tests.work.flows.flow_client import FlowClient, node, plan
@@ -150,7 +149,7 @@ def test_a_dead_letter_is_deleted_with_its_edges(
         shard.delete(first.id)
     else:
         shard.execute("ZADD", shard.key("dead"), 1, first.id)
-        shard.run(cleanup_tasks(0, ScanCursor(), dead_ms=1))
+        shard.run(cleanup_tasks(0, dead_ms=1))
 
     assert shard.execute("ZCARD", shard.key("dead")) == 0
     assert flows.outcome(submitted) == "failed"

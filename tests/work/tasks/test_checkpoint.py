@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.base.ids import new_id
-from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+from coordq.work.tasks.calls.maintenance import cleanup
 from coordq.work.tasks.calls.task_data import checkpoint, get_checkpoints
 from tests.work.shard_client import ShardClient
 
@@ -110,7 +110,7 @@ def test_a_deleted_task_leaves_nothing_behind(shard: ShardClient, how: str) -> N
         shard.delete(task_id)
     else:
         shard.execute("ZADD", shard.key("dead"), 1, task_id)
-        shard.run(cleanup(0, ScanCursor(), dead_ms=1))
+        shard.run(cleanup(0, dead_ms=1))
 
     assert [name for name in shard.keys_of_shard() if task_id in name] == []
 

@@ -6,7 +6,7 @@ import pytest
 
 from coordq.errors import StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
-from coordq.work.tasks.calls.maintenance import ScanCursor, TaskCleanupPage, cleanup
+from coordq.work.tasks.calls.maintenance import TaskCleanupPage, cleanup
 from tests.work.shard_client import ShardClient, task_requests
 
 DAY_MS = 86_400_000
@@ -31,12 +31,12 @@ def clean_up(
     shard: ShardClient, *, dead_ms: int = 0, events_ms: int = 0, limit: int = 100
 ) -> list[TaskCleanupPage]:
     """Run a complete cleanup."""
-    pages, place = [], ScanCursor()
+    pages, cursor = [], b""
     while True:
-        call = cleanup(shard.shard, place, dead_ms=dead_ms, events_ms=events_ms, limit=limit)
+        call = cleanup(shard.shard, cursor, dead_ms=dead_ms, events_ms=events_ms, limit=limit)
         pages.append(shard.engine.run(call))
-        place = pages[-1].place
-        if place.at_start and pages[-1].dead_letters < limit:
+        cursor = pages[-1].cursor
+        if not cursor and pages[-1].dead_letters < limit:
             return pages
 
 
@@ -71,24 +71,6 @@ def test_many_dead_letters_are_deleted_page_by_page(shard: ShardClient) -> None:
     pages = clean_up(shard, dead_ms=DAY_MS, limit=10)
 
     assert [page.dead_letters for page in pages] == [10, 10, 5]
-
-
-def test_ended_tasks_leave_the_list_when_their_records_expire(shard: ShardClient) -> None:
-    """The others stay listed, in their order."""
-    shard.enqueue_requests(task_requests(30))
-    held = shard.claim(30).claims
-    for claim in held:
-        shard.finish_one(claim)
-    for claim in held[::3]:
-        shard.execute("DEL", shard.key(f"t:{claim.id}"))
-
-    pages = clean_up(shard, limit=7)
-
-    left = [claim.id for at, claim in enumerate(held) if at % 3]
-    assert sum(page.ended for page in pages) == 10
-    assert shard.execute("LRANGE", shard.key("ended"), 0, -1) == [
-        one.encode() for one in left[::-1]
-    ]
 
 
 def test_old_events_are_deleted(shard: ShardClient) -> None:
@@ -130,6 +112,6 @@ def test_a_former_leader_deletes_nothing(shard: ShardClient) -> None:
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):
-        shard.run(cleanup(0, ScanCursor(), dead_ms=1, events_ms=1, epoch=7))
+        shard.run(cleanup(0, dead_ms=1, events_ms=1, epoch=7))
 
     assert shard.dump() == before

@@ -303,13 +303,3 @@ def test_dead_letters_are_limited(shard: ShardClient) -> None:
     assert shard.execute("ZCARD", shard.key("dead")) == 10_000
     assert shard.execute("EXISTS", shard.key(f"t:{oldest}")) == 0
     assert shard.state(newest) == "failed"
-
-
-def test_the_list_of_ended_tasks_is_limited(shard: ShardClient) -> None:
-    """It is for people; records are kept as long as their TTL."""
-    for start in range(0, 10_000, 5000):
-        shard.execute("RPUSH", shard.key("ended"), *(f"{start + n:022d}" for n in range(5000)))
-    shard.enqueue()
-    shard.finish_one(shard.claim_only())
-
-    assert shard.execute("LLEN", shard.key("ended")) == 10_000

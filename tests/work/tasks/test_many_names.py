@@ -8,7 +8,7 @@ from typing import Any
 
 from coordq import Client
 from coordq.engine.call import Call
-from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+from coordq.work.tasks.calls.maintenance import cleanup
 from coordq.work.tasks.queues.calls import set_queue_options
 from coordq.work.tasks.tenants.calls import list_tenants, set_tenant_weight
 from tests.work.shard_client import ShardClient, task_request, task_requests
@@ -114,7 +114,7 @@ def test_walks_over_all_queues_take_pages(shard: ShardClient) -> None:
 
     assert has_more_pages(shard, set_tenant_weight(0, "b", 4))
     assert has_more_pages(shard, list_tenants(0))
-    assert shard.run(cleanup(0, ScanCursor())).place.queues_cursor
+    assert shard.run(cleanup(0)).cursor
     assert [one.backlog for one in shard.run(list_tenants(0))] == [150, 150]
     passes = {shard.execute("ZSCORE", shard.key(f"fair:q{n}:2job~"), "b") for n in range(150)}
     assert {float(one) for one in passes} == {1.25}

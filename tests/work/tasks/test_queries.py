@@ -253,7 +253,7 @@ def test_the_stats_count_everything(shard: ShardClient) -> None:
     seen = shard.stats()
 
     assert [queue.name for queue in seen.queues] == ["a", "b"]
-    assert (seen.running, seen.due, seen.dead_letters, seen.ended) == (0, 1, 1, 0)
+    assert (seen.running, seen.due, seen.dead_letters, seen.ended) == (0, 1, 1, 1)
     assert 0 <= (seen.queues[1].oldest_ready_ms or 0) < 60_000
     assert seen.queues[0].oldest_ready_ms is None
 

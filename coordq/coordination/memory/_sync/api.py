@@ -579,7 +579,9 @@ class MemoryAPI(APIBase):
                 search = TaskSearch(self._engine, Selection(state))
                 page = search.page(RECORDS_PAGE, cursor, max_scanned=RECORDS_PAGE)
                 ended = (
-                    record_entry(task, agent_of(task.worker or "", task.name)) for task in page
+                    record_entry(task, agent_of(task.worker or "", task.name))
+                    for task in page
+                    if not task.expired  # then only a summary counts, which can be forgotten
                 )
                 summaries += task_summaries.without_forgotten(self._engine, matching(ended))
                 if (cursor := page.cursor) is None or len(summaries) >= wanted:

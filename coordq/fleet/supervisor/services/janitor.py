@@ -10,7 +10,7 @@ from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
-from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup, remove_unused_queues
+from coordq.work.tasks.calls.maintenance import cleanup, remove_unused_queues
 from coordq.work.tasks.queues.stats import queue_names, read_workers
 from coordq.work.tasks.tenants.calls import list_tenants, remove_unused_tenants
 
@@ -33,7 +33,7 @@ class Janitor(ShardService):
         self._unused_ms = unused_ms
         self._dead_ms = round(settings.dead_retention_s * 1000)
         self._events_ms = round(settings.event_retention_s * 1000)
-        self._cursors: dict[int, ScanCursor] = {}
+        self._cursors: dict[int, bytes] = {}
 
     def reset(self, term: LeadershipTerm) -> None:
         """Starts from the first page."""
@@ -82,17 +82,17 @@ class Janitor(ShardService):
         """Deletes one page."""
         call = cleanup(
             shard,
-            self._cursors.get(shard, ScanCursor()),
+            self._cursors.get(shard, b""),
             dead_ms=self._dead_ms,
             events_ms=self._events_ms,
             epoch=term.epoch,
         )
         page = await term.run(call)
-        self._cursors[shard] = page.place
-        for counter in ("dead_letters", "events", "ended", "ready_lists"):
+        self._cursors[shard] = page.cursor
+        for counter in ("dead_letters", "events", "ready_lists"):
             if amount := getattr(page, counter):
                 self.counts[counter] += amount
-        ended = page.place.at_start and page.dead_letters < SMALL_PAGE
+        ended = not page.cursor and page.dead_letters < SMALL_PAGE
         return WALK_EVERY_S if ended else PAGE_PAUSE_S
 
 

@@ -191,6 +191,7 @@ class RQChildMain:
             name=start.name,
             lease_ms=settings.lease_ms,
             attempts=rq.attempts,
+            release_name=settings.release,
         )
         connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
         check_rq_keys(connection, engine.namespace)
@@ -262,6 +263,7 @@ class RQChildMain:
             "event": "ready",
             "agents": [agent],
             "profiles": [{}],
+            "release": self._claims.release_name,
             "queues": [task_queue_of(queue) for queue in self._worker.queues],
             "schedules": [],
             "groups": {},

@@ -13,6 +13,8 @@ from rq.suspension import WORKERS_SUSPENDED
 
 from coordq.base import clock
 from coordq.base.ids import new_id
+from coordq.base.json_fields import parse_object
+from coordq.base.names import NAME
 from coordq.base.settings import rq_key_prefix
 from coordq.engine import keys
 from coordq.engine.call import Call
@@ -29,6 +31,7 @@ from coordq.integrations.rq.connection import (
     wait_for_markers,
     watch_and_get,
 )
+from coordq.integrations.rq.model import function_in_description
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker.agent_counters import AgentCounterTable
@@ -67,7 +70,9 @@ class JobClaims:
         name: str,
         lease_ms: int,
         attempts: int,
+        release_name: str = "",
     ) -> None:
+        self.release_name = release_name
         self.claim_table = claim_table
         self.held: Claim | None = None
         self.started = 0
@@ -186,7 +191,11 @@ class JobClaims:
         Returns False without either.
         """
         assert self.held is not None
-        state = self._run_or_log(calls.finish_job(self.held, default))
+        # Statistics for all jobs together would say little, so the history has the job's function.
+        function = function_in_description(str(parse_object(self.held.args).get("description")))
+        name = function if NAME.match(function) else TASK_NAME
+        call = calls.finish_job(self.held, default, release=self.release_name, name=name)
+        state = self._run_or_log(call)
         if state == b"open":
             return False
         if state == b"stale":

@@ -40,7 +40,7 @@ STATS_COLUMNS: Final[Columns[AgentStats]] = (
     Column("Workers", lambda stats: stats.workers, right=True),
     Column("Running", lambda stats: stats.running, right=True),
     Column("Succeeded", lambda stats: stats.succeeded, right=True),
-    Column("Failed", lambda stats: stats.failed, right=True),
+    Column("Errors", lambda stats: stats.failed, right=True),
     Column("Success", lambda stats: percent_text(stats.success_percent), right=True),
     Column("Average", lambda stats: duration_text(stats.mean_ms), right=True),
     Column(

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
@@ -52,7 +53,7 @@ def _task_note(task: Task) -> str:
 
     text = note(task.error, None if task.state.ended else task.worker)
     if not is_job(task):
-        return text
+        return text or ("result expired" if task.expired else "")
     return one_line(f"{(task.args or {}).get('description', '')} {text}")
 
 
@@ -108,6 +109,7 @@ def task_fields(task: Task) -> Fields:
     ]
     headers = {key: value for key, value in spec.headers.items() if not key.startswith("coordq-")}
     optional = {
+        "tenant": spec.tenant,
         "estimate": format_duration(spec.estimate_ms) if spec.estimate_ms else "",
         "crashes": str(task.crashes) if task.crashes else "",
         "fence": str(task.fence) if task.fence else "",
@@ -125,6 +127,43 @@ def task_fields(task: Task) -> Fields:
         "cancel": "requested" if task.cancel_requested else "",
     }
     return fields + [(name, text) for name, text in optional.items() if text]
+
+
+def run_fields(summary: TaskSummary) -> Fields:
+    """What only the history knows of a task that has ended."""
+    fields = {
+        "started": format_time(summary.started_ms) if summary.started_ms else "",
+        "duration": format_duration(summary.duration_ms) if summary.worker else "",
+        "release": summary.release,
+        "cost": f"{summary.cost:,.15g} units" if summary.cost else "",
+    }
+    return [(name, text) for name, text in fields.items() if text]
+
+
+def expired_task_fields(summary: TaskSummary) -> Fields:
+    """Everything about a task that only the history knows, except its errors."""
+    fields: dict[str, str | Cell | None] = {
+        "id": summary.id,
+        "name": summary.name,
+        "queue": summary.queue,
+        "tenant": summary.tenant,
+        "state": state_cell(summary.state.value),
+        "since": f"{format_time(summary.ended_ms)} ({format_age(summary.ended_ms)} ago)",
+        "created": format_time(summary.created_ms),
+        "attempt": str(summary.attempt),
+        "worker": summary.worker,
+    }
+    known: Fields = [(name, text) for name, text in fields.items() if text]
+    return [*known, *run_fields(summary), ("note", "its arguments and its result are gone")]
+
+
+def attempt_line(error: AttemptFailure) -> str:
+    """`attempt 1 at 2026-01-31 12:00:01+01:00 (release v2): timeout: TimedOut: took too long`."""
+    what = f"attempt {error.attempt}" if error.attempt else "ended"
+    step = f", step {error.step!r}" if error.step else ""
+    release = f" (release {error.release})" if error.release else ""
+    moment = format_time(error.ended_ms)
+    return one_line(f"{what}{step} at {moment}{release}: {error_line(error.as_error())}")
 
 
 def _attempt(task: Task) -> str:

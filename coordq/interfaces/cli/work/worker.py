@@ -75,6 +75,15 @@ _FIELDS: Final = {
     choices=("report", "kill"),
     default="report",
 )
+@option(
+    "--release NAME",
+    "The version of your code, for the history and its charts. Default: a hash of the code.",
+    envvar="COORDQ_RELEASE",
+    default="",
+)
+@option(
+    "--log-tasks/--no-log-tasks", "Log a line for each task that ends. Default: on.", default=True
+)
 @rq_options
 @consensus_option
 @process_options

@@ -95,7 +95,10 @@ def _print_workers(cli: GlobalOptions) -> None:
 
 @click.command("stats", cls=CLICommand)
 def stats_command(cli: GlobalOptions) -> None:
-    """Show totals of tasks and workers, and rates."""
+    """Show totals of tasks and workers, and rates.
+
+    For the runs, failures, durations and cost of each task name, use `coordq history stats`.
+    """
     cli.stop_waiting_for_replicas()
     stats = cli.client.stats()
     fleet = cli.client.fleet.status()

@@ -12,6 +12,7 @@ from coordq.interfaces.dashboard.pages import (
     plans,
     queues,
     schedules,
+    statistics,
     tasks,
     workers,
 )
@@ -20,6 +21,7 @@ _MODULES: Final = (
     overview,
     queues,
     tasks,
+    statistics,
     flows,
     approvals,
     dead_letters,

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from coordq.base.clock import redis_now_ms
 from coordq.engine._sync.durability_setting import read_status
 from coordq.engine.call import chunks
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 from coordq.interfaces.rq_jobs import stats_with_jobs
 
 if TYPE_CHECKING:
+    from coordq.work.tasks.history.stats import TaskNameStats
     from coordq.work.tasks.queues.history import MinuteCounts
 
 SLOW_MS: Final = 30_000
 """A queue needs attention when a task has been ready for so long."""
+DAY_MS: Final = 86_400_000
 BARS: Final = 60
 LATEST_FLOWS: Final = 5
 
@@ -49,8 +52,19 @@ def _overview(visit: Visit) -> Context:
             schedule for schedule in visit.shared(client.schedules.list) if schedule.problem
         ],
         "flows": visit.shared(client.flows.list, limit=LATEST_FLOWS),
+        "regressions": _regressions(visit),
+        "deploys": visit.shared(client.history.deploys),
         "bars": [_bar(period) for period in periods],
     }
+
+
+def _regressions(visit: Visit) -> list[TaskNameStats]:
+    """Returns the tasks that a release has made worse. Only a deploy in the last day can have."""
+    history = visit.client.history
+    deploys = visit.shared(history.deploys)
+    if not deploys or deploys[-1].at_ms < redis_now_ms() - DAY_MS:
+        return []
+    return [one for one in visit.shared(history.stats, "day") if one.regression]
 
 
 def _bar(period: Sequence[MinuteCounts]) -> Context:

@@ -21,6 +21,7 @@ from coordq.interfaces.dashboard.pages.filters import (
     until_now,
 )
 from coordq.interfaces.masking import TaskMask
+from coordq.interfaces.task_history import find_summary, history_start_ms, read_past
 from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.model import TaskState
 
@@ -54,7 +55,11 @@ def _find(visit: Visit) -> Context:
     page = rq_jobs.list_tasks(visit.client, large_results=False, **filters, **paging(visit))
     is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
     oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
-    return task_list(visit, page, filters) | {"is_filtered": bool(filters), "oldest": oldest}
+    return task_list(visit, page, filters) | {
+        "is_filtered": bool(filters),
+        "oldest": oldest,
+        "history_start_ms": history_start_ms(visit.client, filters.get("state")),
+    }
 
 
 def _oldest(visit: Visit, queue: str) -> Context:
@@ -77,6 +82,8 @@ def _task(visit: Visit) -> Context:
     except TaskNotFound as error:
         with suppress(FlowNotFound):
             return {"flow": client.flows.get(task_id, nodes=False)}
+        if summary := find_summary(client, task_id):
+            return {"expired": summary}
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
     is_waiting = not task.state.ended and task.state != "running"
@@ -85,8 +92,11 @@ def _task(visit: Visit) -> Context:
     # Of a failed task with steps, the reason tells whether a plain retry would help.
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
     needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
+    summary, errors = read_past(client, task, mask)
     return {
         "task": mask.task(),
+        "summary": summary,
+        "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
         "budgets": client.tasks.budgets(task.id),

@@ -7,7 +7,7 @@ from typing import Final
 
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 
-VERSIONS: Final = ("version", "code_version")
+VERSIONS: Final = ("version", "release")
 
 
 def _workers(visit: Visit) -> Context:

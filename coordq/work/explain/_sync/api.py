@@ -13,6 +13,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
+    explain_expired,
     explain_kept_key,
     explain_place,
     explain_step_retries,
@@ -28,6 +29,7 @@ from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.journal._sync.api import get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues._sync.stats import read_workers
@@ -41,6 +43,8 @@ def explain_task(engine: Engine, task_id: str) -> str:
     except TaskNotFound:
         with suppress(FlowNotFound):
             return _explain_flow(engine, task_id)
+        if summary := find_summary(engine, task_id):
+            return explain_expired(summary)
         raise
     place = details.place
     if place is None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
@@ -25,6 +26,11 @@ def register_code_version(
     info = json.dumps({"code_version": version, "queues": queues, "agents": agents})
     keep_ms = (RESTART_S + 2 * RENEW_S) * 1000  # the last renewal may have been late
     return Call("tasks/register_code_version", 0, (info, keep_ms), int)
+
+
+def add_deploy(release: str, agents: Iterable[str]) -> Call[bool]:
+    """Notes a deploy, unless these agents have this release already. Returns whether it did."""
+    return Call("history/add_deploy", 0, (short_hash(repr(sorted(agents)).encode()), release), bool)
 
 
 def list_code_versions() -> Call[list[WorkerView]]:

@@ -93,13 +93,17 @@ class FinishResult:
 
 
 def finish(
-    shard: int, outcomes: Sequence[TaskOutcome], request: ClaimRequest | None = None
+    shard: int,
+    outcomes: Sequence[TaskOutcome],
+    request: ClaimRequest | None = None,
+    *,
+    release: str = "",
 ) -> Call[FinishResult]:
     """Commits outcomes, and claims what `request` asks for.
 
-    Repeating the call has no second effect.
+    Repeating the call has no second effect. `release` names the code that has run the tasks.
     """
-    args: list[Argument] = list((request or NO_CLAIM).args)
+    args: list[Argument] = [*(request or NO_CLAIM).args, release or "-"]
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
         if outcome.units is not None or outcome.last_write or outcome.has_clean_up is not None:

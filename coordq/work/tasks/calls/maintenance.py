@@ -10,19 +10,6 @@ from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call
 
 
 @dataclass(frozen=True, slots=True)
-class ScanCursor:
-    """Where the scan of a shard continues."""
-
-    ended_offset: int = 0
-    queues_cursor: bytes = b""
-
-    @property
-    def at_start(self) -> bool:
-        """Whether the scan has come round: the next page would be the first."""
-        return not (self.ended_offset or self.queues_cursor)
-
-
-@dataclass(frozen=True, slots=True)
 class TaskCleanupPage:
     """What one page deleted."""
 
@@ -30,17 +17,15 @@ class TaskCleanupPage:
     """Dead letters."""
     events: int
     """Entries of the event stream."""
-    ended: int
-    """Entries in the list of ended tasks whose records have expired."""
     ready_lists: int
     """Entries in ready indexes whose ready lists are gone."""
-    place: ScanCursor
-    """Where the next page begins."""
+    cursor: bytes
+    """Where the next page begins; empty after the last one."""
 
 
 def cleanup(
     shard: int,
-    cursor: ScanCursor,
+    cursor: bytes = b"",
     *,
     dead_ms: int = 0,
     events_ms: int = 0,
@@ -54,20 +39,18 @@ def cleanup(
         cursor: Where the last page ended.
         dead_ms: The age at which dead letters are deleted, or 0 for never.
         events_ms: The age at which events are deleted, or 0 for never.
-        limit: How many dead letters and ended tasks to look at.
+        limit: How many dead letters to look at.
         epoch: The leader's epoch, or None. The reply raises StaleEpoch if that epoch is over.
     """
 
     def read(reply: Any) -> TaskCleanupPage:
-        dead, events, ended, lists, ended_at, queues_at = reply
-        return TaskCleanupPage(dead, events, ended, lists, ScanCursor(ended_at, queues_at))
+        return TaskCleanupPage(*reply)
 
     args: NamedArguments = {
         "epoch": "" if epoch is None else epoch,
         "dead_ms": dead_ms,
         "events_ms": events_ms,
-        "ended_at": cursor.ended_offset,
-        "queues_at": cursor.queues_cursor,
+        "cursor": cursor,
         "limit": limit,
     }
     return named_call("tasks/cleanup", shard, args, read)

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from coordq.base import features
 from coordq.base.json_fields import parse_object
+from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine.call import PAGE, Call, NamedArguments, named_call
+from coordq.engine.codes import STATE
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.listing.model import NEVER_MS, ScanRow, Selection
@@ -29,10 +32,13 @@ def list_tasks(
 ) -> Call[Scan]:
     """Finds up to `want` tasks in `states`, given as letters. With `errors`, read their errors."""
     by_error = bool(wanted.error or wanted.group)
+    is_in_history = states[0] in (STATE.SUCCEEDED, STATE.CANCELLED)
 
     def read_row(text: bytes) -> ScanRow:
         head, after, stored = text.decode(errors="replace").split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
+        if is_in_history:
+            return ScanRow(task_id, int(since_ms), after, shard, name, summary=stored.encode())
         error = _read_error(inline_part(stored.encode()), name) if errors or by_error else ("", "")
         return ScanRow(task_id, int(since_ms), after, shard, name, error)
 
@@ -52,15 +58,29 @@ def list_tasks(
         "tenant": wanted.tenant,
         "since_ms": wanted.since_ms,
         "until_ms": wanted.until_ms,
-        "errors": int(errors or by_error),
     }
-    return named_call("tasks/list_tasks", shard, args, read)
+    if is_in_history:
+        return named_call("history/list", shard, args, read)
+    return named_call("tasks/list_tasks", shard, {**args, "errors": int(errors or by_error)}, read)
 
 
 def _read_error(stored: bytes, name: str) -> tuple[str, str]:
     """Returns the type and message of an error. The name "?" marks an unreadable record."""
     error = (unrecognized_task("", b"").error or {}) if name == "?" else parse_object(stored)
     return str(error.get("type", "")), str(error.get("message", ""))
+
+
+def expired_task(row: ScanRow) -> Task | None:
+    """Returns what the history knows of a task whose record is gone; None if it knows nothing."""
+    if not row.summary:
+        return None
+    with features.loading:
+        from coordq.work.tasks.history.model import read_summary  # not needed to enqueue
+    try:
+        return read_summary(row.id, row.summary).as_task()
+    except READ_ERRORS as error:
+        log_unreadable("the history of task", row.id, error)
+        return None
 
 
 def get_records(shard: int, ids: Sequence[str], *, large: bool = True) -> Call[list[Task | None]]:

@@ -108,6 +108,8 @@ class ScanRow(NamedTuple):
     name: str = ""
     error: tuple[str, str] = ("", "")
     """Type and message, if they were asked for."""
+    summary: bytes = b""
+    """What the history has about a task that has succeeded or was cancelled."""
 
 
 class TaskPage(list[Task]):

@@ -149,7 +149,7 @@ class AsyncTaskSearch:
                 read = await self._engine.run(call)
                 tasks |= zip(ids, read, strict=False)
                 del ids[: len(read)]
-        in_order = (tasks[row.id] for row in rows)
+        in_order = (tasks[row.id] or calls.expired_task(row) for row in rows)
         return [task for task in in_order if task and self._wanted.state in {None, task.state}]
 
 

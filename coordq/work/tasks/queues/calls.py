@@ -91,7 +91,7 @@ class NamespaceStats(JSONFields):
     dead_letters: int
     """Dead letters."""
     ended: int
-    """Ended tasks that `coordq list` still shows."""
+    """Tasks in the history."""
     workers: tuple[WorkerView, ...]
 
 

@@ -70,6 +70,7 @@ from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
+from coordq.work.worker.executor.release_hash import hash_of_code
 from coordq.work.worker.executor.rerouter import Rerouter, code_version
 from coordq.work.worker.executor.slots import Slots
 from coordq.work.worker.executor.task_consumer import (
@@ -77,6 +78,7 @@ from coordq.work.worker.executor.task_consumer import (
     TaskConsumer,
     TaskConsumerContext,
 )
+from coordq.work.worker.executor.task_log import TaskLog
 from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.ipc import IPCConnection, Message
@@ -124,6 +126,7 @@ class ChildMain:
         self._name = name
         self._claim_table = claim_table
         self._agents = agents
+        self._release = settings.release or hash_of_code(agents)
         self._queues = served_queues(settings.queues, _task_queues(agents))
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -264,6 +267,8 @@ class ChildMain:
             runner=self._runner,
             limits=self._recycling,
             claimant=self._name,
+            release=self._release,
+            task_log=TaskLog(self._release) if settings.log_tasks else None,
             lease_ms=settings.lease_ms,
             chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
             children=settings.processes,
@@ -355,6 +360,7 @@ class ChildMain:
             "queues": queues,
             "named_queues": [name for name, _ in served_queues((), _task_queues(self._agents))],
             "code_version": self._code_version,
+            "release": self._release,
             "schedules": self._schedules,
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
@@ -594,7 +600,7 @@ class ChildMain:
             self._slots.set_phase(active, ClaimPhase.WAITING)  # this exit is not its crash
             outcome = active.outcome or given_up.get(key)
             if outcome:
-                calls.append(finish(shard_of(active.claim.id), [outcome]))
+                calls.append(finish(shard_of(active.claim.id), [outcome], release=self._release))
         for call in calls:
             self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
         # The parent releases nothing after a child that has ended in good order without claims.

@@ -41,7 +41,7 @@ from coordq.work.handlers.context import (
 )
 from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
 from coordq.work.process import logs
-from coordq.work.process.logs import FAILURE_LOGGER, claim_fields
+from coordq.work.process.logs import TASK_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Retry, StepRetry, WaitRefused
@@ -666,7 +666,7 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         attempt += f" of {error['max_attempts']}"
         hint = _FIRST_STEP_RETRY if error["attempt"] == 1 else ""
     # Not made at import: an application's dictConfig disables the loggers that exist by then.
-    logger = logging.getLogger(FAILURE_LOGGER)
+    logger = logging.getLogger(TASK_LOGGER)
     logger.addFilter(logs.add_trace_fields)
     logger.addFilter(logs.mask_record)
     logger.log(

@@ -40,6 +40,7 @@ from coordq.work.worker.executor.claim_filter import ClaimFilter
 from coordq.work.worker.executor.consumer_rules import EndedRun
 from coordq.work.worker.executor.queue_window import QueueWindow
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
+from coordq.work.worker.executor.task_log import TaskLog
 from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.settings import CLAIMANTS
@@ -74,6 +75,9 @@ class TaskConsumerContext:
     limits: RecyclingLimits
     claimant: str
     """`<worker>/<child>.<generation>`"""
+    release: str
+    task_log: TaskLog | None
+    """None if only failures are logged."""
     lease_ms: int
     chunk: int
     """How many tasks the claim loop claims at most: part of a child, so that a burst is shared."""
@@ -450,21 +454,35 @@ class TaskConsumer:
         request: ClaimRequest | None,
     ) -> FinishResult | None:
         """Send outcomes until Redis has taken them; None if that did not work at once."""
-        outcomes = [outcome for _, outcome in batch]
         try:
-            return await connection.run(finish(self.shard, outcomes, request))
+            return await self._finish(connection, batch, request)
         except CoordqError as error:
             await self._refusals.pause("finishing", error)
-        for outcome in outcomes:
-            await self._commit_alone(connection, outcome)
+        for active, outcome in batch:
+            await self._commit_alone(connection, active, outcome)
         self._refusals.reset()
         return None
 
-    async def _commit_alone(self, connection: DedicatedConnection, outcome: TaskOutcome) -> None:
+    async def _finish(
+        self,
+        connection: DedicatedConnection,
+        batch: list[EndedRun],
+        request: ClaimRequest | None = None,
+    ) -> FinishResult:
+        outcomes = [outcome for _, outcome in batch]
+        call = finish(self.shard, outcomes, request, release=self._context.release)
+        finished = await connection.run(call)
+        if self._context.task_log is not None:
+            self._context.task_log.write(batch, finished.statuses)
+        return finished
+
+    async def _commit_alone(
+        self, connection: DedicatedConnection, active: ActiveClaim, outcome: TaskOutcome
+    ) -> None:
         """Send one outcome. One that can never be sent is replaced by a failure that says so."""
         while True:
             try:
-                await connection.run(finish(self.shard, [outcome]))
+                await self._finish(connection, [(active, outcome)])
             except CoordqError as error:
                 if not is_error(error, "script-error", InvalidArguments, PayloadTooLarge):
                     await self._refusals.pause("finishing", error)

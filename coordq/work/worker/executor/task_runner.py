@@ -325,6 +325,8 @@ class TaskRunner:
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:
             metrics.pending_runs[active.claim.spec.name, outcome.kind].append(active.took_s)
+        if metrics.records_runs and outcome.units:
+            metrics.TASK_SPENT.add(outcome.units, active.claim.spec.name)
         active.outcome = outcome
         if not self.withholds_outcomes:
             commit(active, outcome)

@@ -156,7 +156,7 @@ def test_stats_add_up(client: Client, id_by_state: dict[str, str]) -> None:
     assert len(id_by_state) == 8
     stats = client.stats()
 
-    assert (stats.running, stats.dead_letters, stats.ended, stats.due) == (1, 1, 2, 1)
+    assert (stats.running, stats.dead_letters, stats.ended, stats.due) == (1, 1, 3, 1)
     assert [queue.name for queue in stats.queues] == ["default", "mail"]
     assert client.queues.get("mail").ready == 1
 

@@ -14,7 +14,7 @@ from coordq.work.flows import calls
 from coordq.work.flows.model import Edge
 from coordq.work.handlers.spawn import keep_tasks
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+from coordq.work.tasks.calls.maintenance import cleanup
 from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
 from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient, task_request
@@ -30,7 +30,7 @@ def purge(shard: ShardClient, task_id: str) -> None:
 def too_old(shard: ShardClient, task_id: str) -> None:
     """Let the retention of a dead letter end."""
     shard.execute("ZADD", shard.key("dead"), "XX", 1, task_id)
-    shard.run(cleanup(0, ScanCursor(), dead_ms=86_400_000))
+    shard.run(cleanup(0, dead_ms=86_400_000))
 
 
 def too_many(shard: ShardClient, _: str) -> None:

@@ -14,7 +14,7 @@ from coordq.errors import CoordqError, NotFound, Refused, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
+from coordq.interfaces.cli.notices import explaining_missing_task, printing_warnings
 from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import (
     confirm,
@@ -79,7 +79,7 @@ def cancel_command(
 
     def cancel(client: Client, task_id: str) -> Outcome:
         try:
-            with pointing_to_flow(client, task_id, "cancel"):
+            with explaining_missing_task(client, task_id, "cancel"):
                 result = client.tasks.cancel(task_id, reason=reason)
         except TaskNotFound as error:
             from coordq.interfaces.rq_jobs import find_task_of_job

@@ -15,7 +15,7 @@ from coordq.base.terminal import printable
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import explaining_wait, pointing_to_flow, why_task_waits
+from coordq.interfaces.cli.notices import explaining_missing_task, explaining_wait, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION, ID, PAST_TIME
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.cli.views.table import (
@@ -27,16 +27,21 @@ from coordq.interfaces.cli.views.table import (
 )
 from coordq.interfaces.cli.views.tasks import (
     TASK_COLUMNS,
+    attempt_line,
     budget_line,
     error_line,
+    expired_task_fields,
+    run_fields,
     step_lines,
     task_fields,
 )
 from coordq.interfaces.cli.views.verdict import result_lines
-from coordq.interfaces.text_format import value_text
+from coordq.interfaces.task_history import find_summary, history_start_ms, read_past
+from coordq.interfaces.text_format import format_time, value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.tasks.history.model import TaskSummary
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
@@ -72,12 +77,15 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
     """List tasks.
 
     The states share each page. Running tasks come first, then suspended, ready, scheduled and
-    waiting ones, dead letters, and tasks that have ended recently. RQ's jobs have RQ's id, and the
-    name of their function.
+    waiting ones, dead letters, and the tasks in the history, whose results may have expired. RQ's
+    jobs have RQ's id, and the name of their function.
     """
     from coordq.interfaces.rq_jobs import list_tasks
 
     print_page(cli, partial(list_tasks, cli.client), read_filters(cli, options))
+    since_ms = history_start_ms(cli.client, options["state"])
+    if since_ms and not cli.json:
+        print_text(f"The history of ended tasks reaches back to {format_time(since_ms)}.", err=True)
 
 
 def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
@@ -121,18 +129,29 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Show everything about a task.
 
-    ID may also be that of one of RQ's jobs. Secret arguments are masked, also with --json.
+    After a task's result has expired, it shows what the history has. ID may also be that of one of
+    RQ's jobs. Secret arguments are masked, also with --json.
     """
     from coordq.interfaces.cli.rq.jobs import show_job
-    from coordq.interfaces.masking import TaskMask
-    from coordq.interfaces.rq_jobs import find_rq_job, is_job
+    from coordq.interfaces.rq_jobs import find_rq_job
 
     try:
-        with pointing_to_flow(cli.client, task_id, "show"):
+        with explaining_missing_task(cli.client, task_id, "show"):
             task = cli.client.tasks.get(task_id, load_blobs=False)
     except TaskNotFound as error:
-        show_job(cli, find_rq_job(cli.client, task_id, error))
-        return
+        if summary := find_summary(cli.client, task_id):
+            _print_expired(cli, summary)
+        else:
+            show_job(cli, find_rq_job(cli.client, task_id, error))
+    else:
+        _print_task(cli, task)
+
+
+def _print_task(cli: GlobalOptions, task: Task) -> None:
+    from coordq.interfaces.masking import TaskMask
+    from coordq.interfaces.rq_jobs import is_job
+
+    task_id = task.id
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
     mask = TaskMask(cli.client, task)
     task = mask.task()
@@ -140,12 +159,14 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" else []
+    summary, errors = read_past(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
-        more["approvals"] = asked
-        print_json(task.to_json() | {name: value for name, value in more.items() if value})
+        more |= {"approvals": asked, "errors": errors}
+        known = summary.to_json() if summary else {}
+        print_json(task.to_json() | known | {name: value for name, value in more.items() if value})
         return
-    fields = task_fields(task)
+    fields = task_fields(task) + (run_fields(summary) if summary else [])
     fields += [("budget", budget_line(budget, task_id)) for budget in budgets]
     if reason:
         fields.append(("why", printable(reason)))
@@ -158,7 +179,20 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         print_block("children", "\n".join(lines))
     if asked and asked[0].proposal is not None:
         print_block("proposal", value_text(asked[0].proposal))
+    # A single error is shown below in full, and those of steps are shown with their steps.
+    own_errors = [error for error in errors if not error.step]
+    if len(own_errors) > (1 if task.error else 0):
+        print_block("attempts", "\n".join(map(attempt_line, own_errors)))
     _print_outcome(task, steps)
+
+
+def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:
+    if cli.json:
+        print_json(summary.as_task().to_json() | summary.to_json())
+        return
+    print_fields(expired_task_fields(summary))
+    if summary.errors:
+        print_block("attempts", "\n".join(map(attempt_line, summary.errors)))
 
 
 def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
@@ -184,7 +218,7 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
     The exit code is 1 if the task failed or was cancelled.
     """
     with (
-        pointing_to_flow(cli.client, task_id, "show"),
+        explaining_missing_task(cli.client, task_id, "show"),
         explaining_wait(cli, why_task_waits, task_id),
     ):
         result = cli.client.tasks.result(task_id, timeout=timeout)

@@ -1,0 +1,146 @@
+"""`coordq history`: statistics for each task name, deploys, and the bounds of the history."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.base.durations import format_duration
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION, SIZE
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    Column,
+    Columns,
+    failure_count,
+    print_fields,
+    print_json,
+    print_table,
+    print_text,
+)
+from coordq.interfaces.text_format import format_age, format_number, format_size, format_time
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.history.model import Deploy, HistoryInfo
+    from coordq.work.tasks.history.stats import AttemptStats, Period, TaskNameStats
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq history stats
+  coordq history stats --period day --sort cost
+  coordq history stats send_mail
+  coordq history set --max-tasks 1000000 --max-bytes 256MB
+"""
+
+
+def _duration(ms: int | None) -> str:
+    return "-" if ms is None else format_duration(ms)
+
+
+def _stats_columns(title: str) -> Columns[tuple[str, AttemptStats, str]]:
+    """Returns the columns for rows of a label, its statistics, and a note."""
+    return (
+        Column(title, lambda row: row[0]),
+        Column("Runs", lambda row: row[1].runs, right=True),
+        Column("Failed", lambda row: failure_count(row[1].failed), right=True),
+        Column("Retries", lambda row: row[1].retries, right=True),
+        Column("Median", lambda row: _duration(row[1].median_ms), right=True),
+        Column("p95", lambda row: _duration(row[1].p95_ms), right=True, drop=1),
+        Column("Cost", lambda row: f"{row[1].cost:,.10g}", right=True),
+        Column("Note", lambda row: Cell(row[2], "yellow")),
+    )
+
+
+_DEPLOY_COLUMNS: Final[Columns[Deploy]] = (
+    Column("Release", lambda deploy: deploy.release),
+    Column("Deployed", lambda deploy: format_time(deploy.at_ms)),
+)
+
+history_command = CLIGroup(
+    "history",
+    help="Show statistics for each task name, list deploys, and set how long tasks are remembered.",
+    epilog=_EXAMPLES,
+)
+
+
+@history_command.command("stats")
+@click.argument("name", required=False)
+@option("--period", "The last hour or the last day.", choices=("hour", "day"), default="hour")
+@option("--sort", "Largest first.", choices=("runs", "errors", "duration", "cost"), default="runs")
+def history_stats(cli: GlobalOptions, *, name: str | None, period: Period, sort: str) -> None:
+    """Show the runs, failures, durations and cost of each task name.
+
+    Failed counts dead letters, and Retries the other attempts that went wrong. The note says if a
+    task has become slower or fails more often with its latest release. With a NAME, it shows that
+    task by release and by minute or hour.
+    """
+    from coordq.work.tasks.history.stats import largest_first
+
+    found = [one for one in cli.client.history.stats(period) if name in {None, one.name}]
+    found = largest_first(found, sort)
+    if cli.json:
+        print_json(found)
+    elif name and found:
+        _print_one_name(found[0], period)
+    else:
+        rows = [(one.name, one.total, one.regression) for one in found]
+        empty = f"No task{f' named {name}' if name else ''} has run in the last {period}."
+        print_table(_stats_columns("Task"), rows, empty=empty)
+
+
+def _print_one_name(stats: TaskNameStats, period: Period) -> None:
+    print_table(_stats_columns(f"Last {period}"), [(stats.name, stats.total, stats.regression)])
+    print_text("")
+    releases = [(release, counts, "") for release, counts in stats.releases.items()]
+    print_table(_stats_columns("Release, last day"), releases)
+    print_text("")
+    intervals = [(format_time(ms), counts, "") for ms, counts in stats.intervals.items()]
+    print_table(_stats_columns("From"), intervals)
+
+
+@history_command.command("deploys")
+def history_deploys(cli: GlobalOptions) -> None:
+    """List when workers began to run each release."""
+    empty = "No worker has started yet."
+    cli.print_table(cli.client.history.deploys(), _DEPLOY_COLUMNS, empty=empty)
+
+
+@history_command.command("info")
+def history_info(cli: GlobalOptions) -> None:
+    """Show how far back the history reaches, and its bounds."""
+    _print_info(cli, cli.client.history.info())
+
+
+@history_command.command("set")
+@option("--max-tasks N", "How many tasks it keeps. Default: 100,000.", type=int)
+@option("--max-age", "For how long it keeps them. Default: 7d.", type=DURATION)
+@option("--max-bytes", "How much memory it may use. Default: 32MiB.", type=SIZE)
+def history_set(
+    cli: GlobalOptions, *, max_tasks: int | None, max_age: float | None, max_bytes: int | None
+) -> None:
+    """Change the bounds of the history. What exceeds them is deleted at once."""
+    if max_tasks is None and max_age is None and max_bytes is None:
+        raise click.UsageError("Give at least one of --max-tasks, --max-age and --max-bytes.")
+    info = cli.client.history.set(max_tasks=max_tasks, max_age=max_age, max_bytes=max_bytes)
+    _print_info(cli, info)
+
+
+def _print_info(cli: GlobalOptions, info: HistoryInfo) -> None:
+    if cli.json:
+        print_json(info)
+        return
+    since = "-"
+    if info.since_ms:
+        since = f"{format_time(info.since_ms)} ({format_age(info.since_ms)} ago)"
+    print_fields(
+        [
+            ("tasks", format_number(info.tasks)),
+            ("size", format_size(info.bytes)),
+            ("reaches back to", since),
+            ("max tasks", format_number(info.max_tasks)),
+            ("max age", format_duration(info.max_age_ms)),
+            ("max bytes", format_size(info.max_bytes)),
+        ]
+    )

@@ -1,0 +1,37 @@
+"""What commands and pages show of the history of tasks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from coordq.errors import TaskNotFound
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.interfaces.masking import TaskMask
+    from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
+    from coordq.work.tasks.model import Task
+
+
+def find_summary(client: Client, task_id: str) -> TaskSummary | None:
+    """Returns how a task has ended; None if the history does not have it."""
+    try:
+        return client.history.get(task_id)
+    except TaskNotFound:
+        return None
+
+
+def read_past(
+    client: Client, task: Task, mask: TaskMask
+) -> tuple[TaskSummary | None, list[AttemptFailure]]:
+    """Returns the summary of a task that still has its record, and the errors of its attempts."""
+    summary = find_summary(client, task.id) if task.state.ended else None
+    errors = summary.errors if summary else client.history.errors(task.id)
+    masked = [replace(error, message=mask.value(error.message)) for error in errors]
+    return summary and replace(summary, errors=tuple(masked)), masked
+
+
+def history_start_ms(client: Client, state: str | None) -> int | None:
+    """Returns how far back a list of tasks in this state reaches; None if that has no bound."""
+    return client.history.info().since_ms if state in {None, "succeeded", "cancelled"} else None

@@ -1,0 +1,1 @@
+"""The history of ended tasks, statistics for each task name, and deploys."""

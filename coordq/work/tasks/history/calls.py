@@ -1,0 +1,76 @@
+"""Calls that read the history."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from coordq.base.ids import Id, shard_of
+from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
+from coordq.engine.call import Call, paged
+from coordq.work.tasks.calls.queries import check_task_id
+from coordq.work.tasks.history.model import (
+    AttemptFailure,
+    HistoryInfo,
+    TaskSummary,
+    read_earlier_errors,
+    read_summary,
+)
+
+
+class TaskPast(NamedTuple):
+    """What is known about the runs of a task."""
+
+    summary: TaskSummary | None = None
+    """None if it has not ended, or the history does not reach back to it."""
+    errors: tuple[AttemptFailure, ...] = ()
+
+
+def get_past(task_id: Id) -> Call[TaskPast]:
+    """Searches the history for a task. Raises TaskNotFound if the id is not valid."""
+    checked_id = check_task_id(task_id)
+
+    def read(reply: Any) -> TaskPast:
+        _cursor, line, earlier_runs = reply
+        try:
+            if line:
+                summary = read_summary(checked_id, line)
+                return TaskPast(summary, summary.errors)
+            return TaskPast(None, read_earlier_errors(earlier_runs or b""))
+        except READ_ERRORS as error:
+            log_unreadable("the history of task", checked_id, error)
+            return TaskPast()
+
+    return paged("history/get", shard_of(checked_id), (checked_id,), read)
+
+
+class ShardHistory(NamedTuple):
+    """The history of one shard."""
+
+    info: HistoryInfo
+    has_dropped: bool
+    """Whether tasks have left it."""
+
+
+def get_info(shard: int) -> Call[ShardHistory]:
+    """Reads how much the history of a shard holds."""
+
+    def read(reply: Any) -> ShardHistory:
+        tasks, size, since_ms, has_dropped, *bounds = reply
+        return ShardHistory(HistoryInfo(tasks, size, since_ms, *bounds), bool(has_dropped))
+
+    return Call("history/get_info", shard, (), read)
+
+
+def merge_infos(shards: Sequence[ShardHistory]) -> HistoryInfo:
+    """Returns the info of a namespace, whose history is complete only where all shards' are."""
+    infos = [shard.info for shard in shards]
+    starts = [info.since_ms for info in infos if info.since_ms]
+    cuts = [shard.info.since_ms or 0 for shard in shards if shard.has_dropped]
+    return replace(
+        infos[0],
+        tasks=sum(info.tasks for info in infos),
+        bytes=sum(info.bytes for info in infos),
+        since_ms=max(cuts) if cuts else min(starts, default=None),
+    )

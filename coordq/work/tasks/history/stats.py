@@ -1,0 +1,214 @@
+"""Statistics for each task name, from the counters that lua/history/lib/writer.lua describes."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar, Final, Literal, NamedTuple
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import read_int
+from coordq.work.tasks.history.model import Deploy, read_cost
+
+Period = Literal["hour", "day"]
+
+
+class Resolution(NamedTuple):
+    """How a period is divided."""
+
+    letter: str
+    """As in the names of the keys."""
+    interval_ms: int
+    intervals: int
+
+
+RESOLUTIONS: Final[Mapping[str, Resolution]] = {
+    "hour": Resolution("m", 60_000, 60),
+    "day": Resolution("h", 3_600_000, 24),
+}
+BUCKETS_PER_DOUBLING: Final = 4
+BUCKET_MAX: Final = 200
+NO_RELEASE: Final = "-"
+SLOWER_FACTOR: Final = 2
+SLOWER_MIN_MS: Final = 20
+"""Shorter differences come from the load of Redis and workers."""
+ERROR_SHARE_RISE: Final = 0.05
+ERRORS_MIN: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptStats(JSONFields):
+    """How some attempts have ended. Durations are estimates, within about 10 %."""
+
+    JSON_PROPERTIES: ClassVar = ("runs", "error_share")
+
+    succeeded: int = 0
+    failed: int = 0
+    """Tasks that became dead letters."""
+    retries: int = 0
+    """Attempts that failed or whose worker died, and that were followed by another."""
+    cancelled: int = 0
+    median_ms: int | None = None
+    p95_ms: int | None = None
+    """95 % of the attempts took no longer. Both durations are None if nothing ran."""
+    cost: float = 0
+    """The units that the runs have reported."""
+
+    @property
+    def runs(self) -> int:
+        """How many attempts have succeeded or failed, with or without a retry."""
+        return self.succeeded + self.errors
+
+    @property
+    def errors(self) -> int:
+        """How many attempts have failed, with or without a retry."""
+        return self.failed + self.retries
+
+    @property
+    def error_share(self) -> float:
+        """The share of `errors` in `runs`, from 0 to 1."""
+        return self.errors / self.runs if self.runs else 0
+
+
+@dataclass(frozen=True, slots=True)
+class TaskNameStats(JSONFields):
+    """What the tasks of one name did in the last hour or day."""
+
+    name: str
+    """`(other)` stands for names that found no room."""
+    total: AttemptStats
+    intervals: Mapping[int, AttemptStats]
+    """By the start of each minute or hour in which something happened, in milliseconds."""
+    releases: Mapping[str, AttemptStats]
+    """For each release that has run it in the last day, the latest one first."""
+
+    JSON_PROPERTIES: ClassVar = ("regression",)
+
+    @property
+    def regression(self) -> str:
+        """Says how its latest release is worse than the one before; "" if it is not.
+
+        That is when the median has at least doubled, or the share of errors has risen by five
+        percentage points and at least doubled.
+        """
+        with_runs = [(name, stats) for name, stats in self.releases.items() if stats.runs]
+        if not with_runs[1:]:
+            return ""
+        (release, after), (_, before) = with_runs[:2]
+        findings = [_slower(before, after), _more_errors(before, after)]
+        text = " and ".join(filter(None, findings))
+        return f"{text} since release {release}" if text else ""
+
+
+def _slower(before: AttemptStats, after: AttemptStats) -> str:
+    if before.median_ms is None or after.median_ms is None:
+        return ""
+    factor = after.median_ms / max(1, before.median_ms)
+    if factor < SLOWER_FACTOR or after.median_ms - before.median_ms < SLOWER_MIN_MS:
+        return ""
+    return f"{factor:,.0f} times slower"
+
+
+def _more_errors(before: AttemptStats, after: AttemptStats) -> str:
+    usual_share = max(2 * before.error_share, before.error_share + ERROR_SHARE_RISE)
+    if after.errors < ERRORS_MIN or after.error_share < min(1, usual_share):
+        return ""
+    if after.error_share <= before.error_share:  # all attempts failed before, too
+        return ""
+    return f"errors in {after.error_share:.0%} of its runs instead of {before.error_share:.0%}"
+
+
+class CounterRow(NamedTuple):
+    """One field of the stored counters."""
+
+    start_ms: int
+    name: str
+    release: str
+    outcome: str
+    """succeeded, failed, retried, cancelled or cost."""
+    bucket: int | None
+    amount: float
+
+
+def read_counter(text: str, amount: bytes, start_ms: int) -> CounterRow:
+    """Reads a field and its value. Raises ValueError if coordq did not write them."""
+    name, release, outcome, *rest = text.split(" ")
+    if outcome == "cost":
+        return CounterRow(start_ms, name, release, outcome, None, read_cost(amount))
+    (bucket,) = rest
+    number = None if bucket == "-" else read_int(bucket, 0, BUCKET_MAX)
+    return CounterRow(start_ms, name, release, outcome, number, read_int(amount, 0))
+
+
+@dataclass(slots=True)
+class _Sums:
+    amounts: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    buckets: Counter[int] = field(default_factory=Counter)
+
+    def add(self, row: CounterRow) -> None:
+        self.amounts[row.outcome] += row.amount
+        # A cancelled run says nothing about how long the task takes.
+        if row.bucket is not None and row.outcome != "cancelled":
+            self.buckets[row.bucket] += int(row.amount)
+
+    def stats(self) -> AttemptStats:
+        return AttemptStats(
+            succeeded=int(self.amounts["succeeded"]),
+            failed=int(self.amounts["failed"]),
+            retries=int(self.amounts["retried"]),
+            cancelled=int(self.amounts["cancelled"]),
+            median_ms=self._percentile_ms(0.5),
+            p95_ms=self._percentile_ms(0.95),
+            cost=round(self.amounts["cost"], 9),
+        )
+
+    def _percentile_ms(self, share: float) -> int | None:
+        """Returns the middle of the bucket that has the attempt with this rank."""
+        left = math.ceil(share * self.buckets.total())
+        for bucket, amount in sorted(self.buckets.items()):
+            left -= amount
+            if left <= 0:
+                return round(math.pow(2, (bucket + 0.5) / BUCKETS_PER_DOUBLING) - 1)
+        return None
+
+
+def summarize(
+    period: Iterable[CounterRow], last_day: Iterable[CounterRow], deploys: Sequence[Deploy]
+) -> list[TaskNameStats]:
+    """Returns the statistics of each name that occurs in `period`, sorted by name."""
+    totals = defaultdict[str, _Sums](_Sums)
+    intervals = defaultdict[str, defaultdict[int, _Sums]](lambda: defaultdict(_Sums))
+    for row in period:
+        totals[row.name].add(row)
+        intervals[row.name][row.start_ms].add(row)
+    releases = defaultdict[str, defaultdict[str, _Sums]](lambda: defaultdict(_Sums))
+    for row in last_day:
+        if row.release != NO_RELEASE:
+            releases[row.name][row.release].add(row)
+    deployed_ms = {deploy.release: deploy.at_ms for deploy in deploys}  # its latest deploy counts
+
+    def of_name(name: str) -> TaskNameStats:
+        latest_first = sorted(releases[name], key=lambda release: -deployed_ms.get(release, 0))
+        return TaskNameStats(
+            name,
+            totals[name].stats(),
+            {start_ms: sums.stats() for start_ms, sums in sorted(intervals[name].items())},
+            {release: releases[name][release].stats() for release in latest_first},
+        )
+
+    return [of_name(name) for name in sorted(totals)]
+
+
+SORT_KEYS: Final[Mapping[str, Callable[[AttemptStats], float]]] = {
+    "runs": lambda total: total.runs,
+    "errors": lambda total: total.errors,
+    "duration": lambda total: total.median_ms or 0,
+    "cost": lambda total: total.cost,
+}
+
+
+def largest_first(stats: Iterable[TaskNameStats], key: str) -> list[TaskNameStats]:
+    """Sorts statistics by one of SORT_KEYS."""
+    return sorted(stats, key=lambda one: -SORT_KEYS[key](one.total))

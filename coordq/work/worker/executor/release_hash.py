@@ -1,0 +1,78 @@
+"""Names a release by its code, for workers that were given no name for it."""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from coordq.base.content_hash import short_hash
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.catalog_entry import module_of
+
+HASH_LENGTH: Final = 8
+_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
+
+
+def hash_of_code(agents: Iterable[Agent]) -> str:
+    """Returns a hash of the application's source files, wherever they are installed.
+
+    The application is every loaded package that has a handler, or that is not an installed library.
+    All files of such a package count, since handlers may import some only when they run.
+    """
+    handlers = (handler for agent in agents for handler in agent.handlers_and_listeners)
+    with_handlers = {module_of(handler).partition(".")[0] for handler in handlers}
+    digests: set[str] = set()
+    for name, module in list(sys.modules.items()):
+        package = name.partition(".")[0]
+        path = _file_of(module)
+        if not path or package in {"coordq", "__main__"}:
+            continue
+        if package in with_handlers or not _is_library(path):
+            digests.update(_digests(path))
+    return short_hash(repr(sorted(digests)).encode())[:HASH_LENGTH]
+
+
+def _file_of(module: object) -> str:
+    """Returns the source file of a module, or "". A lazy module is not loaded by that."""
+    with suppress(AttributeError):
+        path = object.__getattribute__(module, "__dict__").get("__file__")
+        if isinstance(path, str) and path.endswith(".py"):
+            return path
+    return ""
+
+
+def _is_library(path: str) -> bool:
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    return is_installed or path.startswith(_STANDARD_LIBRARY)
+
+
+def _digests(path: str) -> Iterator[str]:
+    """Yields the digest of a module's file, or those of all files of a package."""
+    file = Path(path)
+    if file.name != "__init__.py":
+        yield _digest(file)
+        return
+    yield from _package_digests(file.parent)
+
+
+@cache
+def _package_digests(folder: Path) -> tuple[str, ...]:
+    digests = list(map(_digest, folder.glob("*.py")))
+    for inner in folder.glob("*/__init__.py"):
+        if not inner.parent.is_symlink():  # it could lead back to this folder
+            digests += _package_digests(inner.parent)
+    return tuple(digests)
+
+
+@cache
+def _digest(file: Path) -> str:
+    """Leaves out the folder, so that the same code has the same hash on every machine."""
+    try:
+        return f"{file.name} {short_hash(file.read_bytes())}"
+    except OSError:  # as in a zip file
+        return file.name

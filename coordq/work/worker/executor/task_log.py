@@ -1,0 +1,60 @@
+"""Logs one line for each task that has succeeded or was cancelled. The executor logs failures."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any, Final
+
+from coordq.base import tracing
+from coordq.base.durations import format_duration
+from coordq.base.wording import format_decimal
+from coordq.work.process.logs import TASK_LOGGER, claim_fields
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor.consumer_rules import EndedRun
+from coordq.work.worker.executor.slots import ActiveClaim
+
+_VERBS: Final = {"succeeded": "succeeded in", "cancelled": "was cancelled after"}
+
+
+class TaskLog:
+    """The lines of one child process. They have no arguments and no results."""
+
+    def __init__(self, release: str) -> None:
+        self._release = release
+        self._logger = logging.getLogger(TASK_LOGGER)
+
+    def write(self, batch: Sequence[EndedRun], statuses: Sequence[str]) -> None:
+        """Logs the outcomes that Redis has stored, so that no task is logged as ended twice."""
+        if not self._logger.isEnabledFor(logging.INFO):
+            return
+        for (active, outcome), status in zip(batch, statuses, strict=True):
+            if outcome.kind in _VERBS and status != "stale":
+                self._write_line(active, outcome)
+
+    def _write_line(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+        claim = active.claim
+        duration_ms = round(active.took_s * 1000)
+        fields: dict[str, Any] = {
+            **claim_fields(claim),
+            "queue": claim.queue,
+            "state": outcome.kind,
+            "duration_ms": duration_ms,
+            "release": self._release,
+        }
+        remarks = f" on attempt {claim.attempt}" if claim.attempt > 1 else ""
+        if claim.spec.tenant:
+            fields["tenant"] = claim.spec.tenant
+        if outcome.units:
+            fields["cost"] = outcome.units
+            remarks += f", at a cost of {format_decimal(outcome.units)}"
+        if traceparent := tracing.context_of(claim).get("traceparent"):
+            fields["trace_id"] = traceparent.split("-")[1]
+        logger = self._logger
+        message = "task %s (%s) %s %s%s"
+        words = (claim.id, claim.name, _VERBS[outcome.kind], format_duration(duration_ms), remarks)
+        # `logger.info` would search the stack for its caller, and refuse fields that the
+        # application's records have already.
+        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, message, words, None)
+        vars(record).update(fields)
+        logger.handle(record)

@@ -1,0 +1,55 @@
+--[[
+history/get: finds the latest end of a task in the history, and its earlier runs.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+
+Returns  {cursor, summary, earlier_runs}
+         summary       its line without the ids, see history/lib/writer; false if it is not on the
+                       pages of this call, or the task has not ended
+         earlier_runs  see history/lib/runs; false if there are none
+
+Pages are searched and not indexed, since an index would cost every task more than its history does.
+]]
+--- @include history/lib/pages
+--- @include tasks/lib/record
+local earlier_runs = redis.call('MGET', KEYS[1] .. 'earlier-runs:' .. ARG.id)[1]
+local since_ms = history_start_ms()
+local until_ms = 2 ^ 53
+local task = load_record(ARG.id)
+if task and not has_ended(task) then return { '', false, earlier_runs } end
+if task then
+  since_ms = math.max(since_ms, tonumber(task.since))
+  until_ms = tonumber(task.since) + 1
+end
+
+-- Returns where the last line begins that has the id, or nil.
+local function find_line(page)
+  local last
+  local at = string.find(page, '\t' .. ARG.id, 1, true)
+  while at do
+    last = at
+    at = string.find(page, '\t' .. ARG.id, at + 1, true)
+  end
+  if not last then return nil end
+  local line = 1
+  local line_end = string.find(page, '\n', 1, true)
+  while line_end and line_end < last do
+    line = line_end + 1
+    line_end = string.find(page, '\n', line, true)
+  end
+  return line
+end
+
+local summary = false
+local next_page = walk_history(since_ms, until_ms, tonumber(ARG.cursor), function(page)
+  local line = find_line(page)
+  if not line then return false end
+  if (ended_ms_at(page, line) or 0) >= since_ms then
+    summary = string.match(page, '^[^\t]*\t[^\t]*', line)
+  end
+  return true
+end)
+return { next_page and string.format('%d', next_page) or '', summary, earlier_runs }

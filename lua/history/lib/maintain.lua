@@ -1,0 +1,77 @@
+--[[
+history/lib/maintain: closes the newest page of the history, and deletes the oldest ones.
+
+Tasks that end call it once a minute and for each full page, so the history needs no supervisor.
+Where no task ends any more, all its keys expire.
+]]
+--- @include lib/clock
+--- @include history/lib/pages
+local function close_page(page, totals, max_age_ms)
+  local tasks, last_ms = measure_page(page)
+  local number = totals.last + 1
+  local first_ms = ended_ms_at(page, 1) or last_ms
+  -- The zeros keep pages with the same score in order.
+  local entry = string.format('%012d %d %d %d', number, tasks, #page, first_ms)
+  redis.call('DEL', HISTORY_KEY) -- not RENAME: APPEND has reserved up to twice the memory
+  redis.call('SET', page_key(number), page)
+  redis.call('PEXPIREAT', page_key(number), string.format('%d', last_ms + max_age_ms))
+  redis.call('ZADD', HISTORY_KEY .. ':pages', string.format('%d', last_ms), entry)
+  totals.last = number
+  totals.tasks = totals.tasks + tasks
+  totals.bytes = totals.bytes + #page
+end
+
+-- Returns how many bytes Redis can spare for a history that has `bytes` now.
+local function spare_bytes(bytes)
+  local SHARE_MAX = 0.1
+  local FULL_AT = 0.75
+  local has_info, info = pcall(redis.call, 'INFO', 'memory') -- fakeredis has no INFO
+  local maxmemory = tonumber(has_info and string.match(info, '\nmaxmemory:(%d+)') or 0)
+  if maxmemory == 0 then return math.huge end
+  local used_by_others = tonumber(string.match(info, '\nused_memory:(%d+)')) - bytes
+  return math.min(SHARE_MAX * maxmemory, FULL_AT * maxmemory - used_by_others)
+end
+
+-- Deletes the oldest pages while one of the bounds is exceeded. Returns how many it has deleted.
+local function delete_old_pages(totals, settings)
+  local PAGES_MAX = 100
+  local shards = tonumber(redis.pcall('HGET', KEYS[1] .. 'meta', 'shards')) or 1
+  local max_bytes = math.min(settings.max_bytes / shards, spare_bytes(totals.bytes))
+  for deleted = 0, PAGES_MAX - 1 do
+    local member, last_ms =
+      unpack(redis.call('ZRANGE', HISTORY_KEY .. ':pages', 0, 0, 'WITHSCORES'))
+    if not member then return deleted end
+    local page = parse_page_entry(member) or { number = 0, tasks = 0, bytes = 0 }
+    local is_surplus = totals.tasks - page.tasks >= settings.max_tasks / shards
+    local is_old = tonumber(last_ms) < now - settings.max_age_ms
+    if not (is_surplus or is_old or totals.bytes > max_bytes) then return deleted end
+    redis.call('DEL', page_key(page.number))
+    redis.call('ZREM', HISTORY_KEY .. ':pages', member)
+    totals.tasks = math.max(0, totals.tasks - page.tasks)
+    totals.bytes = math.max(0, totals.bytes - page.bytes)
+  end
+  return PAGES_MAX
+end
+
+-- Returns how many pages it has deleted. More may be left to delete, unless that is 0.
+local function maintain_history()
+  local OPEN_MAX_MS = 3600000
+  local settings = read_history_settings()
+  local totals = read_history_totals()
+  local page = read_page(HISTORY_KEY)
+  -- A page expires as a whole, so its lines must not be far apart.
+  local is_old = (ended_ms_at(page, 1) or now) < now - math.min(OPEN_MAX_MS, settings.max_age_ms)
+  local must_close = is_old or #page >= LENGTH.HISTORY_PAGE
+  if must_close then close_page(page, totals, settings.max_age_ms) end
+  local deleted = delete_old_pages(totals, settings)
+  if must_close or deleted > 0 then
+    local key = HISTORY_KEY .. ':totals'
+    redis.call('HSET', key, 'last', totals.last, 'tasks', totals.tasks, 'bytes', totals.bytes)
+  end
+  -- Lines may be added for a minute before this runs again.
+  local keep_ms = string.format('%d', settings.max_age_ms + 60000)
+  for _, suffix in ipairs({ '', ':pages', ':totals' }) do
+    redis.call('PEXPIRE', HISTORY_KEY .. suffix, keep_ms)
+  end
+  return deleted
+end

@@ -1,0 +1,105 @@
+--[[
+history/lib/pages: reads the settings and the pages of the history.
+
+  STRING task-history            the newest page, see history/lib/writer
+  STRING task-history:<number>   the older pages, which expire with their last line
+  ZSET task-history:pages        "<number> <tasks> <bytes> <first_ms>" of those, scored with the time
+                                 of their last line
+  HASH task-history:totals       last (the highest number), and tasks and bytes of the older pages
+  HASH task-history:settings     max_tasks, max_age_ms and max_bytes, for all shards together
+
+The newest page has the number after `last`, and keeps it when it is full. So a page's number and an
+offset stay valid while tasks are added.
+]]
+--- @include lib/clock
+--- @include lib/work
+local HISTORY_KEY = KEYS[1] .. 'task-history'
+
+local function read_history_settings()
+  local stored =
+    redis.pcall('HMGET', HISTORY_KEY .. ':settings', 'max_tasks', 'max_age_ms', 'max_bytes')
+  return {
+    max_tasks = tonumber(stored[1]) or 100000,
+    max_age_ms = tonumber(stored[2]) or 7 * 86400000,
+    max_bytes = tonumber(stored[3]) or 32 * 1024 * 1024,
+  }
+end
+
+local function read_history_totals()
+  local stored = redis.pcall('HMGET', HISTORY_KEY .. ':totals', 'last', 'tasks', 'bytes')
+  return {
+    last = tonumber(stored[1]) or 0,
+    tasks = tonumber(stored[2]) or 0,
+    bytes = tonumber(stored[3]) or 0,
+  }
+end
+
+-- Returns the fields of a member of the index, or nil if there is none.
+local function parse_page_entry(member)
+  local number, tasks, bytes, first_ms = string.match(member or '', '^(%d+) (%d+) (%d+) (%d+)$')
+  return number
+    and {
+      number = tonumber(number),
+      tasks = tonumber(tasks),
+      bytes = tonumber(bytes),
+      first_ms = tonumber(first_ms),
+    }
+end
+
+-- Returns the first of the older pages whose last line is not before a score, or nil.
+local function first_page_from(score)
+  local key = HISTORY_KEY .. ':pages'
+  return parse_page_entry(redis.pcall('ZRANGEBYSCORE', key, score, '+inf', 'LIMIT', 0, 1)[1])
+end
+
+local function page_key(number)
+  return HISTORY_KEY .. string.format(':%d', number)
+end
+
+-- Returns the text of a page, or '' if it is gone.
+local function read_page(key)
+  return redis.call('MGET', key)[1] or ''
+end
+
+-- Returns when the tasks of the line that begins at an offset have ended, or nil.
+local function ended_ms_at(page, offset)
+  return tonumber(string.match(page, '^. (%d+) ', offset))
+end
+
+-- Returns how many tasks a page has, and the time of its last line.
+local function measure_page(page)
+  local tasks = 0
+  local last_line = 1
+  local line = 1
+  while line <= #page do
+    local line_end = string.find(page, '\n', line, true) or #page
+    local errors_end = string.find(page, ']\t', line, true) or line_end
+    tasks = tasks + math.floor(math.max(0, line_end - errors_end) / (LENGTH.ID + 1))
+    last_line = line
+    line = line_end + 1
+  end
+  return tasks, ended_ms_at(page, last_line) or now
+end
+
+-- Returns the earliest time from which tasks may still be shown.
+local function history_start_ms()
+  return now - read_history_settings().max_age_ms
+end
+
+-- Calls each(page, number) for the pages that may have tasks which ended from `since_ms` to before
+-- `until_ms`, newest first, until it returns true. Begins at the page `number`, if that is given.
+-- Returns the number of the next page if the call has no work left for it.
+local function walk_history(since_ms, until_ms, number, each)
+  local newest = read_history_totals().last + 1
+  local oldest = first_page_from(string.format('%.0f', since_ms))
+  if not number then
+    local page_at_end = first_page_from(string.format('%.0f', until_ms))
+    number = page_at_end and page_at_end.number or newest
+  end
+  for at = math.min(number, newest), oldest and oldest.number or newest, -1 do
+    if work_left <= 0 then return at end
+    local page = read_page(at == newest and HISTORY_KEY or page_key(at))
+    spend_work(1 + #page / WORK.BYTES_PER_UNIT)
+    if each(page, at) then return nil end
+  end
+end

@@ -1,0 +1,163 @@
+--[[
+history/lib/runs: notes what the runs of a task have done, and summarizes them when it ends.
+
+STRING earlier-runs:<id> exists from a task's first run that does not end it. A dead letter keeps it,
+since it may be requeued. Its first line is "<started_ms> <duration_ms> <cost>": the first start, how
+long the runs of the current attempt took, and what all runs have reported. Each further line is one
+of the latest errors, as a JSON object.
+
+A script that ends a run calls note_run while the task is still running, and later `add` or
+`summarize`. In between, the run is in `task.run`.
+]]
+--- @include lib/clock
+--- @include lib/work
+--- @include history/lib/writer
+--- @include tasks/lib/record
+local task_runs = {}
+
+local function runs_key(task)
+  return KEYS[1] .. 'earlier-runs:' .. task.id
+end
+
+local function read_earlier_runs(task)
+  local runs = { started_ms = 0, duration_ms = 0, cost = 0, errors = {} }
+  local text = task.version > 2 and redis.call('MGET', runs_key(task))[1] -- 2 is its first run
+  local started_ms, duration_ms, cost = string.match(text or '', '^(%d+) (%d+) (%S+)')
+  if not started_ms then return runs end
+  spend_work(1 + #text / WORK.BYTES_PER_UNIT)
+  runs.is_stored = true
+  runs.started_ms = tonumber(started_ms)
+  runs.duration_ms = tonumber(duration_ms)
+  runs.cost = tonumber(cost) or 0
+  for line in string.gmatch(text, '\n({[^\n\t]*})') do
+    runs.errors[#runs.errors + 1] = line
+  end
+  return runs
+end
+
+local function write_earlier_runs(task, runs)
+  local totals = string.format('%d %d %.15g', runs.started_ms, runs.duration_ms, runs.cost)
+  redis.call('SET', runs_key(task), table.concat({ totals, unpack(runs.errors) }, '\n'))
+end
+
+-- Returns a field of an error as JSON. A long text is cut between two characters, and says so.
+local function short_json(text)
+  local BYTES_MAX = 300
+  if type(text) ~= 'string' then return '""' end
+  if #text <= BYTES_MAX then return cjson.encode(text) end
+  local start = string.gsub(string.sub(text, 1, BYTES_MAX), '[\192-\255][\128-\191]*$', '')
+  return cjson.encode(start .. '...')
+end
+
+-- Tasks that are cancelled together have the same error, which is decoded only once.
+local last_error, last_description
+
+local function describe_error(stored_error)
+  if stored_error == last_error then return last_description end
+  local is_json, fields = pcall(cjson.decode, stored_error)
+  if not is_json or type(fields) ~= 'table' then fields = {} end
+  spend_work(2 + #stored_error / WORK.BYTES_PER_UNIT)
+  last_error = stored_error
+  last_description = string.format(
+    '"type":%s,"message":%s,"reason":%s,"step":%s',
+    short_json(fields.type),
+    short_json(fields.message),
+    short_json(fields.reason),
+    short_json(fields.step)
+  )
+  return last_description
+end
+
+local function add_error(runs, run, stored_error)
+  local ERRORS_MAX = 25
+  if #runs.errors >= ERRORS_MAX then table.remove(runs.errors, 1) end
+  runs.errors[#runs.errors + 1] = string.format(
+    '{"attempt":%d,"ended_ms":%d,"duration_ms":%d,"worker":%s,"release":%s,%s}',
+    run and run.attempt or 0,
+    now,
+    runs.duration_ms,
+    short_json(run and run.worker),
+    short_json(run and run.release ~= '-' and run.release),
+    describe_error(stored_error)
+  )
+end
+
+-- Returns the earlier runs of a task together with `run`, which may be nil.
+local function all_runs(task, run)
+  local runs = read_earlier_runs(task)
+  if not run then return runs end
+  if runs.started_ms == 0 then runs.started_ms = run.started_ms end
+  runs.duration_ms = runs.duration_ms + math.max(0, now - run.started_ms)
+  if run.cost > 0 then
+    runs.cost = runs.cost + run.cost
+    count_cost(run.name, run.release, run.cost)
+  end
+  return runs
+end
+
+-- `release` and `cost` are optional. A `name` replaces that of the task in history and statistics.
+function task_runs.note_run(task, release, cost, name)
+  task.run = {
+    name = name or task.name,
+    started_ms = tonumber(task.since),
+    attempt = task.attempt,
+    worker = task.worker,
+    release = release or '-',
+    cost = cost and cost < math.huge and cost or 0,
+  }
+end
+
+local function take_run(task)
+  local run = task.run
+  task.run = nil
+  return run
+end
+
+-- Stores a run after which the task goes on. With `stored_error`, the run has ended its attempt.
+function task_runs.add(task, stored_error)
+  local run = take_run(task)
+  local runs = all_runs(task, run)
+  if stored_error then
+    add_error(runs, run, stored_error)
+    count_attempts(run.name, run.release, 'retried', runs.duration_ms, 1)
+    runs.duration_ms = 0
+  end
+  write_earlier_runs(task, runs)
+end
+
+-- Adds a task to the history, before it gets the state in which it ends. `outcome` is the name of its
+-- counter, and `body` its result or error.
+function task_runs.summarize(task, state, outcome, body)
+  if not task.run and task.state == STATE.RUNNING then task_runs.note_run(task) end
+  local run = take_run(task)
+  local name = run and run.name or task.name
+  local runs = all_runs(task, run)
+  local release = run and run.release or '-'
+  if state ~= STATE.SUCCEEDED then add_error(runs, run, body or '') end
+  count_attempts(name, release, outcome, run and runs.duration_ms, 1)
+  local priority = option(task, OPTION.PRIORITY)
+  local tenant = option(task, OPTION.TENANT)
+  local summary = string.format(
+    '%s %s %d %d %d %.15g %s %s %s %s%s%s\t[%s]',
+    state,
+    now_text,
+    runs.started_ms,
+    runs.duration_ms,
+    task.attempt,
+    runs.cost,
+    task.worker,
+    release,
+    task.queue,
+    name,
+    priority and ' ' .. OPTION.PRIORITY .. '=' .. priority or '',
+    tenant and ' ' .. OPTION.TENANT .. '=' .. tenant or '',
+    table.concat(runs.errors, ',')
+  )
+  add_to_history(summary, task.id)
+  if state == STATE.FAILED then
+    runs.duration_ms = 0
+    write_earlier_runs(task, runs)
+  elseif runs.is_stored then
+    redis.call('DEL', runs_key(task))
+  end
+end

@@ -1,0 +1,97 @@
+--[[
+history/lib/writer: adds ended tasks to the history, and runs to the statistics of their names.
+
+Both are collected during a call, and written once by write_task_history.
+
+STRING task-history is the page that is being filled; history/lib/pages has the older ones. Each
+line describes tasks that ended together and alike, so a task of a batch costs only its id:
+
+  <state> <ended_ms> <started_ms> <duration_ms> <attempt> <cost> <worker> <release> <spec>
+  and in the same line, each after a tab: <errors>, and the ids
+
+The spec is that of the record, but its only options are priority and tenant. The errors are a JSON
+list, see history/lib/runs. '-' stands for no worker or release, and 0 for no start.
+
+HASH task-stats:m<minutes since 1970> and HASH task-stats:h<hours since 1970> have the same fields:
+
+  <name> <release> <outcome> <bucket>   how many attempts have ended so: succeeded, failed,
+                                        cancelled or retried
+  <name> <release> cost                 the units that runs have reported
+
+Bucket b has the durations from 2^(b/4) - 1 milliseconds, and '-' the tasks that were not running.
+
+If one of these keys holds somebody else's data, history is lost and the work goes on.
+]]
+--- @include lib/clock
+local history_parts, last_summary, stats_changes = {}, nil, {}
+
+-- Adds a task to the history. `summary` is the line up to its first id.
+local function add_to_history(summary, id)
+  local size = #history_parts
+  if summary ~= last_summary then
+    size = size + 1
+    history_parts[size] = size == 1 and summary or '\n' .. summary
+    last_summary = summary
+  end
+  history_parts[size + 1] = '\t' .. id
+end
+
+-- Counts attempts. Without `duration_ms`, they have ended while no worker had them.
+local function count_attempts(name, release, outcome, duration_ms, amount)
+  local BUCKETS_PER_LOG = 5.7707801635559 -- 4 / ln(2)
+  local bucket = '-'
+  if duration_ms then
+    bucket = string.format('%d', BUCKETS_PER_LOG * math.log(duration_ms + 1) + 1e-9)
+  end
+  local field = name .. ' ' .. release .. ' ' .. outcome .. ' ' .. bucket
+  stats_changes[field] = (stats_changes[field] or 0) + amount
+end
+
+local function count_cost(name, release, units)
+  local field = name .. ' ' .. release .. ' cost'
+  stats_changes[field] = (stats_changes[field] or 0) + units
+end
+
+-- Adds to a field of the statistics. Returns true if that has created the key.
+local function add_to_stats(key, keep_s, field, amount)
+  local FIELDS_MAX = 4096
+  local command = string.sub(field, -5) == ' cost' and 'HINCRBYFLOAT' or 'HINCRBY'
+  local text = amount == 1 and '1' or string.format('%.15g', amount)
+  local total = tonumber(redis.pcall(command, key, field, text))
+  if not total or total > tonumber(text) then return false end
+  local fields = redis.call('HLEN', key)
+  if fields > FIELDS_MAX then
+    -- Names that are made up for each task must not fill Redis.
+    redis.call('HDEL', key, field)
+    redis.call(command, key, '(other) - ' .. string.match(field, '^%S+ %S+ (.*)'), text)
+  end
+  if fields == 1 then redis.call('EXPIRE', key, keep_s) end
+  return fields == 1
+end
+
+local function write_task_history()
+  local function maintain()
+    --- @include history/lib/maintain
+    maintain_history()
+  end
+
+  if next(stats_changes) then
+    local minute_key = KEYS[1] .. string.format('task-stats:m%d', now / 60000)
+    local hour_key = KEYS[1] .. string.format('task-stats:h%d', now / 3600000)
+    local is_new_minute = false
+    for field, amount in pairs(stats_changes) do
+      if add_to_stats(minute_key, '3720', field, amount) then is_new_minute = true end
+      add_to_stats(hour_key, '90000', field, amount)
+    end
+    stats_changes = {}
+    if is_new_minute then pcall(maintain) end
+  end
+
+  if not last_summary then return end
+  local text = table.concat(history_parts) .. '\n'
+  history_parts = {}
+  last_summary = nil
+  local length = tonumber(redis.pcall('APPEND', KEYS[1] .. 'task-history', text)) or 0
+  local is_new_page = length == #text
+  if is_new_page or length >= LENGTH.HISTORY_PAGE then pcall(maintain) end
+end

@@ -1,0 +1,92 @@
+"""What the commands say about tasks whose results have expired, and `coordq history`."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq import Client
+from coordq.work.tasks.calls.code_versions import add_deploy
+from tests.fixtures.commands import Shell
+from tests.work.shard_client import ShardClient
+from tests.work.tasks.history.test_history import end, expire
+from tests.work.tasks.history.test_stats_by_name import run_for
+
+
+@pytest.fixture
+def shard(client: Client) -> ShardClient:
+    return ShardClient(client.engine)
+
+
+@pytest.fixture
+def task_id(shard: ShardClient) -> str:
+    """A task that has succeeded in its second attempt."""
+    task_id = shard.enqueue("job", {"text": "secret plan"}, tenant="acme")
+    end(shard, shard.claim_only(), "retry", "no route")
+    end(shard, shard.claim_only(), "succeeded", release="v2", units=1200)
+    return task_id
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_show_has_the_runs_of_a_task(
+    shell: Shell, shard: ShardClient, task_id: str, *, has_expired: bool
+) -> None:
+    """Arguments go with the record, and the rest stays."""
+    if has_expired:
+        expire(shard, task_id)
+
+    text = shell("show", task_id).stdout
+    shown = shell.json("show", task_id)
+
+    for line in ("tenant\tacme", "release\tv2", "cost\t1,200 units", "duration\t", "started\t"):
+        assert f"\n{line}" in text
+    assert "(release v1): exception: Boom: no route" in text
+    assert ("secret plan" in text) is not has_expired
+    assert (shown["state"], shown["expired"], shown["cost"]) == ("succeeded", has_expired, 1200)
+    assert [error["message"] for error in shown["errors"]] == ["no route"]
+
+
+def test_other_commands_know_an_expired_task(
+    shell: Shell, shard: ShardClient, task_id: str
+) -> None:
+    """None of them says that it may never have existed."""
+    expire(shard, task_id)
+
+    listed = shell("list", "--tenant", "acme")
+    result = shell("result", task_id)
+
+    assert task_id in listed.stdout
+    assert "result expired" in listed.stdout
+    assert "reaches back to" in listed.stderr
+    assert "reaches back" not in shell("list", "--state", "ready").stderr
+    assert result.exit_code == 3
+    assert "has ended as succeeded" in result.stderr
+    assert "succeeded at attempt 2" in shell.line("why", task_id)
+
+
+def test_stats_name_the_task_that_a_deploy_has_made_slow(shell: Shell, shard: ShardClient) -> None:
+    for release, duration_ms in (("v1", 1_000_000), ("v2", 30_000_000)):
+        shard.run(add_deploy(release, ["shop"]))
+        run_for(shard, duration_ms, release)
+    shard.enqueue("ask")
+    end(shard, shard.claim_only(served=("ask",)), "succeeded", units=70)
+
+    rows = shell("history", "stats").stdout.splitlines()[1:]
+    costliest = shell.json("history", "stats", "--period", "day", "--sort", "cost")[0]
+    one_name = shell("history", "stats", "job").stdout
+
+    assert [row.split("\t")[0] for row in rows] == ["job", "ask"]
+    assert rows[0].endswith("times slower since release v2")
+    assert (costliest["name"], costliest["total"]["cost"]) == ("ask", 70)
+    assert "\nv2\t1\t" in one_name
+    assert [deploy["release"] for deploy in shell.json("history", "deploys")] == ["v1", "v2"]
+
+
+def test_bounds_that_are_not_given_stay(shell: Shell) -> None:
+    shell.json("history", "set", "--max-age", "30d")
+    shell.json("history", "set", "--max-bytes", "1MiB")
+
+    info = shell.json("history", "info")
+
+    assert (info["max_tasks"], info["max_age_ms"]) == (100_000, 30 * 86_400_000)
+    assert info["max_bytes"] == 2**20
+    assert shell("history", "set").exit_code == 2
