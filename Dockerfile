@@ -8,7 +8,9 @@ COPY pyproject.toml README.md LICENSE ./
 COPY coordq coordq
 COPY lua lua
 COPY workers workers
-RUN pip install ".[etcd,http,metrics,routing,web]" && rm -rf build ./*.egg-info
+# All extras for coordq's own commands and stores. Add those that your tasks use, such as django.
+RUN pip install ".[a2a,etcd,gossip,http,mcp,metrics,plans,postgres,routing,s3,signing,web]" \
+    && rm -rf build ./*.egg-info
 
 # Agents run strangers' arguments: not as root.
 RUN useradd --system --uid 999 --create-home --home-dir /app coordq

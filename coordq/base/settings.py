@@ -51,6 +51,23 @@ def is_empty(name: str) -> bool:
     return os.environ.get(PREFIX + name) == ""
 
 
+def drop_service_addresses() -> None:
+    """Removes the variables of Kubernetes that look like the options `--port` of commands.
+
+    For a Service named coordq-dashboard, each pod gets COORDQ_DASHBOARD_PORT=tcp://10.0.0.1:8075.
+    The Service's other variables, such as COORDQ_DASHBOARD_SERVICE_HOST, name no option, and stay.
+    """
+    for name, value in list(os.environ.items()):
+        is_port = name.startswith(PREFIX) and name.endswith("_PORT")
+        if is_port and value.startswith(("tcp://", "udp://", "sctp://")):
+            del os.environ[name]
+
+
+def shell_directory() -> str:
+    """Returns PWD, in which a shell keeps the working directory with its links; or ""."""
+    return os.environ.get("PWD", "")
+
+
 def rq_url() -> str | None:
     """Returns RQ_REDIS_URL, by which RQ's own commands find their Redis."""
     return os.environ.get("RQ_REDIS_URL") or None

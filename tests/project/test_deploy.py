@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
 import subprocess
+import tomllib
 from configparser import ConfigParser
 from pathlib import Path
 
@@ -87,6 +89,18 @@ def test_systemd_accepts_a_unit(unit: Path, tmp_path: Path) -> None:
     assert [line for line in done.stderr.splitlines() if name in line] == []
 
 
+def test_the_image_has_the_extras_of_all_commands_and_stores() -> None:
+    """Otherwise a page of the dashboard, or a setting such as COORDQ_BLOB_URL, fails only there."""
+    root = DEPLOY.parents[1]
+    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    for_the_code_of_tasks = {"django", "fake", "otel", "pydantic-ai", "rq", "semantic", "sentry"}
+    (installed,) = re.findall(r'pip install "\.\[(.*)\]"', (root / "Dockerfile").read_text())
+
+    assert (
+        set(installed.split(",")) == set(project["optional-dependencies"]) - for_the_code_of_tasks
+    )
+
+
 # -- Kubernetes ----------------------------------------------------------------------------------
 
 
@@ -136,6 +150,26 @@ def test_each_variable_is_a_flag(subcommand: str) -> None:
     args = re.search(r"args: \[(.*)\]", document)
     assert args is not None
     parsed([word.strip().strip('"') for word in args[1].split(",")])
+
+
+def test_the_variables_of_a_service_set_no_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Kubernetes names them after the Service, so each command may meet its own name there."""
+    contexts: list[click.Context] = []
+    monkeypatch.setenv("COORDQ_DASHBOARD_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setenv("COORDQ_API_PORT", "9000")
+    for name in ("COORDQ_PORT", "COORDQ_DASHBOARD_PORT", "COORDQ_SUPERVISOR_HEALTH_PORT"):
+        monkeypatch.setenv(name, "tcp://10.0.0.1:80")
+
+    cli.main(["--version"], standalone_mode=False)
+
+    root = click.Context(cli, auto_envvar_prefix="COORDQ")
+    for name in ("dashboard", "supervisor", "api"):
+        command = cli.get_command(root, name)
+        assert command is not None
+        contexts.append(command.make_context(name, [], parent=root))
+    dashboard, supervisor, api = (context.params for context in contexts)
+    assert (dashboard["port"], supervisor["health_port"], api["port"]) == (8075, None, 9000)
+    assert os.environ["COORDQ_DASHBOARD_SERVICE_HOST"] == "10.0.0.1", "tasks may need it"
 
 
 def test_kubernetes_leaves_time_to_drain() -> None:

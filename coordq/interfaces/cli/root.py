@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 import coordq
+from coordq.base import settings
 from coordq.interfaces.cli.click_base import CommandSpec, LazyGroup, Sections
 from coordq.interfaces.cli.errors import report, wants_json
 
@@ -113,6 +114,7 @@ class Root(LazyGroup):
     def main(self, args: Sequence[str] | None = None, **options: Any) -> Any:  # type: ignore[override]
         """Run the command in `args` or sys.argv, and exit with its code."""
         words = list(sys.argv[1:] if args is None else args)
+        settings.drop_service_addresses()
         exits = options.pop("standalone_mode", True)
         options = {"prog_name": "coordq", "auto_envvar_prefix": "COORDQ", **options}
         try:
