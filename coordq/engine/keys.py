@@ -208,6 +208,11 @@ def catalog_tasks(root: str, version: str) -> str:
     return f"{root}catalog-tasks:{version}"
 
 
+def catalog_listeners(root: str) -> str:
+    """The consumer groups of each agent's listeners, and its workers' queues: HASH on shard 0."""
+    return f"{root}catalog-listeners"
+
+
 def catalog_schemas(root: str, version: str) -> str:
     """The descriptions and schemas of the tasks in one version of an agent: HASH on shard 0."""
     return f"{root}catalog-schemas:{version}"

@@ -24,7 +24,7 @@ spec:
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "8070" }
     spec:
       # longer than the drain timeout plus the 8 s that releasing unfinished tasks may take
-      terminationGracePeriodSeconds: 75
+      terminationGracePeriodSeconds: 3615
       containers:
         - name: worker
           image: coordq:0.1.0
@@ -41,7 +41,8 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: spec.nodeName }
             - { name: COORDQ_WORKER_PROCESSES, value: "2" }
-            - { name: COORDQ_WORKER_DRAIN_TIMEOUT, value: "60" }
+            # longer than your longest task, because KEDA may remove a pod that is busy
+            - { name: COORDQ_WORKER_DRAIN_TIMEOUT, value: "3600" }
             - { name: COORDQ_WORKER_HEALTH_PORT, value: "8070" }
             - { name: COORDQ_WORKER_HEALTH_HOST, value: "0.0.0.0" }
           ports:
@@ -135,9 +136,11 @@ spec:
   ports:
     - { name: health, port: 8071, targetPort: health }
 ---
-# `load` counts ready and running tasks, so workers are not taken away from long tasks. One
-# worker for each 32 of it: two processes of 16 slots. With queues of their own, one ScaledObject for
-# each Deployment, and ?queue=mail,news behind the URL.
+# `load` counts running tasks, tasks that could start now, and messages for listeners. A pod has 32
+# slots, in two processes. Aim at three quarters of them: under a rate limit only a few tasks can
+# start at a time, so the load never rises far above the slots that there are.
+# With queues of their own, write one ScaledObject for each Deployment, and ?queue=mail,news behind
+# the URL.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -158,4 +161,4 @@ spec:
       metadata:
         url: "http://coordq-supervisor.coordq.svc:8071/backlog"
         valueLocation: "load"
-        targetValue: "32"
+        targetValue: "24"

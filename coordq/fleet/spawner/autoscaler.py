@@ -1,11 +1,10 @@
-"""Decides how many workers a group should have, by how long its tasks wait and how busy it is.
+"""Decides how many workers a group should have, by the demand for them.
 
-A group grows if tasks have waited too long and its workers are busy. If these are not busy, more of
-them would not help: a queue may be paused, or its tasks unknown. It grows by as much as would bring
-utilisation down to its target, at least by one, and at most to twice its size.
+A group grows when work has waited for a while, and its workers are too few for the load. It grows
+by as much as would bring their utilisation down to its target, and at most to twice its size.
 
-Shrinking is slow on purpose. One worker at a time is stopped, after a cooldown in which no task
-waited for long and one worker less would have had room to spare: or it would soon be wanted again.
+Shrinking is slow on purpose. One worker at a time is stopped, after a cooldown in which one worker
+less would have had room to spare: or it would soon be wanted again.
 """
 
 from __future__ import annotations
@@ -27,6 +26,13 @@ class ScalingRule:
     scale_up_age_s: float = 5.0
     utilisation: float = 0.7
     cooldown_s: float = 30.0
+    slots: int = 16
+    """How many tasks each worker runs at once."""
+
+    @property
+    def target_load(self) -> float:
+        """The load that each worker should have."""
+        return self.slots * self.utilisation
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,47 +41,51 @@ class ScalingInput:
 
     size: int
     """How many workers the group should have now."""
-    backlog_age_s: float | None
-    """The age of the oldest ready task; None if there is none."""
-    utilisation: float
-    """Running tasks per slot of the workers that serve; 0 if none does."""
     serving: int
     """How many workers serve."""
-    idle_s: float = 0.0
-    """For how long the group has been too large, see `too_large`."""
+    load: int
+    """See `Demand.load`."""
+    waiting: int
+    """The part of the load that waits for a worker."""
+    has_worked: bool = False
+    """Whether tasks have ended since the last check. Short ones are seldom seen in the load."""
 
 
-def decide(load: ScalingInput, rule: ScalingRule) -> int:
-    """Returns how many workers the group should have from now on."""
-    size = min(max(load.size, rule.min_workers), rule.max_workers)
-    if size != load.size:
-        return size
-    if load.size == 0:
-        return 0 if load.backlog_age_s is None else min(1, rule.max_workers)
-    if _too_small(load, rule):
-        size_at_target = math.ceil(load.size * load.utilisation / rule.utilisation)
-        wanted = max(size_at_target, load.size + 1)
-        return min(wanted, load.size * 2, rule.max_workers)
-    if too_large(load, rule) and load.idle_s >= rule.cooldown_s:
-        return load.size - 1
-    return load.size
+class Autoscaler:
+    """Remembers for how long a group has been too small or too large."""
 
+    def __init__(self, rule: ScalingRule) -> None:
+        self._rule = rule
+        self._too_small_since_s = math.inf
+        self._too_large_since_s = math.inf
 
-def _too_small(load: ScalingInput, rule: ScalingRule) -> bool:
-    """Returns whether tasks wait though all workers serve, and these are busy."""
-    if load.backlog_age_s is None or load.backlog_age_s < rule.scale_up_age_s:
-        return False
-    return load.serving >= load.size and load.utilisation >= rule.utilisation
+    def decide(self, group: ScalingInput, *, now_s: float) -> int:
+        """Returns how many workers the group should have from now on."""
+        rule = self._rule
+        is_too_small = group.waiting > 0 and group.load > group.size * rule.target_load
+        is_too_large = self._is_too_large(group)
+        self._too_small_since_s = min(self._too_small_since_s, now_s) if is_too_small else math.inf
+        self._too_large_since_s = min(self._too_large_since_s, now_s) if is_too_large else math.inf
 
+        if not rule.min_workers <= group.size <= rule.max_workers:
+            return min(max(group.size, rule.min_workers), rule.max_workers)
+        if group.size == 0:
+            return 1 if group.waiting else 0
+        if group.serving < group.size:
+            return group.size  # the last change has had no effect yet
+        if now_s - self._too_small_since_s >= rule.scale_up_age_s:
+            size_at_target = math.ceil(group.load / rule.target_load)
+            return min(size_at_target, group.size * 2, rule.max_workers)
+        if now_s - self._too_large_since_s >= rule.cooldown_s:
+            self._too_large_since_s = math.inf
+            return group.size - 1
+        return group.size
 
-def too_large(load: ScalingInput, rule: ScalingRule) -> bool:
-    """Returns whether one worker less would do. `ScalingInput.idle_s` says for how long."""
-    if load.size <= rule.min_workers or load.serving < load.size:
-        return False
-    if load.backlog_age_s is not None and load.backlog_age_s >= rule.scale_up_age_s:
-        return False
-    if load.size == 1:
-        # Nobody could take over from the last worker, so it must have nothing to do at all.
-        return load.backlog_age_s is None and load.utilisation == 0
-    utilisation_with_one_less = load.utilisation * load.size / (load.size - 1)
-    return utilisation_with_one_less < rule.utilisation * SPARE
+    def _is_too_large(self, group: ScalingInput) -> bool:
+        """Returns whether one worker less would do."""
+        if group.size <= self._rule.min_workers or group.serving < group.size:
+            return False
+        if group.size == 1:
+            # Nobody could take over from the last worker, so it must have nothing to do at all.
+            return group.load == 0 and not group.has_worked
+        return group.load < (group.size - 1) * self._rule.target_load * SPARE

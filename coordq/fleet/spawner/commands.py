@@ -89,6 +89,8 @@ class CommandHandler:
 
     async def _do(self, message: Message, report: ReportProgress) -> str:
         """Runs the operation that a command names, and returns the text of its answer."""
+        if message.get("do") == "scale":
+            await self._update_groups()
         if self._closed and message.get("do") != "down":
             raise Conflict("The fleet is ending.")
         match message.get("do"):
@@ -104,6 +106,12 @@ class CommandHandler:
         raise InvalidOption("Unknown command: use scale, restart, drain or down.")
 
     # -- operations on groups ------------------------------------------------------------------
+
+    async def _update_groups(self) -> None:
+        """Finds out which workers are idle. The spawner does not watch groups of a fixed size."""
+        if stats := await self._redis.read_stats():
+            for group in self._groups.values():
+                group.update(stats)
 
     def _chosen(self, name: str) -> list[WorkerGroup]:
         """Returns one group, or all. Raises NotFound (fleet-not-found)."""
@@ -168,7 +176,7 @@ class CommandHandler:
             await report(f"{group.name}: {detail}")
         for group in groups:
             await self._wait_until_settled(group, sizes[group.name])
-        return ", ".join(f"{group.name} has {len(group.serving)}" for group in groups)
+        return ", ".join(map(_describe_size, groups))
 
     async def _wait_until_settled(self, group: WorkerGroup, size: int) -> None:
         """Waits until a group has the size it was told to have. Raises what prevents it."""
@@ -198,7 +206,7 @@ class CommandHandler:
         for group in groups:
             self._interrupt(group)
             group.drained = True
-            group.resize(0)
+            group.drain()
             await report(f"{group.name}: {len(group.processes)} to end")
         for group in groups:
             await self._wait_until_settled(group, 0)
@@ -215,6 +223,9 @@ class CommandHandler:
     async def _restart(self, name: str, report: ReportProgress, *, rolling: bool) -> str:
         groups = [group for group in self._chosen(name) if group.wanted]
         self._check_free(groups)
+        for group in self._chosen(name):
+            for process in group.finishing:
+                process.drain()  # or it could be resumed with the old code
         for group in groups:
             group.reset_given_up()
             one_by_one = rolling and not group.spec.exclusive
@@ -274,6 +285,11 @@ class CommandHandler:
             )
         group.promote(new)
         return new
+
+
+def _describe_size(group: WorkerGroup) -> str:
+    text = f"{group.name} has {len(group.serving)}"
+    return f"{text}, and {len(group.finishing)} finishing tasks" if group.finishing else text
 
 
 def _sizes(sizes: Any) -> dict[str, int]:

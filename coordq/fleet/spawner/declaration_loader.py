@@ -1,4 +1,4 @@
-"""Stores the tasks and schedules of a group that has no worker to do so.
+"""Stores the tasks, schedules and listeners of a group that has no worker to do so.
 
 The targets are imported in a short-lived process, because the spawner runs no code of the user's.
 """
@@ -6,34 +6,43 @@ The targets are imported in a short-lived process, because the spawner runs no c
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-import sys
 from contextlib import suppress
+from typing import Any
 
+from coordq.base.json_fields import parse_object
+from coordq.errors import CoordqError
 from coordq.fleet.spawner.launch_spec import LaunchSpec
+from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.main_process import awaited_pids
 
-_log = logging.getLogger("coordq.spawner")
 
+async def store_declarations(spec: LaunchSpec) -> dict[str, Any]:
+    """Runs that process, for `spec.start_s` at most.
 
-async def store_declarations(spec: LaunchSpec) -> None:
-    """Runs that process, for `spec.start_s` at most. Logs why if it fails."""
+    Returns the `agents` and `queues` that a worker would report. Raises CoordqError if it fails.
+    """
+    python = current_python(spec.command[0])
     _, *targets = spec.command_tail  # it begins with "--"
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", f"{__name__}_main", str(os.getpid()), *targets),
-        env=spec.environment,
-        cwd=spec.folder,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-        start_new_session=True,
-    )
+    arguments = (str(os.getpid()), ",".join(spec.queues), *targets)
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *(python, "-P", "-m", f"{__name__}_main", *arguments),
+            env=spec.environment,
+            cwd=spec.folder,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise _not_loaded(spec, str(error)) from error
     awaited_pids.add(process.pid)
+    stdout = b""
     stderr = b"it took longer than start_timeout"
     try:
         with suppress(TimeoutError):
-            _, stderr = await asyncio.wait_for(process.communicate(), spec.start_s)
+            stdout, stderr = await asyncio.wait_for(process.communicate(), spec.start_s)
     finally:
         with suppress(ProcessLookupError):
             process.kill()
@@ -41,4 +50,9 @@ async def store_declarations(spec: LaunchSpec) -> None:
         awaited_pids.discard(process.pid)
     if process.returncode:
         last_line = stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        _log.error("%s: its tasks and schedules are not stored: %s", spec.group, last_line)
+        raise _not_loaded(spec, last_line)
+    return parse_object(stdout)
+
+
+def _not_loaded(spec: LaunchSpec, reason: str) -> CoordqError:
+    return CoordqError(f"{spec.group}: its tasks and schedules are not stored: {reason}")

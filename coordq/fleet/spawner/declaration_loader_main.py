@@ -1,20 +1,28 @@
-"""The process of `declaration_loader.py`: imports targets, stores what they declare, and exits."""
+"""The process of `declaration_loader.py`: imports targets, stores what they declare, and exits.
+
+It prints their agents and queues as JSON.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import sys
 from collections.abc import Sequence
 
 from coordq.base.settings import get as get_setting
-from coordq.engine.async_engine import open_async_engine
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.listener_registry import register_listeners
+from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
 from coordq.work.handlers.agent import Agent
 from coordq.work.process import exit_deadline
 from coordq.work.schedules.declared import declared_schedules
+from coordq.work.worker.executor.agent_summary import describe_agents, task_queues
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
+from coordq.work.worker.executor.claim_filter import served_queues
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.schedule_registrar import ScheduleRegistrar
@@ -22,31 +30,50 @@ from coordq.work.worker.schedule_registrar import ScheduleRegistrar
 _log = logging.getLogger("coordq.spawner")
 
 
-async def _store(agents: Sequence[Agent], url: str | None, namespace: str | None) -> None:
+async def _store(
+    agents: Sequence[Agent], queues: list[str], url: str | None, namespace: str | None
+) -> None:
     async with await open_async_engine(url, namespace=namespace) as engine:
         # No worker is registered under this name, so the versions do not count as running.
-        await CatalogPublisher(engine, "spawner", agents).store()
+        await CatalogPublisher(engine, "spawner", agents, queues).store()
+        await _subscribe(engine, agents)
         late_options = LateOptions(engine, agents)
         for shard in range(engine.shards):
             await late_options.apply(shard)
         registrar = ScheduleRegistrar(engine, incarnation=lambda: 0)
-        registrar.update(
-            declared_schedules(agents),
-            [{"name": agent.name, "tasks": list(agent.handlers)} for agent in agents],
-        )
+        registrar.update(declared_schedules(agents), describe_agents(agents))
         await registrar.store()
 
 
-def _main(parent_pid: str, *targets: str) -> int:
+async def _subscribe(engine: AsyncEngine, agents: Sequence[Agent]) -> None:
+    """Creates the consumer groups of the listeners, or no message would be kept for them."""
+    listeners = [listener for agent in agents for listener in agent.listeners.values()]
+    shared = [listener for listener in listeners if not listener.fanout]
+    for version in ListenerGroups(engine, shared, process="spawner").versions:
+        for shard in range(engine.shards):
+            # This does to the group what a worker does that starts and stops.
+            await engine.run(register_listeners(shard, "spawner", version, "join"))
+            await engine.run(register_listeners(shard, "spawner", version, "leave"))
+
+
+def _main(parent_pid: str, queue_names: str, *targets: str) -> int:
     exit_deadline.set_on_parent_exit(int(parent_pid), 1.0)
     # Read these before imports can change them.
     url = get_setting("URL")
     namespace = get_setting("NAMESPACE")
+    # What the targets print must not get into the result.
+    result = os.fdopen(os.dup(sys.stdout.fileno()), "w")
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     try:
-        asyncio.run(_store(load(targets), url, namespace))
+        agents = load(targets)
+        wanted = tuple((name, None) for name in queue_names.split(",") if name)
+        queues = [name for name, _ in served_queues(wanted, task_queues(agents))]
+        asyncio.run(_store(agents, queues, url, namespace))
     except CoordqError as error:
         _log.critical("%s", " ".join(error.message.split()))
         return 1
+    with result:
+        json.dump({"agents": describe_agents(agents), "queues": queues}, result)
     return 0
 
 

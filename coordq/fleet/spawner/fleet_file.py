@@ -131,7 +131,7 @@ class AutoscaleConfig(Table):
     """When a group scales between its min and max."""
 
     scale_up_age: Annotated[float, duration(0.1, DAY_S)] = 5.0
-    """The group grows when its oldest ready task is older than this and its workers are busy."""
+    """The group grows when work has been waiting for this time, and its workers are too few."""
     utilisation: Annotated[float, number(0.05, 1)] = 0.7
     """Target share of used slots. The group shrinks when fewer workers would stay below it."""
     cooldown: Annotated[float, duration(0, DAY_S)] = 30.0
@@ -180,8 +180,6 @@ class GroupConfig(Table):
             raise ValueError(
                 f"min = {self.min_workers} is above max = {self.max}: write min <= max"
             )
-        if scales and not self.min_workers and not self.queues:
-            raise ValueError("min = 0 needs queues: list the queues whose tasks start a worker")
         if self.lease is not None and self.lease < LEASE_BEATS * self.heartbeat_interval:
             low = LEASE_BEATS * self.heartbeat_interval
             raise ValueError(f"lease is shorter than three heartbeats: write {low:g}s or more")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from coordq.fleet.spawner.fleet_file import (
     RestartConfig,
     SupervisorConfig,
 )
+from coordq.fleet.spawner.release_links import through_links
 from coordq.work.process.logs import Format
 from coordq.work.worker.settings import format_queues
 
@@ -24,6 +26,7 @@ SUPERVISOR_END_S: Final = 5.0
 SUPERVISOR_START_S: Final = 60.0
 _OPTION_PREFIXES: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of variables that set options of commands: those of the spawner are not handed on."""
+_PATH_VARIABLES: Final = {"PATH", "PYTHONPATH", "VIRTUAL_ENV"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +36,7 @@ class FleetSettings:
     fleet: str
     """The fleet's name."""
     folder: Path
-    """The folder of the fleet file; targets are relative to it."""
+    """The folder of the fleet file, with its links unresolved; targets are relative to it."""
     url: str | None = None
     namespace: str | None = None
     log_format: Format = "text"
@@ -163,7 +166,8 @@ def _flag(name: str, value: float | str | None) -> tuple[str, ...]:
 
 def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
     logs = ("--log-format", shared.log_format, "--log-level", shared.log_level)
-    return (sys.executable, "-P", "-m", "coordq", subcommand, *options, *logs)
+    python = through_links(sys.executable, shared.folder)
+    return (python, "-P", "-m", "coordq", subcommand, *options, *logs)
 
 
 def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str, str]:
@@ -175,6 +179,9 @@ def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str,
     values = {
         key: value for key, value in inherited.items() if not key.startswith(_OPTION_PREFIXES)
     }
+    for key in values.keys() & _PATH_VARIABLES:
+        paths = values[key].split(os.pathsep)
+        values[key] = os.pathsep.join(through_links(path, shared.folder) for path in paths)
     values.setdefault("PYTHONUNBUFFERED", "1")  # or output would arrive only with a full buffer
     for pairs in overrides:
         values |= pairs
@@ -192,5 +199,10 @@ def _scaling_rule(group: GroupConfig) -> ScalingRule | None:
         return None
     config = group.autoscale
     return ScalingRule(
-        group.min_workers, group.max, config.scale_up_age, config.utilisation, config.cooldown
+        min_workers=group.min_workers,
+        max_workers=group.max,
+        scale_up_age_s=config.scale_up_age,
+        utilisation=config.utilisation,
+        cooldown_s=config.cooldown,
+        slots=group.processes * group.concurrency,
     )

@@ -19,9 +19,11 @@ from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.terminal import printable_json, write_lines
 from coordq.fleet.spawner.launch_spec import LaunchSpec
+from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
 from coordq.work.process.main_process import kill_group
 from coordq.work.process.shutdown import STOP_S
+from coordq.work.process.spawner_link import NEEDED, SURPLUS
 from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.worker.child_process import wait_for_exit
 
@@ -43,6 +45,8 @@ class ProcessPhase(StrEnum):
 
     STARTING = "starting"
     SERVING = "serving"
+    FINISHING = "finishing"
+    """It is surplus, and exits when its tasks have ended, however long that takes."""
     DRAINING = "draining"
 
 
@@ -63,6 +67,11 @@ class ManagedProcess:
         """When its phase began."""
         self.worker = ""
         """Its name in the registry of workers; empty until it was seen there."""
+        self.running = 0
+        """How many tasks it ran at its last heartbeat."""
+        self.ended = 0
+        """How many tasks had ended in it by then."""
+        self.was_resumed = False
         self.trial = False
         """It replaces another process of its number, once it serves."""
         self.killed = False
@@ -73,7 +82,8 @@ class ManagedProcess:
         """Starts the process. Raises OSError."""
         link, lifeline = os.pipe()
         output_reader, output_writer = os.pipe()
-        command = [*spec.command, "--name", f"{spec.name}.{number}"]
+        python, *arguments = spec.command
+        command = [current_python(python), *arguments, "--name", f"{spec.name}.{number}"]
         try:
             process = subprocess.Popen(
                 [*command, "--spawner-fds", f"{link},{output_reader}", *spec.command_tail],
@@ -104,8 +114,8 @@ class ManagedProcess:
 
     @property
     def draining(self) -> bool:
-        """Whether it was told to exit."""
-        return self.phase is ProcessPhase.DRAINING
+        """Whether it was told to exit, with or without a deadline."""
+        return self.phase in {ProcessPhase.FINISHING, ProcessPhase.DRAINING}
 
     @property
     def shown(self) -> str:
@@ -119,6 +129,8 @@ class ManagedProcess:
     def update(self, view: WorkerView) -> None:
         """Takes over what the registry of workers says of it."""
         self.worker = view.name
+        self.running = view.info.get("running", 0)
+        self.ended = view.info.get("succeeded", 0) + view.info.get("failed", 0)
         children = view.info.get("children") or []
         ready = [child for child in children if child.get("state") != "starting"]
         if view.info.get("agents") and len(ready) >= self._spec.processes:
@@ -136,9 +148,27 @@ class ManagedProcess:
 
     # -- end -----------------------------------------------------------------------------------
 
+    def finish(self) -> None:
+        """Tells it to claim nothing more, and to exit when its tasks have ended."""
+        if self._spec.is_supervisor:
+            self.drain()
+        elif not self.draining:
+            self._enter(ProcessPhase.FINISHING)
+            self._tell(SURPLUS)
+
+    def resume(self) -> None:
+        """Takes back `finish`. The process may exit all the same, if that comes too late."""
+        self.was_resumed = True
+        self._enter(ProcessPhase.STARTING)
+        self._tell(NEEDED)
+
+    def _tell(self, message: bytes) -> None:
+        with suppress(BrokenPipeError):  # it has just exited
+            os.write(self._lifeline, message)
+
     def drain(self) -> None:
         """Tells it to finish its tasks and exit. It is killed if it does not in time."""
-        if self.draining:
+        if self.phase is ProcessPhase.DRAINING:
             return
         self._enter(ProcessPhase.DRAINING)
         self._signal(signal.SIGTERM)

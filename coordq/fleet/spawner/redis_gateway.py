@@ -6,13 +6,15 @@ import asyncio
 import logging
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks, wait_for_event
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, CoordqError
+from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.supervisor.calls import get_leader
 from coordq.fleet.supervisor.membership.member_list import forget_worker
 from coordq.fleet.supervisor.spawner_registry import (
@@ -110,6 +112,16 @@ class RedisGateway:
         """Returns the queues and workers; None if Redis does not answer."""
         try:
             return await read_stats(self._engine)
+        except CoordqError as error:
+            self._outage.failed(error)
+            return None
+
+    async def read_demand(
+        self, stats: NamespaceStats, queues: Collection[str], agents: Sequence[ServedAgent] | None
+    ) -> Demand | None:
+        """Returns the demand for workers of these queues and agents; None without an answer."""
+        try:
+            return await read_demand(self._engine, stats.queues, served=queues, agents=agents)
         except CoordqError as error:
             self._outage.failed(error)
             return None

@@ -11,12 +11,13 @@ import os
 import re
 import secrets
 import socket
+from functools import partial
 from typing import Final
 
 from coordq.base import clock, features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
-from coordq.errors import InvalidInput
+from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.spawner.commands import CommandHandler
 from coordq.fleet.spawner.fleet_file import FleetFile
 from coordq.fleet.spawner.fleet_file_fields import NAME_MAX
@@ -30,6 +31,7 @@ from coordq.fleet.supervisor.spawner_registry import Facts, inbox_name
 from coordq.work.process import logs
 from coordq.work.process.main_process import run_main
 from coordq.work.process.shutdown import STOP_S, Shutdown, ShutdownStage
+from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.worker import remote_commands
 
 REDIS_TIMEOUT_S: Final = 1.0
@@ -74,6 +76,10 @@ class Spawner:
         name = self._shared.fleet
         self._redis = RedisGateway(engine, name=name, instance=self._instance, info=self._info)
         for spec in self._specs:
+            if engine.address.kind == "embedded":
+                # A relative path would name another server in the folder of the next release.
+                spec.environment["COORDQ_URL"] = engine.address.url
+                spec.environment["COORDQ_NAMESPACE"] = engine.namespace
             form = self._shared.log_format
             group = WorkerGroup(spec, redis=self._redis, changes=self._changes, form=form)
             self._groups[group.name] = group
@@ -97,7 +103,7 @@ class Spawner:
         _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
         for group in self._groups.values():
             group.resize(group.spec.size)
-            self._loops.keep_running(group.declare_without_workers)
+            self._loops.keep_running(partial(self._declare, group))
         leader_fallback = LeaderFallback()
         leader_fallback.start(LeadershipTerm(engine, name=name, epoch=0))
         await self._changes.wait_until(self._is_finished)
@@ -129,18 +135,30 @@ class Spawner:
             starting = [group.spec for group in groups if group.has_starting]
             worker_is_starting = any(not spec.is_supervisor for spec in starting)
             supervisor_is_starting = any(spec.is_supervisor for spec in starting)
-            autoscales = any(group.spec.scaling_rule for group in groups)
-            stats = await self._redis.read_stats() if worker_is_starting or autoscales else None
+            scales = any(group.spec.scaling_rule or group.finishing for group in groups)
+            stats = await self._redis.read_stats() if worker_is_starting or scales else None
             if stats is not None:
                 for group in groups:
                     group.update(stats)
-                    if self._shutdown.stage is ShutdownStage.RUNNING:
-                        group.scale(stats)
+                    await self._scale(group, stats)
             if supervisor_is_starting:
                 names = await self._redis.supervisors()
                 for group in groups:
                     group.update_supervisors(names)
             await self._pause(soon=bool(starting))
+
+    async def _scale(self, group: WorkerGroup, stats: NamespaceStats) -> None:
+        if not group.scales_now:
+            return
+        demand = await self._redis.read_demand(stats, group.queues, group.agents)
+        if demand is not None and self._shutdown.stage is ShutdownStage.RUNNING:
+            group.scale(demand)
+
+    async def _declare(self, group: WorkerGroup) -> None:
+        try:
+            await group.declare_without_workers()
+        except CoordqError as error:
+            _log.error("%s", error)
 
     async def _pause(self, *, soon: bool) -> None:
         """Waits for the next check; it comes at once when a process is started."""
@@ -170,7 +188,7 @@ class Spawner:
             is_supervisor = group.spec.is_supervisor
             # The supervisor ends last, see `_is_finished`.
             if stage is not ShutdownStage.DRAINING or not is_supervisor:
-                group.resize(0)
+                group.drain()
             for process in group.processes:
                 if stage is ShutdownStage.STOPPING and not is_supervisor:
                     process.stop()
@@ -197,7 +215,7 @@ class Spawner:
             return False
         for group in supervisors:
             if group.wanted:
-                group.resize(0)
+                group.drain()
         return not any(group.processes for group in supervisors)
 
     async def _close(self) -> int:

@@ -2,7 +2,7 @@
 
 The processes are numbered from 1. When one exits without having been told to, its claims are
 released at once, since nothing of it can run any more, and another one of its number is started, as
-long as the restart policy allows it.
+long as the restart policy allows it. Scaling in removes the numbers whose processes are least busy.
 
 Each number of a group may have so many restarts within so long. The first one waits a moment, each
 further one twice as long, so a worker that cannot run does not keep the machine busy by starting.
@@ -14,14 +14,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import Any
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
-from coordq.fleet.spawner.autoscaler import ScalingInput, decide, too_large
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.errors import CoordqError
+from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.spawner.autoscaler import Autoscaler, ScalingInput
 from coordq.fleet.spawner.declaration_loader import store_declarations
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
@@ -29,6 +34,7 @@ from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.work.process.logs import Format
 from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.worker.child_process import describe_exit
+from coordq.work.worker.executor.claim_filter import DEFAULT_QUEUE
 
 _log = logging.getLogger("coordq.spawner")
 
@@ -67,24 +73,56 @@ class WorkerGroup:
         """A command has drained it: it does not scale by itself until one scales it."""
         self.operation = ""
         """What a command does to it, such as "restarting"."""
+        self.queues = set(spec.queues) or {DEFAULT_QUEUE}
+        self.agents: list[ServedAgent] | None = None
+        """What its code has; None until a process has loaded that."""
+        self._is_declaring = spec.size == 0
+        """It starts without workers, and does not know yet which work is its own."""
         self._redis = redis
         self._changes = changes
         self._form = form
-        self._queues = set(spec.queues)
-        self._too_large_since: float | None = None
+        self._autoscaler = Autoscaler(spec.scaling_rule) if spec.scaling_rule else None
+        self._tasks_ended = 0
 
     # -- size ----------------------------------------------------------------------------------
 
     def resize(self, size: int) -> None:
-        """Starts what is missing, and drains what is too many."""
+        """Starts what is missing. The least busy of those that are too many finish their tasks."""
         self.wanted = size
-        for number in [number for number in self.slots if number > size]:
+        while len(self.slots) > size:
+            number = min(self.slots, key=self._importance)
             self._remove_slot(number)
-        for process in self.processes:
-            if process.number > size:
-                process.drain()
+            if process := self._current(number):
+                process.finish()
+        while len(self.slots) < size:
+            number = self._resume_one() or next(one for one in count(1) if one not in self.slots)
+            self.slots[number] = WorkerSlot(number)
         self._fill()
         self._changes.notify()
+
+    def drain(self) -> None:
+        """Stops all processes, and gives their tasks only the drain timeout."""
+        for process in self.processes:
+            process.drain()
+        self.resize(0)
+
+    def _importance(self, number: int) -> tuple[bool, bool, int, int]:
+        """Returns a key by which the slot that should be removed first is the smallest."""
+        process = self._current(number)
+        if process is None:
+            return False, False, 0, -number
+        return True, process.phase is ProcessPhase.SERVING, process.running, -number
+
+    def _resume_one(self) -> int | None:
+        """Takes back a surplus process, so that the group stays within its maximum.
+
+        Returns its number, or None if there is none.
+        """
+        process = max(self.finishing, key=lambda process: process.running, default=None)
+        if process is None:
+            return None
+        process.resume()
+        return process.number
 
     def _remove_slot(self, number: int) -> None:
         slot = self.slots.pop(number)
@@ -99,9 +137,8 @@ class WorkerGroup:
 
     def _fill(self) -> None:
         """Starts a process in each empty slot that neither waits to restart nor was given up."""
-        for number in range(1, self.wanted + 1):
-            slot = self.slots.setdefault(number, WorkerSlot(number))
-            if slot.waiting is None and not slot.failure and self._current(number) is None:
+        for slot in self.slots.values():
+            if slot.waiting is None and not slot.failure and self._current(slot.number) is None:
                 self._start(slot)
 
     def _current(self, number: int) -> ManagedProcess | None:
@@ -143,11 +180,15 @@ class WorkerGroup:
         code = await process.wait()
         self.processes.remove(process)
         exit_text = describe_exit(code)
-        if not process.draining:
+        was_resumed_too_late = process.was_resumed and code == 0
+        has_crashed = not process.draining and not was_resumed_too_late
+        if has_crashed:
             self._on_crash(process, exit_text)
         else:
             _log.info("%s has ended", process.shown)
-        if code != 0 or not process.draining:
+        if was_resumed_too_late and not process.draining:
+            self._fill()
+        if code != 0 or has_crashed:
             self._redis.background.start(self._release_claims(process, exit_text, code))
         self._changes.notify()
 
@@ -228,7 +269,17 @@ class WorkerGroup:
             for view in stats.workers:
                 if process.has_name(view.name):
                     self._update(process, partial(process.update, view))
-                    self._queues |= set(view.info.get("queues") or ())
+                    if process.phase is ProcessPhase.SERVING:
+                        self._note_code(view.info)
+        if self.finishing:
+            self._changes.notify()  # whether they are busy decides whether the group has settled
+
+    def _note_code(self, facts: Mapping[str, Any]) -> None:
+        """Takes over the agents and queues of a process that has loaded the group's targets."""
+        with suppress(*READ_ERRORS):
+            if facts["agents"]:
+                self.agents = [ServedAgent.from_json(agent) for agent in facts["agents"]]
+                self.queues = set(facts["queues"])
 
     def update_supervisors(self, names: list[str]) -> None:
         """Notes which processes are among the supervisors of these names."""
@@ -247,51 +298,53 @@ class WorkerGroup:
             self._redis.record_event(process.shown, "process-started", detail)
             self._changes.notify()
 
-    def scale(self, stats: NamespaceStats) -> None:
+    # -- autoscaling ---------------------------------------------------------------------------
+
+    @property
+    def scales_now(self) -> bool:
+        """Whether it scales by itself, and nothing keeps it from that at the moment."""
+        is_held = self.operation or self.drained or self._is_declaring
+        return self._autoscaler is not None and not is_held
+
+    def scale(self, demand: Demand) -> None:
         """Grows or shrinks, if the group scales by itself."""
-        rule = self.spec.scaling_rule
-        if rule is None or self.operation or self.drained:
+        if self._autoscaler is None or not self.scales_now:
             return
-        load = self._load(stats)
-        if not too_large(load, rule):
-            self._too_large_since = None
-        elif self._too_large_since is None:
-            self._too_large_since = clock.monotonic()
-        size = decide(load, rule)
+        # Tasks that run in other groups or on other machines need no slot here.
+        running_here = sum(process.running for process in self.serving)
+        load = replace(demand, running={}).load + running_here
+        tasks_ended = sum(process.ended for process in self.serving)
+        group = ScalingInput(
+            size=self.wanted,
+            serving=len(self.serving),
+            load=load,
+            waiting=demand.waiting,
+            has_worked=tasks_ended > self._tasks_ended,
+        )
+        self._tasks_ended = tasks_ended
+        size = self._autoscaler.decide(group, now_s=clock.monotonic())
         if size != self.wanted:
-            age = format_duration((load.backlog_age_s or 0) * 1000)
-            used = load.utilisation
-            detail = f"{self.wanted} -> {size}: tasks wait {age}, {used:.0%} busy"
+            detail = f"{self.wanted} -> {size}: load {load}, of which {demand.waiting} waiting"
             _log.info("%s scales %s", self.name, detail)
             self._redis.record_event(self.name, "group-scaled", detail)
-            self._too_large_since = None
             self.resize(size)
 
     async def declare_without_workers(self) -> None:
-        """Stores the tasks and schedules if it has scaled to zero, so that they can wake it."""
-        if self.spec.scaling_rule is not None and not self.wanted and not self.drained:
-            await store_declarations(self.spec)
+        """Stores what its code declares if it has scaled to zero, so that work can wake it.
 
-    def _load(self, stats: NamespaceStats) -> ScalingInput:
-        """Returns what the autoscaler needs to know of this group's workers and queues."""
-        ours = {process.worker for process in self.serving}
-        infos = [view.info for view in stats.workers if view.name in ours]
-        slots = sum(int(info.get("slots", 0)) for info in infos)
-        running = sum(int(info.get("running", 0)) for info in infos)
-        ages = [
-            queue.oldest_ready_ms
-            for queue in stats.queues
-            if queue.name in self._queues and not queue.paused and queue.oldest_ready_ms is not None
-        ]
-        return ScalingInput(
-            size=self.wanted,
-            backlog_age_s=max(ages) / 1000 if ages else None,
-            utilisation=min(1.0, running / slots) if slots else 0.0,
-            serving=len(infos),
-            idle_s=0
-            if self._too_large_since is None
-            else clock.monotonic() - self._too_large_since,
-        )
+        Raises CoordqError if the code cannot be loaded.
+        """
+        if self._autoscaler is None or self.wanted or self.drained:
+            self._is_declaring = False
+            return
+        try:
+            self._note_code(await store_declarations(self.spec))
+        except CoordqError:
+            self.agents = None
+            raise
+        finally:
+            self._is_declaring = False
+            self._changes.notify()
 
     # -- status --------------------------------------------------------------------------------
 
@@ -299,6 +352,11 @@ class WorkerGroup:
     def serving(self) -> list[ManagedProcess]:
         """The processes that serve."""
         return [process for process in self.processes if process.phase is ProcessPhase.SERVING]
+
+    @property
+    def finishing(self) -> list[ManagedProcess]:
+        """The processes that are surplus, but have not exited yet."""
+        return [process for process in self.processes if process.phase is ProcessPhase.FINISHING]
 
     @property
     def has_starting(self) -> bool:
@@ -312,9 +370,10 @@ class WorkerGroup:
 
     @property
     def settled(self) -> bool:
-        """Whether it has the wanted size, except for what was given up."""
+        """Whether it has the wanted size, except for what was given up or finishes its tasks."""
         complete = len(self.serving) + len(self.given_up) >= self.wanted
-        return complete and len(self.processes) <= self.wanted
+        busy = [process for process in self.finishing if process.running]
+        return complete and len(self.processes) - len(busy) <= self.wanted
 
     @property
     def has_failed(self) -> bool:
@@ -332,6 +391,11 @@ class WorkerGroup:
         if self.processes:
             return "draining"
         return "drained" if self.drained else "idle"
+
+    def _agents_on_demand(self) -> list[str]:
+        """Returns the names of its agents, if it has scaled to zero and would wake for them."""
+        is_asleep = self.scales_now and not self.wanted
+        return [agent.name for agent in self.agents or ()] if is_asleep else []
 
     def status(self) -> dict[str, Any]:
         """Returns its part of the fleet's status."""
@@ -356,6 +420,7 @@ class WorkerGroup:
             "min": rule.min_workers if rule else None,
             "max": rule.max_workers if rule else None,
             "workers": workers,
+            "agents_on_demand": self._agents_on_demand(),
             "restarts": self.restarts,
             "last_exit": self.last_exit or None,
         }

@@ -1,12 +1,10 @@
-"""Serves the size of the backlog for autoscalers: GET /backlog.
+"""Serves the demand for workers to autoscalers: GET /backlog.
 
-    {"load": 45, "ready": 42, "scheduled": 7, "running": 3, "backlog": 49, "oldest_ready_s": 1.25,
-     "queues": {"mail": {...the same...}}}
+    {"load": 45, "running": 3, "startable": 40, "messages": 2, "ready": 42, "scheduled": 7,
+     "backlog": 49, "oldest_ready_s": 1.25, "queues": {"mail": {...the same, without messages...}}}
 
-`load` is the number to scale by: tasks that could run now, and those that are running. Without the
-latter, workers would be taken away from long tasks; with scheduled tasks or those of paused queues,
-workers would wait for nothing. `?queue=mail,news` adds up these queues only; a queue that was never
-used counts nothing. Every supervisor answers, whether it leads or not.
+`load` is the number to scale by, see `Demand.load`. `?queue=mail,news` counts only these queues,
+and the messages for the workers that serve them. Every supervisor answers, whether it leads or not.
 """
 
 from __future__ import annotations
@@ -15,6 +13,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordq.engine.async_engine import AsyncEngine
+from coordq.fleet.demand.model import Demand
+from coordq.fleet.demand.reader import read_demand
 from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.queues.stats import read_queues
 
@@ -29,19 +29,23 @@ class BacklogEndpoint:
         """Returns the answer to a request. Raises RedisUnreachable."""
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
         queues = await read_queues(self._engine, wanted or None)
-        return {**measure(queues), "queues": {queue.name: measure([queue]) for queue in queues}}
+        demand = await read_demand(self._engine, queues, served=wanted or None)
+        return {
+            **_figures(queues, demand),
+            "messages": demand.waiting_messages + demand.held_messages,
+            "queues": {one.name: _figures([one], demand.of_queue(one.name)) for one in queues},
+        }
 
 
-def measure(queues: Sequence[Queue]) -> dict[str, Any]:
+def _figures(queues: Sequence[Queue], demand: Demand) -> dict[str, Any]:
     """Returns the figures of some queues together."""
     ages = [queue.oldest_ready_ms for queue in queues if not queue.paused]
-    startable = sum(queue.ready for queue in queues if not queue.paused)
-    running = sum(queue.running for queue in queues)
     return {
-        "load": startable + running,
+        "load": demand.load,
+        "running": sum(demand.running.values()),
+        "startable": sum(demand.startable.values()),
         "ready": sum(queue.ready for queue in queues),
         "scheduled": sum(queue.scheduled for queue in queues),
-        "running": running,
         "backlog": sum(queue.backlog for queue in queues),
         "oldest_ready_s": max((age or 0 for age in ages), default=0) / 1000,
     }

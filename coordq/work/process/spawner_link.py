@@ -1,8 +1,8 @@
-"""Tells a process when the spawner that started it has died.
+"""Tells a process when the spawner that started it does not need it, or has died.
 
-The spawner never writes into the first pipe. However it ends, also by SIGKILL, the kernel closes
-its end, and the process reads that: it finishes its tasks and exits. So the death of a spawner
-interrupts no work, and leaves nothing behind.
+When it scales, the spawner writes SURPLUS or NEEDED into the first pipe. However it ends, also by
+SIGKILL, the kernel closes its end, and the process reads that: it finishes its tasks and exits. So
+the death of a spawner interrupts no work, and leaves nothing behind.
 
 The spawner reads the process's output from a second pipe. Without a reader a print would fail, in
 the middle of a handler. So the process holds the reading end as well, and once the spawner has died
@@ -19,12 +19,27 @@ from typing import Final
 from coordq.errors import InvalidOption
 
 READ_MAX: Final = 65_536
+SURPLUS: Final = b"-"
+NEEDED: Final = b"+"
 
 
 class SpawnerLink:
-    """The process's end of the pipes. `on_exit` is called once, when the spawner has died."""
+    """The process's end of the pipes.
 
-    def __init__(self, fds: tuple[int, ...], *, on_exit: Callable[[], None]) -> None:
+    Args:
+        on_exit: Called once, when the spawner has died.
+        on_surplus: Called with True when the spawner does not need the process, and with False
+            when it does again.
+    """
+
+    def __init__(
+        self,
+        fds: tuple[int, ...],
+        *,
+        on_exit: Callable[[], None],
+        on_surplus: Callable[[bool], None] = lambda _: None,
+    ) -> None:
+        self._on_surplus = on_surplus
         self._fds = fds
         self._on_exit = on_exit
 
@@ -37,7 +52,7 @@ class SpawnerLink:
             for fd in self._fds:
                 os.set_inheritable(fd, False)  # noqa: FBT003 - the name says what it is
             os.set_blocking(liveness_fd, False)
-            asyncio.get_running_loop().add_reader(liveness_fd, self._on_end)
+            asyncio.get_running_loop().add_reader(liveness_fd, self._on_readable)
         except OSError as error:
             raise InvalidOption(
                 f"--spawner-fds: {self._fds} cannot be watched: {error.strerror}. Leave it out: "
@@ -45,10 +60,19 @@ class SpawnerLink:
                 option="spawner_fds",
             ) from error
 
+    def _on_readable(self) -> None:
+        liveness_fd, *_ = self._fds
+        try:
+            written = os.read(liveness_fd, READ_MAX)
+        except BlockingIOError:
+            return
+        if written:
+            self._on_surplus(written.endswith(SURPLUS))
+        else:
+            self._on_end()
+
     def _on_end(self) -> None:
         liveness_fd, *output_fds = self._fds
-        if _read_some(liveness_fd):
-            return
         loop = asyncio.get_running_loop()
         loop.remove_reader(liveness_fd)
         for fd in output_fds:

@@ -330,6 +330,15 @@ class ChildPool:
         """Lets all children finish what they hold and exit; none is replaced any more."""
         self._close(_drain)
 
+    def finish(self) -> None:
+        """Like `drain`, but `resume` may follow."""
+        self._close(_finish)
+
+    def resume(self) -> None:
+        """Starts new children after `finish`. They share their slots with those that still run."""
+        self._end = None
+        self._restarts.start(self.start())
+
     def stop(self) -> None:
         """Has all children cancel what they hold, give it back and exit."""
         self._close(_stop)
@@ -375,6 +384,12 @@ def _drain(child: ChildProcess) -> None:
     if child.alive:
         child.phase = ChildPhase.DRAINING
     child.send({"do": "drain"})
+
+
+def _finish(child: ChildProcess) -> None:
+    child.replaced = True  # or its exit after `resume` would start a second successor
+    child.send({"do": "drain", "share_slots": True})
+    _drain(child)
 
 
 def _stop(child: ChildProcess) -> None:

@@ -8,6 +8,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "start", "settings": {...}, ...}` | the first line: settings, and the name for logs |
 | `{"do": "cancel", "member": ..., "reason": ...}` | stop this handler; "lost": not our claim now |
 | `{"do": "drain"}` | claim nothing more, finish what runs, exit |
+| `{"do": "drain", "share_slots": true}` | the same, and report your slots for a successor |
 | `{"do": "stop"}` | cancel what runs, give it back, exit |
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
 | `{"do": "dump"}` | log where the async handlers wait |

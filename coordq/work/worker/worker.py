@@ -91,6 +91,7 @@ class Worker:
         self._shutdown = Shutdown(
             drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
         )
+        self._is_surplus = False
         self._burst = Burst(done=self._end_burst)
         self._health: HealthServer | None = None
         self._children_cpu_s = 0.0
@@ -173,7 +174,9 @@ class Worker:
 
     def _watch_signals(self) -> None:
         self._shutdown.watch_signals()
-        SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
+        SpawnerLink(
+            self._settings.spawner_fds, on_exit=self._on_spawner_exit, on_surplus=self._set_surplus
+        ).watch()
         faulthandler.register(signal.SIGUSR2, all_threads=True)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self._child_pool.dump)
 
@@ -292,9 +295,28 @@ class Worker:
     def _on_spawner_exit(self) -> None:
         self._shutdown.advance(ShutdownStage.DRAINING, "the spawner that started it has died")
 
+    def _set_surplus(self, is_surplus: bool) -> None:  # noqa: FBT001 - a callback
+        """Stops claiming because the spawner scales in, or claims again because it scales out.
+
+        This is no stage of the shutdown: it has no deadline, and it can be taken back.
+        """
+        if is_surplus == self._is_surplus or self._shutdown.stage is not ShutdownStage.RUNNING:
+            return
+        self._is_surplus = is_surplus
+        if is_surplus:
+            _log.info("no longer needed: it ends when its tasks have")
+            self._child_pool.finish()
+        else:
+            _log.info("needed again")
+            self._child_pool.resume()
+        self._heartbeat.beat_now()
+        self._on_change()
+
     def _on_change(self) -> None:
         """Decides whether the worker ends, after a child's exit or a new stage of the shutdown."""
         pool = self._child_pool
+        if self._is_surplus and not pool.children:
+            self._shutdown.advance(ShutdownStage.DRAINING, "no longer needed")
         if self._shutdown.stage is ShutdownStage.RUNNING and not pool.ever_served and pool.failure:
             if not self._settings.reload:  # with reload, the next edit may repair the code
                 self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
@@ -429,8 +451,12 @@ class Worker:
 
     # -- status --------------------------------------------------------------------------------
 
+    @property
+    def _is_running(self) -> bool:
+        return self._shutdown.stage is ShutdownStage.RUNNING and not self._is_surplus
+
     def _state(self) -> str:
-        if self._shutdown.stage is not ShutdownStage.RUNNING:
+        if not self._is_running:
             return "draining"
         if any(child.stalled for child in self._child_pool.children):
             return "stalled"
@@ -492,7 +518,7 @@ class Worker:
         alive = [child for child in children if child.alive]
         is_serving = any(child.phase is ChildPhase.SERVING for child in children)
         is_stalled = any(child.stalled for child in children)
-        is_running = self._shutdown.stage is ShutdownStage.RUNNING
+        is_running = self._is_running
         waits_for_redis = silent_s > 2 * self._settings.beat_s  # no child can be replaced then
         is_complete = len(alive) >= self._settings.processes or not is_running or waits_for_redis
         is_healthy = is_complete and not is_stalled

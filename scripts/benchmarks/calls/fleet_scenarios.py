@@ -20,6 +20,9 @@ from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, r
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions.calls import PEOPLE_MAX
+from coordq.fleet.demand.calls import count_messages
+from coordq.fleet.demand.model import ServedAgent
+from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.supervisor import calls, election_mode, spawner_registry, stored_settings
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.membership import member_list
@@ -29,6 +32,7 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.supervisor import services
 from coordq.integrations.rq import calls as rq
 from coordq.testing import InProcessWorker
+from coordq.work.tasks.queues.stats import read_queues
 from coordq.work.tasks.tenants.calls import remove_unused_tenants
 from coordq.work.worker.remote_commands import reply_to_command
 
@@ -84,6 +88,26 @@ async def consensus_election(run: ScenarioRun) -> None:
     await run.call(spawner_registry.send_spawner_command(run.name, {"id": run.name}))
     await run.call(reply_to_command(run.name, {}))
     await run.call(spawner_registry.unregister_spawner(run.name, instance="first"))
+
+
+@with_values
+async def demand(run: ScenarioRun) -> None:
+    """What an autoscaler reads: long lists, many lists, many keys of a limit, and messages."""
+    engine = run.client.engine
+    await run.client.limits.set(run.name, rate=(1000, HOUR_S), window="sliding", concurrency=1)
+    await run_concurrently(
+        run.client.tasks.enqueue(*item, queue=run.name, limits=[f"{run.name}:{index}"])
+        for index, item in enumerate(run.items())
+    )
+    await run.client.bus.add_group(new_group(run.name, "orders.*"))
+    await run.client.bus.publish("orders.counted", 1)
+    served = [run.name, "backlog", "tenants"]
+    agent = ServedAgent("bench", "", frozenset(), frozenset({"echo", "other"}))
+    await read_demand(engine, await read_queues(engine, served), served=served, agents=[agent])
+    await run.call(count_messages(0, [run.name, "group-0", "group-1"]))
+    await run.call(unsubscribe(0, run.name))
+    await run.client.queues.purge(run.name)
+    await run.client.limits.delete(run.name)
 
 
 @scenario

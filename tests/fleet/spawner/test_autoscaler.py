@@ -1,66 +1,80 @@
-"""The autoscaler: a group grows when tasks wait for busy workers, and shrinks when it is idle."""
+"""The autoscaler: a group grows when work waits for it, and shrinks when it has room to spare."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.fleet.spawner.autoscaler import ScalingInput, ScalingRule, decide, too_large
+from coordq.fleet.spawner.autoscaler import Autoscaler, ScalingInput, ScalingRule
 from coordq.fleet.spawner.fleet_file import AutoscaleConfig
 
-RULE = ScalingRule(1, 8, scale_up_age_s=5, utilisation=0.7, cooldown_s=30)
+RULE = ScalingRule(1, 8, scale_up_age_s=5, utilisation=0.7, cooldown_s=30, slots=10)
 
 
-def load(
-    size: int, age_s: float | None, used: float, *, idle_s: float = 0, serving: int | None = None
-) -> ScalingInput:
-    """A group; all its workers are ready unless `serving` is given."""
-    return ScalingInput(size, age_s, used, size if serving is None else serving, idle_s)
+def group(size: int, running: int, waiting: int = 0) -> ScalingInput:
+    """A group whose workers all serve."""
+    return ScalingInput(size, serving=size, load=running + waiting, waiting=waiting)
+
+
+def size_after(seconds: float, seen: ScalingInput, rule: ScalingRule = RULE) -> int:
+    """Returns the decision for a group that has been like this for some time."""
+    autoscaler = Autoscaler(rule)
+    autoscaler.decide(seen, now_s=0)
+    return autoscaler.decide(seen, now_s=seconds)
 
 
 @pytest.mark.parametrize(
-    ("seen", "wanted", "why"),
+    ("seen", "seconds", "wanted", "why"),
     [
-        (load(2, 9, 1.0), 3, "tasks wait, everybody is busy: 2 x 1.0 / 0.7 makes 3"),
-        (load(4, 9, 1.0), 6, "the larger the group, the larger the step"),
-        (load(6, 9, 1.0), 8, "not beyond the most"),
-        (load(1, 9, 0.7), 2, "at least one"),
-        (load(8, 9, 1.0), 8, "the most is the most"),
-        (load(2, 4, 1.0), 2, "they have not waited long enough"),
-        (load(2, None, 1.0), 2, "busy, but nothing waits"),
-        (load(2, 900, 0.2), 2, "they wait, but not for workers: nobody is busy"),
-        (load(3, 9, 1.0, serving=2), 3, "one is still on its way"),
-        (load(3, None, 0.0, idle_s=29), 3, "not idle for long enough"),
-        (load(3, None, 0.0, idle_s=30), 2, "one less, not all at once"),
-        (load(1, None, 0.0, idle_s=999), 1, "the least is the least"),
-        (load(3, None, 0.45, idle_s=999), 3, "two would have 0.68 to do: too close to 0.7"),
-        (load(3, None, 0.40, idle_s=999), 2, "two would have 0.60 to do: room to spare"),
-        (load(3, 60, 0.0, idle_s=999), 3, "something waits, for whatever reason"),
-        (load(2, 5, 1.0), 3, "they have waited exactly long enough"),
-        (load(3, 5, 0.0, idle_s=999), 3, "a wait that could grow it keeps it from shrinking"),
-        (load(3, 4, 0.0, idle_s=999), 2, "a shorter wait does not"),
-        (load(3, None, 0.0, idle_s=999, serving=2), 3, "no shrinking while one is starting"),
-        (load(2, None, 0.1, idle_s=999), 1, "the other one can take over"),
-        (load(4, 9, 0.7), 5, "at its target it grows by exactly one"),
-        (load(0, None, 0.0), 1, "below the least, at once"),
-        (load(12, None, 1.0), 8, "above the most, at once"),
+        (group(2, 20, 1), 5, 3, "21 tasks at 7 for each worker"),
+        (group(4, 40, 2), 5, 6, "the larger the load, the larger the step"),
+        (group(2, 20, 900), 5, 4, "at most twice as many"),
+        (group(6, 60, 900), 5, 8, "not beyond the most"),
+        (group(2, 20, 900), 4, 2, "they have not waited long enough"),
+        (group(2, 20), 5, 2, "busy, but nothing waits"),
+        (group(2, 10, 4), 5, 2, "there is room for those that wait"),
+        (replace(group(3, 20, 90), serving=2), 5, 3, "one is still on its way"),
+        (group(3, 0), 29, 3, "not idle for long enough"),
+        (group(3, 0), 30, 2, "one less, not all at once"),
+        (group(1, 0), 999, 1, "the least is the least"),
+        (group(3, 13), 999, 3, "two would be 65 % busy: too close to 70"),
+        (group(3, 12), 999, 2, "two would be 60 % busy: room to spare"),
+        (group(3, 0, 13), 999, 3, "what waits needs slots too"),
+        (replace(group(3, 0), serving=2), 999, 3, "no shrinking while one is starting"),
+        (group(0, 0), 0, 1, "below the least, at once"),
+        (group(12, 120), 0, 8, "above the most, at once"),
     ],
 )
-def test_the_size_follows_the_load(seen: ScalingInput, wanted: int, why: str) -> None:
-    """It grows only if tasks wait and workers are busy; it shrinks late and in small steps."""
-    assert decide(seen, RULE) == wanted, why
+def test_the_size_follows_the_load(
+    seen: ScalingInput, seconds: float, wanted: int, why: str
+) -> None:
+    """It grows only if work waits; it shrinks late and in small steps."""
+    assert size_after(seconds, seen) == wanted, why
 
 
 def test_a_group_may_scale_to_zero() -> None:
-    """With a minimum of 0, one worker starts when a task arrives."""
+    """With a minimum of 0, one worker starts when work arrives."""
     rule = ScalingRule(0, 4)
 
-    assert decide(load(1, None, 0.0, idle_s=30), rule) == 0
-    assert decide(load(1, 0.1, 0.0, idle_s=30), rule) == 1, "something is ready"
-    assert decide(load(1, None, 0.01, idle_s=30), rule) == 1, "the last worker runs a task"
-    assert decide(load(0, None, 0.0), rule) == 0
-    assert decide(load(0, 0.0, 0.0), rule) == 1, "at once: nobody else is there"
+    assert size_after(30, group(1, 0), rule) == 0
+    assert size_after(30, group(1, 0, 1), rule) == 1, "something waits"
+    assert size_after(30, group(1, 1), rule) == 1, "the last worker runs a task"
+    assert size_after(30, replace(group(1, 0), has_worked=True), rule) == 1, "short tasks come"
+    assert size_after(30, group(0, 0), rule) == 0
+    assert size_after(0, group(0, 0, 1), rule) == 1, "at once: nobody else is there"
+
+
+def test_the_cooldown_begins_again_after_work_and_after_shrinking() -> None:
+    """Otherwise one quiet spell long ago would let a group lose all its workers at once."""
+    autoscaler = Autoscaler(RULE)
+    history = [(0, 3, 0), (20, 3, 30), (40, 3, 0), (70, 3, 0), (71, 2, 0), (101, 2, 0)]
+
+    sizes = [autoscaler.decide(group(size, load), now_s=at) for at, size, load in history]
+
+    assert sizes == [3, 3, 3, 2, 2, 1]
 
 
 def test_a_rule_has_the_defaults_of_the_fleet_file() -> None:
@@ -72,46 +86,15 @@ def test_a_rule_has_the_defaults_of_the_fleet_file() -> None:
     )
 
 
-def test_a_group_at_most_doubles() -> None:
-    """A low target would otherwise ask for ten times as many workers at once."""
-    assert decide(load(2, 9, 1.0), ScalingRule(1, 100, utilisation=0.1)) == 4
+groups = st.builds(group, st.integers(1, 8), st.integers(0, 100), st.integers(0, 100))
 
 
-loads = st.builds(
-    ScalingInput,
-    size=st.integers(0, 12),
-    backlog_age_s=st.none() | st.floats(0, 1000),
-    utilisation=st.floats(0, 1),
-    serving=st.integers(0, 12),
-    idle_s=st.floats(0, 1000),
-)
-
-
-@given(loads)
-def test_the_size_stays_in_its_range(seen: ScalingInput) -> None:
-    """It shrinks by one at most, and doubles at most."""
-    wanted = decide(seen, RULE)
+@given(groups)
+def test_a_step_stays_in_the_range_and_is_not_reverted(seen: ScalingInput) -> None:
+    """Under the same load a group that has shrunk does not grow, and the other way round."""
+    wanted = size_after(999, seen)
+    wanted_next = size_after(999, replace(seen, size=wanted, serving=wanted))
 
     assert RULE.min_workers <= wanted <= RULE.max_workers
-    if RULE.min_workers <= seen.size <= RULE.max_workers:
-        assert seen.size - 1 <= wanted <= seen.size * 2
-
-
-@given(loads)
-def test_a_step_is_not_reverted(seen: ScalingInput) -> None:
-    """Under the same load a group that has shrunk does not grow, and the other way round."""
-    wanted = decide(seen, RULE)
-    if wanted == 0 or not RULE.min_workers <= seen.size <= RULE.max_workers or wanted == seen.size:
-        return
-    after = ScalingInput(
-        wanted,
-        seen.backlog_age_s,
-        min(1.0, seen.utilisation * seen.size / wanted),
-        wanted,
-        RULE.cooldown_s,
-    )
-
-    if wanted > seen.size:
-        assert not too_large(after, RULE)
-    else:
-        assert decide(after, RULE) <= wanted
+    assert seen.size - 1 <= wanted <= seen.size * 2
+    assert (wanted - seen.size) * (wanted_next - wanted) >= 0

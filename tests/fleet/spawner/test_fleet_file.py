@@ -120,7 +120,6 @@ MISTAKES = {
     "[groups.web]": '[groups.web] targets is missing: write targets = ["./workers"]',
     WEB + "min = 2": "[groups.web] min needs max: write max as well",
     WEB + "health_port = 8070": "[groups.web] each worker needs a port of its own",
-    WEB + "min = 0\nmax = 2": "[groups.web] min = 0 needs queues",
     WEB + "environment = { A = '${NOPE}' }": "[groups.web.environment] ${NOPE}: there is no such "
     "variable here; set NOPE",
     # what contradicts itself

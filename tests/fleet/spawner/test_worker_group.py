@@ -1,6 +1,6 @@
 """A group keeps its size, restarts what exits, and obeys commands.
 
-Its processes only sleep, which costs far less than the real workers of `test_spawner.py`.
+Its processes only wait, which costs far less than the real workers of `test_spawner.py`.
 """
 
 from __future__ import annotations
@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,19 +16,22 @@ import pytest
 
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import Conflict, CoordqError, InvalidOption
+from coordq.fleet.demand.model import Demand
 from coordq.fleet.spawner.autoscaler import ScalingRule
 from coordq.fleet.spawner.commands import CommandHandler
 from coordq.fleet.spawner.fleet_file import RestartConfig
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.fleet.spawner.worker_group import ChangeNotifier, WorkerGroup
-from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView, read_queue
+from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
 from tests.waiting import wait_until_async
 
+WAIT_FOR_SPAWNER = 'exec head -c 1 "/dev/fd/${3%,*}" > /dev/null'
+"""Exits when the spawner says that it is surplus, as an idle worker does."""
 SPEC = LaunchSpec(
     group="web",
     name="shop.web",
-    command=("sh", "-c", "exec sleep 600"),
+    command=("sh", "-c", WAIT_FOR_SPAWNER),
     command_tail=(),
     environment={"PATH": os.defpath},
     folder=Path(),
@@ -37,7 +39,7 @@ SPEC = LaunchSpec(
     restart_policy=RestartConfig(max_restarts=1, initial_delay=0, window=3600),
     drain_s=60,
     start_s=60,
-    scaling_rule=ScalingRule(0, 4, scale_up_age_s=5, cooldown_s=0),
+    scaling_rule=ScalingRule(0, 4, scale_up_age_s=0, cooldown_s=0, slots=4),
     queues=("mail",),
 )
 Scenario = Callable[[WorkerGroup, CommandHandler], Awaitable[None]]
@@ -53,28 +55,30 @@ def play(redis_url: str, namespace: str) -> Play:
             redis = RedisGateway(engine, name="shop", instance="1", info=dict)
             changes = ChangeNotifier()
             group = WorkerGroup(SPEC, redis=redis, changes=changes, form="text")
+            group._is_declaring = False
             commands = CommandHandler({"web": group}, redis=redis, changes=changes, end=pytest.fail)
             try:
                 await scenario(group, commands)
             finally:
-                group.resize(0)
+                group.drain()
                 await changes.wait_until(lambda: not group.processes)
                 await redis.background.wait()
 
     return lambda scenario: asyncio.run(run(scenario))
 
 
-def report(group: WorkerGroup, *, running: int = 0, **queue: Any) -> NamespaceStats:
-    """Tells a group that all its processes serve, with four slots each. Returns the statistics."""
-    info = {"agents": ["a"], "children": [{"state": "serving"}], "slots": 4, "running": running}
+def report(group: WorkerGroup, *, running: Sequence[int] = (0, 0, 0, 0)) -> None:
+    """Tells a group that all its processes serve, and how many tasks each of them runs."""
+    info = {"agents": ["a"], "children": [{"state": "serving"}]}
     workers = tuple(
-        WorkerView(f"shop.web.{process.number}.{process.pid}-x", 0, info)
-        for process in group.processes
+        WorkerView(f"shop.web.{process.number}.{process.pid}-x", 0, info | {"running": tasks})
+        for process, tasks in zip(group.processes, running, strict=False)
     )
-    queues = (replace(read_queue("mail", [], -1), **queue),)
-    stats = NamespaceStats(queues, running=0, due=0, dead_letters=0, ended=0, workers=workers)
-    group.update(stats)
-    return stats
+    group.update(NamespaceStats((), running=0, due=0, dead_letters=0, ended=0, workers=workers))
+
+
+def demand(*, startable: int = 0, running: int = 0) -> Demand:
+    return Demand(running={"mail": running}, startable={"mail": startable})
 
 
 def order(commands: CommandHandler, **message: Any) -> asyncio.Task[str]:
@@ -82,20 +86,22 @@ def order(commands: CommandHandler, **message: Any) -> asyncio.Task[str]:
     return asyncio.create_task(commands._do(message, lambda _: asyncio.sleep(0)))
 
 
-def test_a_smaller_group_drains_its_highest_numbers(play: Play) -> None:
+def test_a_smaller_group_stops_its_idle_processes(play: Play) -> None:
     """These exits are no crashes, so nothing is restarted."""
 
     async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
         group.resize(3)
         assert (group.state(), group.settled) == ("starting", False)
-        report(group)
+        report(group, running=[1, 0, 1])
         assert (group.state(), group.settled) == ("running", True)
 
         group.resize(2)
 
-        assert [process.draining for process in group.processes] == [False, False, True]
+        assert [process.draining for process in group.processes] == [False, True, False]
         await wait_until_async(lambda: group.settled)
         assert (len(group.processes), group.restarts, group.last_exit) == (2, 0, "")
+        group.resize(3)
+        assert [process.number for process in group.processes] == [1, 3, 2]
 
     play(scenario)
 
@@ -120,42 +126,37 @@ def test_a_process_that_keeps_dying_is_given_up_until_a_reset(play: Play) -> Non
     play(scenario)
 
 
-def test_a_group_scales_by_its_own_active_queues(play: Play) -> None:
-    """Ages come in milliseconds, and the rule has seconds."""
+def test_tasks_that_run_elsewhere_do_not_count_for_a_group(play: Play) -> None:
+    """Otherwise each machine would keep workers for the tasks of all machines."""
 
     async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
-        def size_after(**load: Any) -> int:
-            group.scale(report(group, **load))
+        def size_after(seen: Demand, running_here: int = 0) -> int:
+            report(group, running=[running_here])
+            group.scale(seen)
             return group.wanted
 
-        assert size_after(oldest_ready_ms=9000, name="other") == 0
-        assert size_after(oldest_ready_ms=9000, paused=True) == 0
-        assert size_after(oldest_ready_ms=0) == 1
-        assert size_after(oldest_ready_ms=4000, running=4) == 1
-        assert size_after(oldest_ready_ms=6000, running=2) == 1
-        assert size_after(oldest_ready_ms=6000, running=4) == 2
-        assert size_after() == 1
-        assert size_after(running=1) == 1
-        assert size_after() == 0
+        assert size_after(demand(running=50)) == 0
+        assert size_after(demand(startable=1, running=50)) == 1
+        assert size_after(demand(startable=1, running=50), running_here=1) == 1
+        assert size_after(demand(running=50), running_here=1) == 1
+        assert size_after(demand(running=50)) == 0
 
     play(scenario)
 
 
-def test_the_cooldown_begins_again_after_work_and_after_shrinking(play: Play) -> None:
-    """Otherwise one quiet spell long ago would let a group lose all its workers at once."""
+def test_a_process_that_is_resumed_too_late_is_replaced(play: Play) -> None:
+    """It had already decided to exit. That is no crash, and uses up no restart."""
 
     async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
-        group.spec = replace(SPEC, scaling_rule=ScalingRule(0, 4, cooldown_s=3600))
-        group.resize(2)
-        for running, size in [(4, 2), (0, 1)]:
-            group.scale(report(group))
-            assert group._too_large_since is not None
-            group._too_large_since -= 3600
+        group.resize(1)
+        (first,) = group.processes
+        group.resize(0)
+        group.resize(1)
+        assert group.processes == [first]
 
-            group.scale(report(group, running=running))
-            group.scale(report(group))
+        await wait_until_async(lambda: first not in group.processes)
 
-            assert group.wanted == size
+        assert (len(group.processes), group.restarts, group.last_exit) == (1, 0, "")
 
     play(scenario)
 
@@ -166,7 +167,7 @@ def test_a_drained_group_stays_empty_until_it_is_scaled(play: Play) -> None:
     async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
         group.resize(1)
         await order(commands, do="drain")
-        group.scale(report(group, oldest_ready_ms=9000))
+        group.scale(demand(startable=9))
         assert group.state() == "drained"
 
         with pytest.raises(InvalidOption, match="between 0 and 4"):
@@ -189,11 +190,11 @@ def test_a_rolling_restart_keeps_the_old_process_until_the_new_one_serves(
 
     async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
         group.resize(1)
-        idle = report(group)
+        report(group)
         restart = order(commands, do="restart", rolling=True)
         await wait_until_async(lambda: group.has_starting)
         old, new = group.processes
-        group.scale(idle)
+        group.scale(demand())
         with pytest.raises(Conflict):
             await order(commands, do="scale", sizes={"web": 2})
         assert not old.draining

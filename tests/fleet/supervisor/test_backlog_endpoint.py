@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 from typing import Any
 from urllib.request import urlopen
 
@@ -12,9 +11,8 @@ import pytest
 
 from coordq import Client
 from coordq.engine.async_engine import open_async_engine
-from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint, measure
+from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.work.process.health_server import HealthServer
-from coordq.work.tasks.queues.calls import read_queue
 from tests.fixtures.processes import NewSupervisor
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
@@ -42,7 +40,7 @@ def url(client: Client, new_supervisor: NewSupervisor) -> str:
     return supervisor.log().split("health at ")[1].split("/healthz")[0]
 
 
-def test_load_counts_ready_and_running_tasks(url: str) -> None:
+def test_load_counts_startable_and_running_tasks(url: str) -> None:
     """Scheduled and paused tasks need no additional worker."""
     seen = fetch(url, "/backlog")
 
@@ -53,23 +51,14 @@ def test_load_counts_ready_and_running_tasks(url: str) -> None:
     assert seen["oldest_ready_s"] > 0
 
 
-def test_a_paused_queue_adds_only_its_running_tasks_to_the_load() -> None:
-    """More workers could not start its other tasks, however old these are."""
-    active = replace(read_queue("a", [], 1500), ready=1, running=2, scheduled=4)
-    paused = replace(read_queue("b", [], 9000), ready=8, running=16, paused=True)
-
-    figures = measure([active, paused])
-
-    assert (figures["load"], figures["ready"], figures["scheduled"]) == (19, 9, 4)
-    assert figures["oldest_ready_s"] == 1.5
-
-
 def test_queues_can_be_selected(url: str) -> None:
     """So each deployment scales by its own queues; an unknown queue has no load."""
     assert fetch(url, "/backlog?queue=mail,news")["load"] == 5
     assert fetch(url, "/backlog?queue=news")["load"] == 1
     assert fetch(url, "/backlog?queue=nobodys") == {
         "load": 0,
+        "startable": 0,
+        "messages": 0,
         "ready": 0,
         "scheduled": 0,
         "running": 0,

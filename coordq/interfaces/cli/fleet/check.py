@@ -11,8 +11,10 @@ import click
 
 from coordq.base import clock, tracing
 from coordq.base.durations import format_duration
+from coordq.base.untrusted_data import has_shape
 from coordq.base.wording import join_names, pluralize
 from coordq.errors import CoordqError, RedisUnreachable
+from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.fleet.topology.validate import find_problems
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -41,18 +43,21 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
 
     The fleet must not be read-only, the topology must be valid, all registered agents must answer,
     a message must arrive in time, nothing may be deadlocked, and enough agents must be online. The
-    exit code is 1 if one of these checks fails.
+    agents of a group that `coordq fleet up` has scaled to zero count as online. The exit code is 1
+    if one of these checks fails.
     """
     client = cli.client
     tracing.tracer = None  # or each of its messages would be a trace
     pings = client.fleet.ping(timeout)
+    on_demand = _agents_on_demand(client) - {ping.name for ping in pings if _answers(ping)}
+    pings = tuple(ping for ping in pings if ping.name not in on_demand)
     results = {
         "writable": _run(partial(_check_writable, client)),
-        "topology": _run(partial(_check_topology, client, pings)),
+        "topology": _run(partial(_check_topology, client, pings, on_demand)),
         "agents": _check_answers(pings),
         "latency": _run(partial(_check_latency, client, max_latency, timeout)),
         "deadlocks": _run(partial(_check_deadlocks, client)),
-        "size": _check_size(pings, agents),
+        "size": _check_size(pings, on_demand, agents),
     }
     is_ok = all(passed for passed, _ in results.values())
     if cli.json:
@@ -77,6 +82,15 @@ def _run(check: Callable[[], CheckResult]) -> CheckResult:
         return False, str(error)
 
 
+def _agents_on_demand(client: Client) -> set[str]:
+    """Returns the agents of groups that have scaled to zero, and start when there is work."""
+    names: set[str] = set()
+    for spawner in client.engine.run(list_spawners()):
+        if has_shape(spawner, {"groups": [{"agents_on_demand": [str]}]}):
+            names.update(name for group in spawner["groups"] for name in group["agents_on_demand"])
+    return names
+
+
 def _check_writable(client: Client) -> CheckResult:
     mode = client.fleet.status().read_only
     if mode is None:
@@ -86,13 +100,15 @@ def _check_writable(client: Client) -> CheckResult:
     return False, f"{mode.role}, {mode.who}, has made the fleet read-only{reason}; {advice}"
 
 
-def _check_topology(client: Client, pings: tuple[AgentPing, ...]) -> CheckResult:
+def _check_topology(
+    client: Client, pings: tuple[AgentPing, ...], on_demand: set[str]
+) -> CheckResult:
     topology = client.topology.get().topology
     if topology is None:
         return True, "none is set, so every agent may send to every other"
     if problems := find_problems(topology):
         return False, problems[0].message
-    if missing := sorted(set(topology.members) - {ping.name for ping in pings}):
+    if missing := sorted(set(topology.members) - {ping.name for ping in pings} - on_demand):
         return False, f"members that are not registered: {join_names(missing)}"
     return True, f"a {topology.kind} of {pluralize(len(topology.members), 'agent')}"
 
@@ -111,9 +127,12 @@ def _check_answers(pings: tuple[AgentPing, ...]) -> CheckResult:
     return True, f"{len(pings)} of {len(pings)} registered agents answer"
 
 
-def _check_size(pings: tuple[AgentPing, ...], wanted: int) -> CheckResult:
+def _check_size(pings: tuple[AgentPing, ...], on_demand: set[str], wanted: int) -> CheckResult:
     online = sum(ping.replies > 0 or ping.state == "external" for ping in pings)
-    return online >= wanted, f"{pluralize(online, 'agent')} online, {wanted} expected"
+    found = f"{pluralize(online, 'agent')} online"
+    if on_demand:
+        found += f", {len(on_demand)} scaled to zero"
+    return online + len(on_demand) >= wanted, f"{found}, {wanted} expected"
 
 
 def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckResult:

@@ -71,11 +71,12 @@ def _settings(
     """Returns the settings of the fleet; options override the file."""
     from coordq.fleet.spawner.fleet_file_fields import check_short_name
     from coordq.fleet.spawner.launch_spec import FleetSettings
+    from coordq.fleet.spawner.release_links import fleet_folder
     from coordq.fleet.spawner.spawner import host_name
 
     return FleetSettings(
         fleet=check_short_name("fleet", name) if name else fleet.name or host_name(),
-        folder=file.resolve().parent,
+        folder=fleet_folder(file),
         url=fleet.url if cli.url is None else cli.url,
         namespace=cli.namespace or fleet.namespace,
         log_format=log_format,
@@ -123,7 +124,7 @@ _COLUMNS: Final[Columns[dict[str, Any]]] = (
 def scale_command(cli: GlobalOptions, *, sizes: tuple[str, ...], **fleet: Any) -> None:
     """Set the number of workers in a group.
 
-    Workers that are no longer needed finish their running tasks.
+    Idle workers stop first. Busy ones finish their tasks, however long that takes.
     """
     wanted: dict[str, int] = {}
     for pair in sizes:

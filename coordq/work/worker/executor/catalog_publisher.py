@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +20,7 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.catalog_entry import describe_handler, module_of
 from coordq.work.tasks.catalog import calls
 from coordq.work.tasks.catalog.declared_options import get_declarations
+from coordq.work.tasks.catalog.listener_groups import AgentListeners, store_listener_groups
 
 RENEW_S: Final = 30
 """How often a worker checks that the catalog still has its tasks, which a failover may lose."""
@@ -49,12 +50,19 @@ class AgentVersion:
 
 
 class CatalogPublisher:
-    """Keeps the catalog current for the agents of one child process."""
+    """Keeps the catalog current for the agents of one child process.
 
-    def __init__(self, engine: AsyncEngine, worker: str, agents: Iterable[Agent]) -> None:
+    Args:
+        queues: The queues that it serves. They are stored with the groups of its listeners.
+    """
+
+    def __init__(
+        self, engine: AsyncEngine, worker: str, agents: Sequence[Agent], queues: Sequence[str] = ()
+    ) -> None:
         self._engine = engine
         self._worker = worker
         self._versions = [AgentVersion(agent) for agent in agents if agent.handlers]
+        self._listeners = [_listeners_of(agent, queues) for agent in agents] if queues else []
         self._removed_names: set[str] = set()
         self._has_failed = False
 
@@ -63,6 +71,7 @@ class CatalogPublisher:
         with skip_replica_wait():
             for version in self._versions:
                 await self._publish(version)
+            await store_listener_groups(self._engine, self._listeners)
 
     async def publish(self) -> None:
         """Calls `store`, but only logs an error, after which `renew` soon tries again."""
@@ -112,3 +121,9 @@ class CatalogPublisher:
                 root = keys.root(self._engine.namespace, shard)
                 await self._engine.execute(shard, "DEL", keys.declaration(root, name))
         self._removed_names.clear()
+
+
+def _listeners_of(agent: Agent, queues: Sequence[str]) -> AgentListeners:
+    # Each process gets all messages of a fan-out listener, so more workers would not help it.
+    groups = {listener.group for listener in agent.listeners.values() if not listener.fanout}
+    return AgentListeners(agent.name, queues, sorted(groups))

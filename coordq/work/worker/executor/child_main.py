@@ -53,6 +53,7 @@ from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import start_child
 from coordq.work.worker.example_command import example_command
+from coordq.work.worker.executor.agent_summary import describe_agents, task_queues
 from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
@@ -127,15 +128,15 @@ class ChildMain:
         self._claim_table = claim_table
         self._agents = agents
         self._release = settings.release or hash_of_code(agents)
-        self._queues = served_queues(settings.queues, _task_queues(agents))
+        self._queues = served_queues(settings.queues, task_queues(agents))
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
         """Set when the child should stop claiming, and let its handlers finish."""
         self._stopping = asyncio.Event()
         """Set when the child should cancel its handlers."""
         self._is_orphan = False
-        self._is_recycled = False
-        """It drains because of `max_tasks` or `max_rss_mb`."""
+        self._shares_slots = False
+        """It drains because of `max_tasks` or `max_rss_mb`, or because its worker is surplus."""
         self._stuck_since: float | None = None
         """Since when runs have been stuck, in monotonic seconds; None while none is."""
         self._slots_report: Message | None = None
@@ -283,7 +284,8 @@ class ChildMain:
 
     async def _publish_tasks(self) -> None:
         worker_name, _, _child = self._name.rpartition("/")
-        publisher = CatalogPublisher(self._engine, worker_name, self._agents)
+        queues = [name for name, _ in self._queues]
+        publisher = CatalogPublisher(self._engine, worker_name, self._agents, queues)
         await publisher.publish()
         self._background.keep_running(publisher.renew)
 
@@ -301,7 +303,7 @@ class ChildMain:
         # Tasks wait for a registered version to return. With reload, old code never does.
         if self._settings.may_restart and not self._settings.reload:
             queues = [name for name, _ in self._queues]
-            agents = self._describe_agents()
+            agents = describe_agents(self._agents)
             await rerouter.register(queues, agents)
             self._background.keep_running(partial(rerouter.renew, queues, agents))
 
@@ -338,27 +340,16 @@ class ChildMain:
         """Returns whether the handler of a claim runs here."""
         return self._executor.is_running(member)
 
-    def _describe_agents(self) -> list[dict[str, Any]]:
-        return [
-            {
-                "name": agent.name,
-                "role": agent.role or "",
-                "capabilities": sorted(agent.capabilities),
-                "tasks": sorted(agent.handlers),
-            }
-            for agent in self._agents
-        ]
-
     def _ready_message(self) -> Message:
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = [name for name, _ in self._queues]
         groups = self._messages.groups if self._messages else None
         return {
             "event": "ready",
-            "agents": self._describe_agents(),
+            "agents": describe_agents(self._agents),
             "profiles": profiles,
             "queues": queues,
-            "named_queues": [name for name, _ in served_queues((), _task_queues(self._agents))],
+            "named_queues": [name for name, _ in served_queues((), task_queues(self._agents))],
             "code_version": self._code_version,
             "release": self._release,
             "schedules": self._schedules,
@@ -397,6 +388,8 @@ class ChildMain:
                 if active is not None:
                     self._runner.cancel(active, str(message.get("reason", "cancelled")))
             case "drain":
+                if message.get("share_slots"):
+                    self._share_slots()
                 self._closing.set()
             case "stop":
                 self._stopping.set()
@@ -452,10 +445,14 @@ class ChildMain:
 
     def _recycle(self, reason: str) -> None:
         """Retires the child because it has reached `max_tasks` or `max_rss_mb`."""
-        self._is_recycled = True
-        if not self._closing.is_set():
-            self._report_slots(self._executor.threads.stuck_keys())  # before a successor starts
+        self._share_slots()
         self._retire(reason)
+
+    def _share_slots(self) -> None:
+        """Lets a successor use only those slots that this child does not need any more."""
+        self._shares_slots = True
+        if self._is_serving and not self._closing.is_set():
+            self._report_slots(self._executor.threads.stuck_keys())  # before a successor starts
 
     def _retire(self, reason: str) -> None:
         """Asks the parent for a successor, and drains."""
@@ -503,7 +500,7 @@ class ChildMain:
 
     def _report_slots(self, stuck: set[str]) -> None:
         """Tells the parent which tasks are stuck, and which slots a successor cannot use yet."""
-        if not stuck and not self._is_recycled and self._slots_report is None:
+        if not stuck and not self._shares_slots and self._slots_report is None:
             return
         report = {
             "event": "slots",
@@ -545,7 +542,8 @@ class ChildMain:
             consumer.drain()
         if self._messages:
             self._messages.drain()
-        if not self._is_recycled:  # its successor could give the same task back, and so on for ever
+        # Otherwise its successor could give the same task back, and so on for ever.
+        if not self._shares_slots:
             self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
         emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
         stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
@@ -676,16 +674,6 @@ def _declared_schedules(agents: list[Agent]) -> dict[str, str]:
     from coordq.work.schedules.declared import declared_schedules
 
     return declared_schedules(agents)
-
-
-def _task_queues(agents: list[Agent]) -> list[str]:
-    """Returns the queues that the agents and their tasks name."""
-    handlers = [handler for agent in agents for handler in agent.handlers.values()]
-    named = [getattr(handler.options, "queue", None) for handler in handlers]
-    queues = [queue for queue in named if queue]
-    for agent in agents:
-        queues.extend(agent.more_queues)
-    return queues
 
 
 def _capabilities(agent: Agent) -> AgentCapabilities:

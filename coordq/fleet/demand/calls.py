@@ -1,0 +1,64 @@
+"""The calls that measure demand. Each may answer for only the first of its items."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from coordq.engine.call import Call
+from coordq.fleet.demand.model import LimitNeeds, LimitRoom, ReadyList
+
+
+class ListPage(NamedTuple):
+    """Some entries of a ready list."""
+
+    list_length: int
+    entries: int
+    tasks: list[LimitNeeds]
+    """Those of the entries whose tasks are still ready."""
+
+
+def read_ready_lists(
+    shard: int, positions: Sequence[tuple[ReadyList, int]], amount: int
+) -> Call[list[ListPage]]:
+    """Reads up to `amount` entries of each list, beginning at the index that is given with it."""
+    args: list[str | int] = [amount]
+    for ready_list, index in positions:
+        args += [f"{ready_list.queue}:{ready_list.name}", index]
+
+    def read(reply: Any) -> list[ListPage]:
+        return [
+            ListPage(length, entries, [_read_needs(*task) for task in tasks])
+            for length, entries, tasks in reply
+        ]
+
+    return Call("demand/read_ready_lists", shard, tuple(args), read)
+
+
+def _read_needs(slots: bytes, cost: bytes, holds_slots: int, has_paid: int) -> LimitNeeds:
+    names = frozenset(slots.decode(errors="replace").split(" "))
+    return LimitNeeds(names, float(cost), bool(holds_slots), bool(has_paid))
+
+
+def get_limit_room(slots: Sequence[str]) -> Call[list[LimitRoom]]:
+    """Reads what slots of limits still allow."""
+
+    def read(reply: Any) -> list[LimitRoom]:
+        return [
+            LimitRoom(
+                is_paused=bool(is_paused),
+                free_slots=math.inf if free_slots < 0 else free_slots,
+                free_starts=math.inf if free_starts < 0 else free_starts,
+                quota=float(quota) or math.inf,
+                spent=float(spent),
+            )
+            for is_paused, free_slots, free_starts, quota, spent in reply
+        ]
+
+    return Call("demand/get_limit_room", 0, tuple(slots), read)
+
+
+def count_messages(shard: int, groups: Sequence[str]) -> Call[list[list[int]]]:
+    """Reads how many messages of each consumer group wait, and how many its consumers hold."""
+    return Call("demand/count_messages", shard, tuple(groups), list)

@@ -1,0 +1,149 @@
+"""Reads the demand for the workers of some queues."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.scan import scan_pairs
+from coordq.fleet.demand import calls
+from coordq.fleet.demand.model import Demand, ReadyList, ServedAgent
+from coordq.fleet.demand.startable import StartableTasks
+from coordq.work.tasks.builtin_names import BUILTIN, DJANGO_TASK
+from coordq.work.tasks.catalog.declared_options import get_declarations
+from coordq.work.tasks.catalog.listener_groups import read_listener_groups
+from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.stats import read_workers
+
+GROUPS_PER_CALL: Final = 50
+
+
+async def read_demand(
+    engine: AsyncEngine,
+    queues: Sequence[Queue],
+    *,
+    served: Collection[str] | None,
+    agents: Sequence[ServedAgent] | None = None,
+) -> Demand:
+    """Returns how much work there is for some workers.
+
+    Args:
+        queues: The queues as they have just been read. Those that are not served are ignored.
+        served: The names of the queues that the workers serve; None for all.
+        agents: The agents of the workers. None stands for all agents in the catalog.
+    """
+    queues = [queue for queue in queues if served is None or queue.name in served]
+    lists = await _ready_lists(engine, queues)
+    if agents is None:
+        handled, doubtful = await _split_by_catalog(engine, lists)
+    else:
+        handled, doubtful = [one for one in lists if _has_handler(one.route, agents)], set()
+    counted = await StartableTasks(engine).count(await _by_tenant(engine, handled))
+    for queue_name in doubtful:
+        counted[queue_name] = max(1, counted[queue_name])
+    waiting_messages, held_messages = await _count_messages(engine, served, agents)
+    return Demand(
+        running={queue.name: queue.running for queue in queues},
+        # An estimate can include the entries of tasks that were cancelled.
+        startable={queue.name: min(counted[queue.name], queue.ready) for queue in queues},
+        waiting_messages=waiting_messages,
+        held_messages=held_messages,
+    )
+
+
+# -- tasks -------------------------------------------------------------------------------------
+
+
+async def _ready_lists(engine: AsyncEngine, queues: Sequence[Queue]) -> list[ReadyList]:
+    """Returns the entries of the queues' indexes, unless nothing may be claimed from them."""
+    names = [queue.name for queue in queues if queue.ready and not queue.paused]
+    lists = []
+    for shard in range(engine.shards):
+        root = keys.root(engine.namespace, shard)
+        if not names or await engine.execute(shard, "EXISTS", keys.read_only(root)):
+            continue
+        for queue in names:
+            index = await scan_pairs(engine, shard, "ZSCAN", keys.ready_index(root, queue))
+            lists += [ReadyList(shard, queue, name) for name in index]
+    return lists
+
+
+async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[ReadyList]:
+    """Replaces each entry that stands for the lists of several tenants with these lists."""
+    expanded = []
+    for entry in lists:
+        if not entry.name.endswith("~"):
+            expanded.append(entry)
+            continue
+        key = keys.fair(keys.root(engine.namespace, entry.shard), entry.queue, entry.name)
+        tenants = await scan_pairs(engine, entry.shard, "ZSCAN", key)
+        expanded += [entry._replace(name=entry.name + tenant) for tenant in tenants]
+    return expanded
+
+
+def _has_handler(route: str, agents: Sequence[ServedAgent]) -> bool:
+    return route.partition("@")[0] in BUILTIN or any(agent.can_run(route) for agent in agents)
+
+
+async def _split_by_catalog(
+    engine: AsyncEngine, lists: list[ReadyList]
+) -> tuple[list[ReadyList], set[str]]:
+    """Returns the lists whose tasks have a handler, and the queues where nobody can tell.
+
+    The catalog lacks the tasks of code that has not run yet. So a queue that has unknown tasks and
+    no worker needs one worker, to find out.
+    """
+    if not lists:
+        return [], set()
+    names = await scan_pairs(engine, 0, "HSCAN", keys.catalog(keys.root(engine.namespace, 0)))
+    routes = {ready_list.route for ready_list in lists}
+    known = {route for route in routes if await _is_in_catalog(engine, route, names)}
+    doubtful = {ready_list.queue for ready_list in lists if ready_list.route not in known}
+    if doubtful:
+        for worker in await read_workers(engine):
+            if worker.info.get("agents"):  # it has loaded its code
+                doubtful.difference_update(worker.info.get("queues", ()))
+    # Before any worker has declared a task, there is no reason to doubt that all have a handler.
+    trusted = set() if names else doubtful
+    handled = [one for one in lists if one.route in known or one.queue in trusted]
+    return handled, doubtful - trusted
+
+
+async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]) -> bool:
+    name, _, requirement = route.partition("@")
+    if not requirement:
+        return name in names or name in BUILTIN
+    agents = [
+        ServedAgent(one.agent, one.role, frozenset(one.capabilities), frozenset([handler]))
+        for handler in (name, DJANGO_TASK)
+        if handler in names
+        for one in await engine.run(get_declarations(handler))
+    ]
+    return _has_handler(route, agents)
+
+
+# -- messages ----------------------------------------------------------------------------------
+
+
+async def _count_messages(
+    engine: AsyncEngine, served: Collection[str] | None, agents: Sequence[ServedAgent] | None
+) -> tuple[int, int]:
+    """Returns how many messages wait for the workers' listeners, and how many these hold."""
+    agent_names = {agent.name for agent in agents or ()}
+    groups: set[str] = set()
+    for entry in await read_listener_groups(engine):
+        has_agent = agents is None or entry.agent in agent_names
+        has_queue = served is None or any(queue in served for queue in entry.queues)
+        if has_agent and has_queue:
+            groups.update(entry.groups)
+
+    counts: list[list[int]] = []
+    for shard in range(engine.shards):
+        uncounted = list(groups)
+        while uncounted:
+            page = await engine.run(calls.count_messages(shard, uncounted[:GROUPS_PER_CALL]))
+            counts += page
+            del uncounted[: len(page)]
+    return sum(waiting for waiting, _ in counts), sum(held for _, held in counts)

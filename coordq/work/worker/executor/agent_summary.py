@@ -1,0 +1,31 @@
+"""What other processes are told about the agents that a worker has loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from coordq.work.handlers.agent import Agent
+
+
+def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
+    """Returns the agents as the registry of workers lists them."""
+    return [
+        {
+            "name": agent.name,
+            "role": agent.role or "",
+            "capabilities": sorted(agent.capabilities),
+            "tasks": sorted(agent.handlers),
+        }
+        for agent in agents
+    ]
+
+
+def task_queues(agents: Sequence[Agent]) -> list[str]:
+    """Returns the queues that the agents and their tasks name."""
+    handlers = [handler for agent in agents for handler in agent.handlers.values()]
+    named = [getattr(handler.options, "queue", None) for handler in handlers]
+    queues = [queue for queue in named if queue]
+    for agent in agents:
+        queues.extend(agent.more_queues)
+    return queues

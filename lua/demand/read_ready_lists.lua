@@ -1,0 +1,50 @@
+--[[
+demand/read_ready_lists: returns what the tasks in ready lists need from their limits.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  amount    how many entries of each list, at most 100
+ARGV[2...] lists   for each: "<queue>:<list>" (see tasks/lib/ready_lists), the first entry's index
+
+Returns  {{length, entries, {{slots, cost, holds_slots, has_paid}, ...}}, ...} for the first of
+         these lists, as far as lib/work allows, and for one at least
+         entries      how many were read; those of tasks that have moved on are not listed
+         slots        the names of all slots that the task counts against, with spaces between them
+         cost         the units that its start takes from quotas, as text
+         holds_slots  1 if it has kept its slots from a run that crashed, or 0
+         has_paid     1 if its start has been counted against rates and quotas already, or 0
+]]
+--- @include lib/work
+--- @include limits/lib/limit_state
+--- @include tasks/lib/record
+local limits = get_limits()
+
+local function read_list(key, first)
+  local length = redis.pcall('LLEN', key)
+  spend_work(3)
+  if type(length) ~= 'number' then return { 0, 0, {} } end -- somebody else's data
+  local entries_read = 0
+  local tasks = {}
+  for _, entry in ipairs(redis.call('LRANGE', key, first, first + ARG.amount - 1)) do
+    local task = load_record(string.sub(entry, 1, LENGTH.ID))
+    if task and task.state == STATE.READY then
+      tasks[#tasks + 1] = {
+        table.concat(limits.slots_of(task), ' '),
+        tostring(limits.cost_of(task)),
+        has_flag(task, FLAG.HOLDS_SLOTS) and 1 or 0,
+        has_flag(task, FLAG.PAID_LIMITS) and 1 or 0,
+      }
+    end
+    entries_read = entries_read + 1
+    spend_work(3 + (task and #task.text or 0) / WORK.BYTES_PER_UNIT)
+    if work_left <= 0 then break end
+  end
+  return { length, entries_read, tasks }
+end
+
+local reply = {}
+for at = ARG_INDEX.lists, #ARGV, 2 do
+  reply[#reply + 1] = read_list(KEYS[1] .. 'ready:' .. ARGV[at], tonumber(ARGV[at + 1]))
+  if work_left <= 0 then break end
+end
+return reply

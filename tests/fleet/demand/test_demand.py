@@ -1,0 +1,248 @@
+"""The demand for workers counts what could start now, also while no worker runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Agent, Client
+from coordq.engine import keys
+from coordq.engine.async_engine import open_async_engine
+from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.reader import read_demand
+from coordq.fleet.demand.startable import ENTRIES_MAX, LISTS_MAX
+from coordq.testing import InProcessWorker, run_burst
+from coordq.work.tasks.queues.stats import read_queues
+from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient
+
+OURS = ServedAgent("ours", "writer", frozenset({"gpu"}), frozenset({"job"}))
+
+
+def demand(
+    client: Client, *, served: list[str] | None = None, agents: Sequence[ServedAgent] | None = None
+) -> Demand:
+    async def read() -> Demand:
+        url = client.engine.address.with_shards
+        async with await open_async_engine(url, namespace=client.namespace) as engine:
+            queues = await read_queues(engine)
+            return await read_demand(engine, queues, served=served, agents=agents)
+
+    return asyncio.run(read())
+
+
+def enqueue(client: Client, amount: int, name: str = "job", **options: Any) -> None:
+    client.tasks.enqueue_many([(name, {})] * amount, **options)
+
+
+def new_agent(**listener_options: Any) -> Agent:
+    agent = Agent("ours")
+
+    @agent.task
+    async def job() -> None: ...
+
+    @agent.on("news.*", group="readers", **listener_options)
+    async def read(body: int) -> None: ...
+
+    return agent
+
+
+# -- limits ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("settings", "startable"),
+    [
+        ({"concurrency": 3}, 3),
+        ({"concurrency": 50}, 20),
+        ({"rate": "4/hour", "burst": 4}, 4),
+        ({"rate": "5/hour", "window": "sliding"}, 5),
+        ({"quota": "13/day"}, 6),
+        ({"quota": "1/day"}, 1),
+        ({"ordered": True}, 1),
+    ],
+)
+def test_as_many_tasks_count_as_a_claim_gets(
+    client: Client, settings: dict[str, Any], startable: int
+) -> None:
+    """The count repeats the rules of claims, and must not drift from them."""
+    client.limits.set("api", **settings)
+    enqueue(client, 20, limits=["api:key"], cost=2)
+
+    before = demand(client)
+    claims = ShardClient(client.engine).claim(100, lease_ms=600_000).claims
+    after = demand(client)
+
+    assert before.waiting == len(claims) == startable
+    assert (after.waiting, after.load) == (0, startable)
+
+
+def test_each_key_and_each_limit_of_a_task_counts(client: Client) -> None:
+    """The lists of two queues and of tenants share the room of a limit."""
+    client.limits.set("user", concurrency=2)
+    client.limits.set("tenant:acme", concurrency=3)
+    for user in ("ann", "bob"):
+        enqueue(client, 5, limits=[f"user:{user}"])
+        enqueue(client, 5, limits=[f"user:{user}"], queue="other")
+    for tenant in ("acme", "free"):
+        enqueue(client, 5, tenant=tenant)
+
+    assert demand(client).load == 2 + 2 + 3 + 5
+
+
+def test_a_limit_counts_once_for_all_shards(sharded_url: str) -> None:
+    """Each shard has ready lists, but only the first knows the state of limits."""
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("api", concurrency=3)
+        for _ in range(20):
+            client.tasks.enqueue("job", limits=["api"])
+            client.tasks.enqueue("job")
+
+        assert demand(client).load == 3 + 20
+
+
+def test_nothing_counts_that_is_paused_or_cancelled(client: Client) -> None:
+    """The entry of a cancelled task stays in its ready list."""
+    client.limits.set("api", concurrency=100)
+    client.limits.pause("api")
+    enqueue(client, 5, limits=["api"])
+    enqueue(client, 5, queue="paused")
+    client.queues.pause("paused")
+    client.tasks.enqueue("job").cancel()
+    assert demand(client).load == 0
+
+    client.limits.resume("api")
+    assert demand(client).load == 5
+
+    client.fleet.set_read_only(on=True)
+    assert demand(client).load == 0
+
+
+def test_a_task_that_has_kept_its_slot_through_a_crash_counts(client: Client) -> None:
+    """Its limit is full, but only a worker for this very task can free it."""
+    shard = ShardClient(client.engine)
+    client.limits.set("api", concurrency=1)
+    enqueue(client, 3, limits=["api"])
+    shard.expire_leases(shard.claim_only())
+    shard.reclaim_expired()
+
+    assert demand(client).startable == {"default": 1}
+
+
+def test_a_long_backlog_is_estimated(client: Client) -> None:
+    """The estimate keeps to a limit, and asks for one worker if it cannot see the end."""
+    amount = ENTRIES_MAX + 200
+    client.limits.set("api", concurrency=2000)
+    enqueue(client, amount, queue="free")
+    enqueue(client, amount, queue="limited", limits=["api"])
+    assert demand(client).startable == {"free": amount, "limited": 2000}
+
+    client.limits.pause("api")
+    client.limits.pause("queue:free")
+    assert demand(client).startable == {"free": 0, "limited": 1}
+
+
+@pytest.mark.long
+def test_the_tasks_of_very_many_tenants_count(client: Client) -> None:
+    """Each tenant has a list, and not all of them are read."""
+    for tenant in range(LISTS_MAX + 50):
+        client.tasks.enqueue("job", tenant=f"t{tenant}")
+    assert demand(client).load == LISTS_MAX + 50
+
+    client.limits.pause("task:job")
+    assert demand(client).load == 0
+
+
+# -- handlers ----------------------------------------------------------------------------------
+
+
+def test_only_tasks_count_that_the_agents_can_run(client: Client) -> None:
+    """Several groups may share a queue."""
+    enqueue(client, 1)
+    enqueue(client, 2, role="writer", capabilities=["gpu"])
+    enqueue(client, 4, role="painter")
+    enqueue(client, 8, "other")
+    enqueue(client, 16, queue="elsewhere")
+
+    assert demand(client, served=["default"], agents=[OURS]).load == 3
+
+
+def test_unknown_tasks_ask_for_one_worker_at_most(client: Client) -> None:
+    """Without a worker nobody can tell whether the next deploy has brought their handler."""
+    agent = new_agent()
+    enqueue(client, 5, "unknown")
+    enqueue(client, 5, role="painter")
+    assert demand(client).load == 10, "no worker has ever run"
+
+    with InProcessWorker(client, agent):
+        wait_until(lambda: client.workers.list()[0].info["agents"])
+        assert demand(client).load == 0
+    assert demand(client).load == 1
+
+    enqueue(client, 3)
+    assert demand(client).load == 3, "the catalog knows these"
+
+
+# -- messages ----------------------------------------------------------------------------------
+
+
+def test_messages_count_for_the_workers_of_their_listener(client: Client) -> None:
+    """Those of a group that no listener reads need no worker."""
+    run_burst(client, new_agent(), queues=["mail"])
+    with client.bus.subscribe("news.*", group="others"):
+        for number in range(7):
+            client.bus.publish(f"news.{number % 2}", number)
+
+    assert demand(client).waiting == 7
+    assert demand(client, served=["mail"], agents=[OURS]).waiting == 7
+    assert demand(client, served=["images"]).load == 0
+    assert demand(client, agents=[OURS._replace(name="theirs")]).load == 0
+
+    run_burst(client, new_agent(), queues=["mail"])
+    assert demand(client).load == 0, "the other group still has them"
+
+
+def test_an_ordered_listener_has_one_message_of_each_channel_to_do(client: Client) -> None:
+    """More workers could not take the others."""
+    run_burst(client, new_agent(ordered=True))
+    for number in range(7):
+        client.bus.publish(f"news.{number % 2}", number)
+
+    assert demand(client).waiting == 2
+
+
+def test_a_message_that_is_being_handled_counts_but_does_not_wait(client: Client) -> None:
+    """It keeps its worker, and starts no other."""
+    run_burst(client, new_agent())
+    client.bus.publish("news.a", 1)
+    with client.bus.subscribe("news.*", group="readers", visibility_timeout=600) as subscription:
+        assert subscription.receive(60)
+
+        seen = demand(client)
+
+    assert (seen.load, seen.waiting) == (1, 0)
+
+
+def test_a_damaged_entry_hides_no_other_listener(client: Client) -> None:
+    """An error would stop the scaling of all groups."""
+    run_burst(client, new_agent())
+    key = keys.catalog_listeners(keys.root(client.namespace, 0))
+    client.engine.execute(0, "HSET", key, "a", "{", "b", '{"agent": 1}', "c", b"\xff")
+    client.bus.publish("news.a", 1)
+
+    assert demand(client).waiting == 1
+
+
+def test_messages_do_not_count_after_their_listener_was_removed(client: Client) -> None:
+    """Its consumer group stays for a day, and gets messages."""
+    run_burst(client, new_agent())
+    without_listener = new_agent()
+    without_listener.listeners.clear()
+    run_burst(client, without_listener)
+    client.bus.publish("news.a", 1)
+
+    assert demand(client).load == 0
