@@ -16,6 +16,7 @@ PROGRAMS: Final = {
     "drill": "chaos.drills.drill",
     "failover": "chaos.drills.failover",
     "partition": "chaos.drills.partition",
+    "scaling": "chaos.drills.scaling",
     "screenshots": "dashboard.screenshots",
     "mutate": "_mutate",
     "bench": "benchmarks.main",

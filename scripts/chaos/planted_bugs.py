@@ -294,12 +294,16 @@ BUGS: Final = {
 
 
 def copy_code_with_bug(name: str, folder: Path) -> dict[str, str]:
-    """Copies `lua` and `coordq` to `folder`, with one of BUGS; returns the variables that use them.
+    """Calls `copy_code` for one of BUGS."""
+    return copy_code(BUGS[name], folder)
+
+
+def copy_code(bug: PlantedBug, folder: Path) -> dict[str, str]:
+    """Copies `lua` and `coordq` to `folder`, with a bug; returns the variables that use them.
 
     Raises AssertionError unless the text to replace occurs exactly once: if the code has changed,
     the bug must follow.
     """
-    bug = BUGS[name]
     shutil.copytree(str(lua_root()), folder / "lua")
     variables = {"COORDQ_LUA_DIR": str(folder / "lua")}
     if bug.file.endswith(".py"):
