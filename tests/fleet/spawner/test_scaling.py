@@ -35,7 +35,7 @@ autoscale = {{ scale_up_age = "0.2s", cooldown = "{cooldown}" }}
 
 @pytest.mark.quick
 def test_scaling_in_lets_a_task_outlast_the_drain_timeout(
-    new_spawner: NewSpawner, client: Client, tmp_path: Path
+    new_spawner: NewSpawner, client: Client, shell: Shell, tmp_path: Path
 ) -> None:
     """When the worker is needed again meanwhile, it claims again, and no other one is started."""
     gate = tmp_path / "gate"
@@ -45,6 +45,7 @@ def test_scaling_in_lets_a_task_outlast_the_drain_timeout(
 
     assert spawner.order(do="scale", sizes={"web": 0})[0] == "web has 0, and 1 finishing tasks"
     wait_until(lambda: client.workers.list()[0].info["state"] == "draining")
+    assert "(1 finishing)" in shell("fleet", "status").stdout
     assert spawner.order(do="scale", sizes={"web": 1})[0] == "web has 1"
     client.tasks.enqueue("about").result(60)
     spawner.order(do="scale", sizes={"web": 0})

@@ -87,4 +87,6 @@ def _group(group: dict[str, Any]) -> str:
     running = sum(bool(worker.get("pid")) for worker in workers)
     state = group.get("state", "running")
     note = "" if state == "running" else f" ({state})"
+    if finishing := sum(worker.get("state") == "finishing" for worker in workers):
+        note += f" ({finishing} finishing)"
     return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"
