@@ -70,7 +70,7 @@ def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) ->
             page.goto(link)
             for name, path in pages.items():
                 page.goto(link.partition("/?")[0] + path)
-                page.locator("#content .card").first.wait_for()
+                page.locator("#content .card:visible").first.wait_for()
                 if name == "task":
                     page.locator("#output").wait_for()
                 if name == "overview":  # a task counts as stuck after half a minute

@@ -73,7 +73,7 @@ def test_an_operator_finds_out_what_happened(
     with in_four_clicks(tab):  # Which task began to fail with the last deploy?
         tab.follow(tab.link("See the statistics"))
         tab.follow(tab.page.locator(".callout").get_by_role("link", name="sync_contact"))
-        expect(tab.page.locator("#regression")).to_contain_text("50% of its runs instead of 0%")
+        expect(tab.page.locator("#regression")).to_contain_text("50% of runs instead of 0%")
         expect(tab.page.locator(".chart").first.locator(".deploy")).to_have_count(2)
         expect(tab.rows("Releases").first).to_contain_text("v2")
 

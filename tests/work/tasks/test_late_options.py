@@ -119,6 +119,19 @@ def test_racing_sweeps_keep_the_order(
     assert claimed_ids(shard, "default") == staying
 
 
+def test_the_order_is_that_of_arrival_and_not_of_the_ids(
+    client: Client, shard: ShardClient
+) -> None:
+    """The batches of a large `enqueue_many` are sent at the same time, and may swap places."""
+    ids = [coordq.new_id() for _ in range(300)]
+    arrived = ids[150:] + ids[:150]
+    client.tasks.enqueue_many([("job", {}, {"id": task_id}) for task_id in arrived])
+
+    declare(shard, queue="mail")
+
+    assert claimed_ids(shard, "mail") == arrived
+
+
 def test_tasks_that_are_put_back_hide_none_from_the_sweep(
     client: Client, shard: ShardClient
 ) -> None:

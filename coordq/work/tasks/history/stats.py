@@ -31,9 +31,10 @@ RESOLUTIONS: Final[Mapping[str, Resolution]] = {
 BUCKETS_PER_DOUBLING: Final = 4
 BUCKET_MAX: Final = 200
 NO_RELEASE: Final = "-"
-SLOWER_FACTOR: Final = 2
-SLOWER_MIN_MS: Final = 20
-"""Shorter differences come from the load of Redis and workers."""
+FEW_RUNS: Final = 5
+SLOWER: Final = (2, 20)
+SLOWER_IN_FEW_RUNS: Final = (10, 250)
+"""By which factor, and by how many milliseconds, a median must have grown. Less may be noise."""
 ERROR_SHARE_RISE: Final = 0.05
 ERRORS_MIN: Final = 2
 
@@ -91,7 +92,8 @@ class TaskNameStats(JSONFields):
         """Says how its latest release is worse than the one before; "" if it is not.
 
         That is when the median has at least doubled, or the share of errors has risen by five
-        percentage points and at least doubled.
+        percentage points and at least doubled. With fewer than five runs, the median must have
+        grown tenfold.
         """
         with_runs = [(name, stats) for name, stats in self.releases.items() if stats.runs]
         if not with_runs[1:]:
@@ -106,7 +108,9 @@ def _slower(before: AttemptStats, after: AttemptStats) -> str:
     if before.median_ms is None or after.median_ms is None:
         return ""
     factor = after.median_ms / max(1, before.median_ms)
-    if factor < SLOWER_FACTOR or after.median_ms - before.median_ms < SLOWER_MIN_MS:
+    has_few_runs = min(before.runs, after.runs) < FEW_RUNS
+    factor_min, rise_min_ms = SLOWER_IN_FEW_RUNS if has_few_runs else SLOWER
+    if factor < factor_min or after.median_ms - before.median_ms < rise_min_ms:
         return ""
     return f"{factor:,.0f} times slower"
 
@@ -117,7 +121,7 @@ def _more_errors(before: AttemptStats, after: AttemptStats) -> str:
         return ""
     if after.error_share <= before.error_share:  # all attempts failed before, too
         return ""
-    return f"errors in {after.error_share:.0%} of its runs instead of {before.error_share:.0%}"
+    return f"more errors ({after.error_share:.0%} of runs instead of {before.error_share:.0%})"
 
 
 class CounterRow(NamedTuple):
