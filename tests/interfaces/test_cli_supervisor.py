@@ -22,7 +22,7 @@ Stored = Callable[[], dict[bytes, bytes]]
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--leader-lease", "100ms"], 2, "lease_s = 0.1: use a value from 0.5 to 300"),
+        (["--leader-lease", "100ms"], 2, "lease_s = 0.1: use a value from 0.2 to 300"),
         (["--leader-lease", "1h"], 2, "lease_s = 3600"),
         (["--leader-lease", "soon"], 2, "'soon' is not a duration"),
         (["--audit-every", "0"], 2, "audit_every_s = 0"),

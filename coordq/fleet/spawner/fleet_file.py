@@ -208,7 +208,7 @@ class SupervisorConfig(Table):
 
     enabled: Flag = True
     zone: Name | None = None
-    lease: Annotated[float, duration(0.5, 300)] | None = None
+    lease: Annotated[float, duration(0.2, 300)] | None = None
     on_minority: Annotated[str, choice("auto", "read-only", "continue")] | None = None
     audit_every: Annotated[float, duration(0.1, DAY_S)] | None = None
     dead_retention: Annotated[float, duration(0, 3650 * DAY_S)] | None = None

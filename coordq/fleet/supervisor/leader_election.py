@@ -46,6 +46,9 @@ REFUSAL_REPEATS_S: Final = 30.0
 """The same refusal within this time after the last one is not logged."""
 LATE_S: Final = 0.02
 """How long after the end of a lease the stand-bys campaign again."""
+REPLY_S: Final = 1.0
+"""How much longer than its wait a stand-by gives Redis to answer. An idle Redis looks at the
+timeouts of blocked clients only every 100 ms."""
 
 _log = logging.getLogger("coordq.supervisor")
 
@@ -85,6 +88,10 @@ class LeaderElection:
     def silent_s(self) -> float:
         """Returns how long ago Redis answered a campaign."""
         return clock.monotonic() - self._answered_at
+
+    def is_cut_off(self, *, leases: int = 1) -> bool:
+        """Returns whether Redis is silent for longer than so many waits of a stand-by explain."""
+        return self.silent_s() > leases * self._lease_s + REPLY_S
 
     async def run(self) -> None:
         """Campaigns for ever, and leads while elected."""
@@ -161,7 +168,7 @@ class LeaderElection:
         wait_s = min(leader.lease_left_ms / 1000 + LATE_S, self._lease_s)
         key = keys.handover(keys.root(self._engine.namespace, 0))
         try:
-            async with asyncio.timeout(wait_s + 1):
+            async with asyncio.timeout(wait_s + REPLY_S):
                 with skip_replica_wait():
                     await connection.block("BLPOP", key, timeout_s=wait_s)
         except (CoordqError, TimeoutError) as error:

@@ -63,7 +63,7 @@ class SupervisorSettings:
 
     def check(self) -> None:
         """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
-        check_range("lease_s", self.lease_s, 0.5, 300)
+        check_range("lease_s", self.lease_s, 0.2, 300)
         check_range("audit_every_s", self.audit_every_s, 0.1, 86_400)
         check_range("dead_retention_s", self.dead_retention_s, 0, 10 * _YEAR_S)
         check_range("event_retention_s", self.event_retention_s, 0, 10 * _YEAR_S)

@@ -149,7 +149,7 @@ class Supervisor:
     # -- status --------------------------------------------------------------------------------
 
     def _gossip_status(self) -> GossipStatus:
-        return GossipStatus(cut_off=self._election.silent_s() > self._settings.lease_s)
+        return GossipStatus(cut_off=self._election.is_cut_off())
 
     def _health_status(self) -> dict[str, Any]:
         """Returns the answer to health checks.
@@ -157,17 +157,16 @@ class Supervisor:
         A stand-by is as ready as a leader: it can take over.
         """
         election = self._election
-        silent_s = election.silent_s()
         term = election.term
         leader = election.leader
         return {
             "healthy": True,
-            "ready": silent_s <= 3 * self._settings.lease_s and not election.problem,
+            "ready": not election.is_cut_off(leases=3) and not election.problem,
             "supervisor": self._name,
             "state": "leader" if term is not None else "stand-by",
             "leader": leader.name if leader is not None else None,
             "epoch": leader.epoch if leader is not None else None,
-            "redis_silent_s": round(silent_s, 3),
+            "redis_silent_s": round(election.silent_s(), 3),
             "services": {service.name: service.stats() for service in self._services},
         }
 

@@ -95,7 +95,7 @@ def start_fleet(
     """Starts all processes, and waits until they serve."""
     processes.write("agent.py", AGENT)
     for index in range(2):
-        processes.supervisor(f"s{index}", server.url)
+        processes.supervisor(f"s{index}", server.url, "--leader-lease", options.leader_lease)
     for index in range(options.workers):
         words = ("--zone", f"zone-{index % 2}", "--processes", "2", "--concurrency", "4")
         processes.worker(f"w{index}", server.url, "agent.py", *words)
@@ -143,6 +143,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--workers", type=int, default=6)
     parser.add_argument("--hogs", type=int, default=2 * cores, help="processes that burn CPU")
+    parser.add_argument("--leader-lease", default="3s", help="that of the supervisors")
     options = parser.parse_args()
     end_on_signals()
     with BenchmarkServer() as server:
@@ -151,6 +152,7 @@ def main() -> int:
     facts |= {
         "fleet": f"{options.workers} workers of 2 children, 2 supervisors, {options.hogs} hogs"
     }
+    facts |= {"leader's lease": options.leader_lease}
     facts |= {"minutes": options.minutes, "load on average": f"{load['load']:.1f}"}
     rows = [
         Figure("tasks done", load["tasks"]),

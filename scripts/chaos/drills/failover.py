@@ -1,7 +1,8 @@
 """Measure how soon a fleet recovers from a death: of its leader, of a machine, of a Redis.
 
   leader    three supervisors; the leader is killed: until another one leads with a new epoch
-  resign    the same with SIGTERM: until the leadership is handed over
+  short     the same, with --leader-lease 300ms
+  resign    the leader gets SIGTERM instead: until the leadership is handed over
   machine   a worker and its children are killed while ten tasks run: until the leader reports it
             dead, and until a second worker runs all ten again; by the events in Redis
   quick     the same, with --heartbeat-interval 0.5s
@@ -19,7 +20,7 @@ import argparse
 import random
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from statistics import median
 from typing import Any
@@ -40,6 +41,7 @@ BEATS_KNOWN = 3
 GOALS = {
     "leader killed, next leads: p50, s": 3.0,
     "leader killed, next leads: max, s": 5.0,
+    "leader killed, lease 0.3 s, next leads: max, s": 0.5,
     "machine killed, called dead: max, s": 10.0,
     "machine killed, beat 0.5 s, called dead: max, s": 3.0,
     "machine killed, its tasks run again: max, s": 12.0,
@@ -64,36 +66,42 @@ Runs = dict[str, list[float]]
 # ---------------------------------------------------------------- leaders
 
 
-def wait_for_leader(
-    client: coordq.Client, *, after: int = 0, supervisors: int = 1
-) -> LeadershipStatus:
-    """Waits until somebody leads with a newer epoch, and so many supervisors are known."""
+def wait_for_leader(client: coordq.Client, *, after: int = 0) -> LeadershipStatus:
+    """Waits until somebody leads with a newer epoch."""
 
     def settled() -> LeadershipStatus | None:
         now = client.engine.run(get_leader())
         newer = now.leader is not None and now.leader.epoch > after
-        return now if newer and len(now.supervisors) >= supervisors else None
+        return now if newer else None
 
     return wait_until(settled, "a supervisor leads")
 
 
-def leaders(rounds: int, seed: int, *, graceful: bool) -> Runs:
+def are_listed(client: coordq.Client, names: Collection[str]) -> bool:
+    """Whether these supervisors have started. Counting would not do: killed ones stay listed."""
+    listed = client.engine.run(get_leader()).supervisors
+    return {supervisor.name.partition(".")[0] for supervisor in listed} >= set(names)
+
+
+def leaders(
+    rounds: int, seed: int, *, label: str, lease_s: float = 3.0, graceful: bool = False
+) -> Runs:
     """Stops the leader again and again; each time a new supervisor replaces it."""
     rng = random.Random(seed)
     spent = []
-    title = "leader resigns" if graceful else "leader killed"
+    words = ("--leader-lease", f"{lease_s}s")
     with (
         BenchmarkServer() as server,
         ProcessGroup() as processes,
         coordq.connect(server.url) as client,
     ):
         supervisors = {
-            f"s{index}": processes.supervisor(f"s{index}", server.url) for index in range(3)
+            f"s{index}": processes.supervisor(f"s{index}", server.url, *words) for index in range(3)
         }
         for round_number in range(rounds):
-            status = wait_for_leader(client, supervisors=3)
+            wait_until(partial(are_listed, client, supervisors), "all supervisors campaign")
             time.sleep(rng.uniform(0, 1))
-            status = wait_for_leader(client, supervisors=3)
+            status = wait_for_leader(client)
             assert status.leader is not None
             name = status.leader.name.partition(".")[0]
             stopped = supervisors.pop(name)
@@ -103,8 +111,8 @@ def leaders(rounds: int, seed: int, *, graceful: bool) -> Runs:
             spent.append(clock.monotonic() - began)
             stopped.end()
             new_name = f"s{round_number + 3}"
-            supervisors[new_name] = processes.supervisor(new_name, server.url)
-    return {f"{title}, next leads": spent}
+            supervisors[new_name] = processes.supervisor(new_name, server.url, *words)
+    return {f"{label}, next leads": spent}
 
 
 # ---------------------------------------------------------------- machines
@@ -214,8 +222,11 @@ def _try(client: coordq.Client) -> TaskHandle[Any] | None:
 # ---------------------------------------------------------------- the table
 
 DRILLS: dict[str, Callable[[int, int], Runs]] = {
-    "leader": lambda rounds, seed: leaders(rounds, seed, graceful=False),
-    "resign": lambda rounds, seed: leaders(rounds, seed, graceful=True),
+    "leader": lambda rounds, seed: leaders(rounds, seed, label="leader killed"),
+    "short": lambda rounds, seed: leaders(
+        rounds, seed, label="leader killed, lease 0.3 s", lease_s=0.3
+    ),
+    "resign": lambda rounds, seed: leaders(rounds, seed, label="leader resigns", graceful=True),
     "machine": lambda rounds, seed: machines(rounds, seed, beat_s=2.0, label="machine killed"),
     "quick": lambda rounds, seed: machines(
         rounds, seed, beat_s=0.5, label="machine killed, beat 0.5 s"

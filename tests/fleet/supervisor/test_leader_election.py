@@ -184,6 +184,21 @@ async def two_shards(url: str, namespace: str) -> AsyncEngine:
     return await open_async_engine(f"{url}?shards=2", namespace=namespace, redis_timeout_s=0.5)
 
 
+@pytest.mark.integration
+def test_a_short_lease_does_not_make_a_supervisor_look_cut_off(
+    redis_url: str, namespace: str
+) -> None:
+    """A stand-by waits for a lease, and Redis may end that wait 100 ms late."""
+
+    async def silence_s() -> float:
+        async with await open_async_engine(redis_url, namespace=namespace) as engine:
+            unanswered = election(engine, TermLog(), lease_ms=200)
+            await wait_until_async(unanswered.is_cut_off)
+            return unanswered.silent_s()
+
+    assert asyncio.run(silence_s()) > 1
+
+
 def test_unreachable_shard_delays_the_start_of_a_term_by_one_lease_at_most(
     redis_url: str, redis_server: Server, namespace: str
 ) -> None:
