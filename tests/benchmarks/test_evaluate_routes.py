@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -44,10 +45,22 @@ def test_thresholds_are_suggested(capsys: pytest.CaptureFixture[str]) -> None:
     assert similarity.startswith("suggested similarity: ")
 
 
+def test_clinc150_is_read(capsys: pytest.CaptureFixture[str]) -> None:
+    """Only the texts of the sampled intents count, and those that fit none."""
+    texts = [[f"{intent} {number}", intent] for intent in ("rain", "bus") for number in range(10)]
+    data = {"train": texts, "test": texts, "oos_test": [["sing", "oos"]]}
+    Path("data_full.json").write_text(json.dumps(data))
+
+    main(["data_full.json", "--clinc150", "1"])
+
+    assert "correct: 11 of 11" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(
     ("words", "told"),
     [
         ("other.yaml", "texts by route"),
+        ("labelled.yaml --clinc150 5", "give data_full.json"),
         ("labelled.yaml --calibrate 2", "a share"),
         ("labelled.yaml --routes other.yaml", "does not exist"),
     ],

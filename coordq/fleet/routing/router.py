@@ -7,6 +7,7 @@ a route's *score* for a text is the cosine of its nearest phrase, mixed with tha
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush
@@ -40,6 +41,12 @@ TOP_MAX: Final = 16
 """The most routes that one decision can name."""
 REST_MARGIN: Final = 0.1
 """How far above the threshold the rest of a negated text must be."""
+FEW_ROUTES: Final = 25
+"""Up to so many routes, the default threshold is that of the embedder."""
+RISE_PER_DOUBLING: Final = 0.08
+"""Twice as many routes raise the default threshold by this share of its distance from 1."""
+RISE_MAX: Final = 0.2
+"""It is reached at about 140 routes. Higher thresholds refuse too many texts that have a route."""
 
 CENTROID_SHARE: Final = 0.7
 """The share of a route's centroid in its score; its most similar phrase has the rest."""
@@ -62,7 +69,8 @@ class SemanticRouter:
         embedder: "lexical" (the default, which compares words and parts of words, no meaning),
             "semantic" or the name of a fastembed model (with coordq[semantic]), an object with
             `name`, `threshold` and `embed(texts)`, or a function of a list of texts.
-        threshold: The similarity that a route needs; by default that of the embedder.
+        threshold: The similarity that a route needs, from -1 to 1. By default it is that of the
+            embedder, and rises with more than 25 routes.
         fallback: The route for texts that are similar to none; it need not be in `routes`.
         caching: How decisions are cached; `RouteCacheOptions(size=0)` for not at all.
 
@@ -87,6 +95,7 @@ class SemanticRouter:
         self.threshold = check_threshold(
             self.embedder.threshold if threshold is None else threshold
         )
+        self._has_default_threshold = threshold is None
         self.fallback = None if fallback is None else check_name("route", fallback)
         self.version = version
         self._routes: dict[str, Route] = {}
@@ -282,6 +291,8 @@ class SemanticRouter:
                 self._index.put(route.name, route.texts, *vectors[route.name])
             self._routes = dict(wanted)
             self._phrases = matches
+            if self._has_default_threshold:
+                self.threshold = default_threshold(self.embedder.threshold, wanted.values())
             self._cache.clear()
             return True
 
@@ -307,6 +318,21 @@ def _by_phrase(routes: Mapping[str, Route]) -> dict[str, list[str]]:
         for phrase in dict.fromkeys(folded(text).strip() for text in route.texts):
             matches.setdefault(phrase, []).append(route.name)
     return matches
+
+
+def default_threshold(of_embedder: float, routes: Collection[Route]) -> float:
+    """Returns the threshold for these routes, given the embedder's threshold for a few routes.
+
+    The more routes there are, the more similar the nearest one is to any text, by chance alone.
+    The constants were chosen on the validation texts of CLINC150 (Larson et al., 2019).
+    """
+    # Agents that are copies of each other add no chance of a match.
+    different = len({route.texts for route in routes})
+    if different <= FEW_ROUTES:
+        return of_embedder
+    doublings = math.log2(different / FEW_ROUTES)
+    rise = min(RISE_PER_DOUBLING * doublings, RISE_MAX)
+    return round(of_embedder + rise * (1 - of_embedder), 3)
 
 
 def check_top(top: Any) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks.routes.calibration import Calibration, similarity_for, threshold_for
+from benchmarks.routes.clinc150 import read_clinc150
 from benchmarks.routes.evaluation import RouterEvaluation, evaluate_router
 from benchmarks.routes.labelled_texts import LabelledSet, read_labelled, unknown
 from benchmarks.routes.routes_file import read_routes
@@ -23,6 +24,12 @@ def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("labelled", type=Path, metavar="LABELLED")
     parser.add_argument("--routes", type=Path, help="a file with routes")
+    parser.add_argument(
+        "--clinc150",
+        type=int,
+        metavar="ROUTES",
+        help="LABELLED is data_full.json of CLINC150; use so many of its intents as routes",
+    )
     parser.add_argument("--embedder", help="lexical (the default) or semantic")
     parser.add_argument("--threshold", type=float, help="the minimum similarity")
     parser.add_argument("--min-accuracy", type=float, default=0, help="fail below this share")
@@ -34,7 +41,10 @@ def main(words: Sequence[str] | None = None) -> int:
     )
     options = parser.parse_args(words)
     try:
-        texts = read_labelled(options.labelled)
+        if options.clinc150 is None:
+            texts = read_labelled(options.labelled)
+        else:
+            texts = read_clinc150(options.labelled, routes=options.clinc150)
         router = make_router(texts, options)
         evaluation = evaluate_router(router, texts.texts)
         print(*evaluation_lines(router, evaluation), sep="\n")

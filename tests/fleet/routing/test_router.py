@@ -59,6 +59,27 @@ def test_a_phrase_belongs_to_its_route() -> None:
     assert (decision.route, decision.rule, decision.score) == ("legal", "phrase", 1.0)
 
 
+def test_the_default_threshold_follows_the_number_of_routes() -> None:
+    """Among many routes, one is similar to any text by chance."""
+    many = {f"route-{number}": [f"subject {number}"] for number in range(300)}
+    router = SemanticRouter({**ROUTES, **many})
+    vague = "put the planets in order by size and distance from the sun"
+
+    assert (router.threshold, router.route(vague).route) == (0.36, None)
+    router.update(dict(list(many.items())[:50]), 1)
+    assert router.threshold == 0.264
+    router.update(ROUTES, 2)
+    assert (router.threshold, router.route(vague).route) == (0.2, "shipping")
+
+
+def test_neither_a_given_threshold_nor_copies_of_a_route_raise_the_threshold() -> None:
+    """A fleet may register a hundred agents with the same interests."""
+    names = [f"route-{number}" for number in range(100)]
+
+    assert SemanticRouter({name: [name] for name in names}, threshold=0.1).threshold == 0.1
+    assert SemanticRouter({name: ["invoices"] for name in names}).threshold == 0.2
+
+
 def test_a_route_can_have_its_own_threshold() -> None:
     """A text below it goes to the next route."""
     router = SemanticRouter({**ROUTES, "office": ["the papers of a contract are somewhere"]})

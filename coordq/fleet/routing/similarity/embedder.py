@@ -31,8 +31,8 @@ class Embedder(Protocol):
     name: str
     """Shown in decisions and reports."""
     threshold: float
-    """The default similarity, -1 to 1, that a route needs. It depends on the embedder: 0.3 is high
-    for one and low for another. See `scripts/run.py evaluate-routes`."""
+    """The default similarity, -1 to 1, that one of up to 25 routes needs. It depends on the
+    embedder: 0.3 is high for one and low for another. See `scripts/run.py evaluate-routes`."""
 
     def embed(self, texts: Sequence[str], /) -> Any:
         """Returns a vector for each text, in a form that numpy can convert to an array."""
