@@ -124,6 +124,7 @@ nav:
           - agents/pydantic-ai.md
           - agents/langgraph.md
       - Agents that work together:
+          - agents/teamwork.md
           - agents/messages.md
           - agents/sessions.md
           - agents/registry.md

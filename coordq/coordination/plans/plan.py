@@ -59,6 +59,7 @@ from coordq.errors import (
     invalid_time,
     suppress_errors,
 )
+from coordq.fleet.agents.selection import update_directory
 from coordq.work.claims.api import AsyncClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
@@ -239,8 +240,8 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         item: str | PlanItem | EllipsisType = ...,
         /,
         *,
-        role: str = "",
-        capabilities: Collection[str] = (),
+        role: str | None = None,
+        capabilities: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         again: bool = False,
     ) -> AsyncClaimedTask | None:
@@ -253,7 +254,8 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         Args:
             item: The item or its id. By default, the most urgent one that is free and fits. Items
                 whose `assignee` is this agent come first, and those of others are left to them.
-            role: The role of the agent. An item fits if it names this role or none.
+            role: The role of the agent. An item fits if it names this role or none. If neither
+                this nor `capabilities` is given, both are those of `plan.me` in the registry.
             capabilities: Those of the agent. An item fits if it needs no others.
             lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1 to
                 12 hours. The default is 60.
@@ -270,8 +272,16 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
         """
-        fit = {"capabilities": capabilities, "names": (), "queues": (), "lease": lease}
-        me = make_claimant(self._replicator.exchange.me, role=role, **fit)
+        if role is None and capabilities is None:
+            role, capabilities = await self._registered_profile()
+        me = make_claimant(
+            self._replicator.exchange.me,
+            role="" if role is None else role,
+            capabilities=() if capabilities is None else capabilities,
+            names=(),
+            queues=(),
+            lease=lease,
+        )
         if not isinstance(item, EllipsisType):
             return await self._claim_item(item, me, again=again)
         if again:
@@ -296,6 +306,13 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                 if task := await self._claim_item(name, me, again=False):
                     return task
         return None
+
+    async def _registered_profile(self) -> tuple[str, Collection[str]]:
+        """Returns the role and capabilities of this agent; none if it is not in the registry."""
+        directory = self._client.agents.directory
+        await update_directory(self._engine, directory)
+        agent = directory.get(self.me)
+        return (agent.role, agent.capabilities) if agent else ("", ())
 
     async def _claim_item(
         self, item: str | PlanItem, me: Claimant, *, again: bool

@@ -285,6 +285,18 @@ def test_nobody_is_told_to_start_a_worker_for_a_released_item(
     assert "plan-item" not in report
 
 
+def test_a_claim_uses_the_role_and_capabilities_in_the_registry(fleet: PlanFleet) -> None:
+    """Or the agent that was recommended for an item would silently not get it."""
+    fleet.client.agents.register("ada", role="dev", capabilities=["sql"])
+    ada, unregistered = fleet.open("ada"), fleet.open("bob")
+    ada.add("a", role="dev", capabilities=["sql"])
+    ada.sync()
+
+    assert unregistered.claim() is None
+    assert ada.claim(role="dev") is None  # what is given replaces the whole profile
+    assert ada.claim() is not None
+
+
 def test_without_an_item_the_most_urgent_free_one_that_fits_is_claimed(fleet: PlanFleet) -> None:
     """Each of the others has one reason to be left out; an expired claim is free again."""
     ada, bob = fleet.open("ada"), fleet.open("bob")

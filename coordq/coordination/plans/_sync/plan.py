@@ -58,6 +58,7 @@ from coordq.errors import (
     invalid_time,
     suppress_errors,
 )
+from coordq.fleet.agents._sync.selection import update_directory
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
@@ -236,8 +237,8 @@ class Plan(PlanView, APIBase):
         item: str | PlanItem | EllipsisType = ...,
         /,
         *,
-        role: str = "",
-        capabilities: Collection[str] = (),
+        role: str | None = None,
+        capabilities: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         again: bool = False,
     ) -> ClaimedTask | None:
@@ -250,7 +251,8 @@ class Plan(PlanView, APIBase):
         Args:
             item: The item or its id. By default, the most urgent one that is free and fits. Items
                 whose `assignee` is this agent come first, and those of others are left to them.
-            role: The role of the agent. An item fits if it names this role or none.
+            role: The role of the agent. An item fits if it names this role or none. If neither
+                this nor `capabilities` is given, both are those of `plan.me` in the registry.
             capabilities: Those of the agent. An item fits if it needs no others.
             lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1 to
                 12 hours. The default is 60.
@@ -267,8 +269,16 @@ class Plan(PlanView, APIBase):
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
         """
-        fit = {"capabilities": capabilities, "names": (), "queues": (), "lease": lease}
-        me = make_claimant(self._replicator.exchange.me, role=role, **fit)
+        if role is None and capabilities is None:
+            role, capabilities = self._registered_profile()
+        me = make_claimant(
+            self._replicator.exchange.me,
+            role="" if role is None else role,
+            capabilities=() if capabilities is None else capabilities,
+            names=(),
+            queues=(),
+            lease=lease,
+        )
         if not isinstance(item, EllipsisType):
             return self._claim_item(item, me, again=again)
         if again:
@@ -293,6 +303,13 @@ class Plan(PlanView, APIBase):
                 if task := self._claim_item(name, me, again=False):
                     return task
         return None
+
+    def _registered_profile(self) -> tuple[str, Collection[str]]:
+        """Returns the role and capabilities of this agent; none if it is not in the registry."""
+        directory = self._client.agents.directory
+        update_directory(self._engine, directory)
+        agent = directory.get(self.me)
+        return (agent.role, agent.capabilities) if agent else ("", ())
 
     def _claim_item(self, item: str | PlanItem, me: Claimant, *, again: bool) -> ClaimedTask | None:
         fields, run, start = self._prepare_start(item, again=again)
