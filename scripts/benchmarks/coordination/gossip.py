@@ -3,6 +3,9 @@
 The members are the nodes that workers run, with the same timing and with encryption, on loopback.
 They share four processes. The one that is killed has a process of its own, and gets SIGKILL.
 Their only metadata is the load. Progress goes to stderr.
+
+A thousand members need two cores to themselves (see `GossipCluster.grow`), so they have benchmarks
+of their own.
 """
 
 from __future__ import annotations
@@ -22,12 +25,12 @@ from coordq.base import clock
 from coordq.coordination.gossip.keyring import new_key
 from coordq.coordination.gossip.node import TIMING, kinship_version
 
-SIZES = (10, 30, 100, 300, 1000)
+SIZES = (10, 30, 100, 300)
 PROCESSES = 4
-SETTLE_S = 300
-JOIN_AT_ONCE = 25
-"""The news of so many joins fits into one packet."""
-SPARE_PACKETS_PER_S = 4000
+SETTLE_S = 60
+JOIN_AT_ONCE = 5
+"""Their news shares packets. With 25, two idle cores were overloaded at 925 members."""
+SPARE_PACKETS_PER_S = 1000
 """The next members join when all together get no more than this beyond their probes."""
 IDLE_PACKETS_PER_PROBE = 3
 """Without news there are two, the probe and its answer, however slow the machine is."""
@@ -35,19 +38,13 @@ _BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(ran
 
 
 class GossipCluster:
-    """Members in a few processes, which end with `stack`. sizes: those it will grow to."""
+    """Members in a few processes, which end with `stack`."""
 
-    def __init__(self, stack: ExitStack, processes: int, sizes: Sequence[int]) -> None:
+    def __init__(self, stack: ExitStack, processes: int) -> None:
         self.key = new_key()
         self.seed = ""
         self._size = 0
         self.hosts = [stack.enter_context(MemberProcess(self.key)) for _ in range(processes)]
-        self._first_members = [
-            (self.hosts[index % processes], f"f{index}")
-            for index in range(max(sizes) // JOIN_AT_ONCE + len(sizes))
-        ]
-        for host, name in self._first_members:
-            host.call("reserve", name)
         print(f"gossip: kinship {kinship_version()}, {processes} processes, loopback, {TIMING}")
 
     def call_all(self, *command: Any) -> list[Any]:
@@ -59,30 +56,24 @@ class GossipCluster:
     def grow(self, size: int) -> None:
         """Adds members, and waits until all know each other and the news of that has died down.
 
-        Each member passes on each join about 16 times, in a packet of its own if joins come one by
-        one. So a batch first forms a group of its own, whose news then shares packets.
-
-        The first member of each batch has run since the beginning. A group counts time from its
-        oldest member, and kinship drops packets that are 30 s behind as replays. A young group
-        would lose probes while it merges, and on shared cores each suspicion causes further ones.
+        Joins are what costs CPU. Each member passes on each join about 16 times, and a new member
+        does so with all the members that it learns of. If that keeps the shared cores busy for
+        longer than a probe may take, live members are suspected. Each suspicion is more news for
+        everybody, and with hundreds of members on a core this never ends. So they join in small
+        batches, with pauses between them.
         """
         began = clock.monotonic()
+        if not self._size:
+            self.seed = self.hosts[0].call("add", "m0", "")
+            self._size = 1
         while self._size < size:
             self._settle(spare_packets_per_s=SPARE_PACKETS_PER_S)
             numbers = range(self._size, min(size, self._size + JOIN_AT_ONCE))
-            first_host, name = self._first_members.pop()
-            first = first_host.call("add", name, "")
             for index, host in enumerate(self.hosts):
-                names = [
-                    f"m{number}" for number in numbers[1:] if number % len(self.hosts) == index
-                ]
-                host.send("add_all", names, first)
+                names = [f"m{number}" for number in numbers if number % len(self.hosts) == index]
+                host.send("add_all", names, self.seed)
             for host in self.hosts:
                 host.result()
-            if self.seed:
-                first_host.call("join", [name], self.seed)
-                self.call_all("join", [f"m{number}" for number in numbers[1:]], self.seed)
-            self.seed = first
             self._size = numbers.stop
             _report(f"{self._size} of {size} members after {clock.monotonic() - began:.0f} s")
         for _ in range(10):
@@ -92,14 +83,21 @@ class GossipCluster:
         raise RuntimeError(f"{size} members do not find each other: is the machine busy?")
 
     def _settle(self, *, spare_packets_per_s: float = 0) -> None:
+        """Waits until there is little news, and nobody is suspected."""
         deadline = clock.monotonic() + SETTLE_S
-        while self._size:
-            spare = spare_packets_per_s * TIMING["probe_interval"] / self._size
-            packets, probes, _ = self.usage(TIMING["probe_interval"])
-            if packets <= probes * (IDLE_PACKETS_PER_PROBE + spare):
+        spare = spare_packets_per_s * TIMING["probe_interval"] / self._size
+        while True:
+            packets, probes, cpu_s = self.usage(TIMING["probe_interval"])
+            # Members that lack CPU send few packets too, so packets alone would look like calm.
+            suspects = max(self.call_all("count_suspects"))
+            if not suspects and packets <= probes * (IDLE_PACKETS_PER_PROBE + spare):
                 return
             if clock.monotonic() > deadline:
-                raise RuntimeError(f"{self._size} members do not settle: is the machine busy?")
+                raise RuntimeError(
+                    f"{self._size} members do not settle: {suspects} live ones are suspected, and "
+                    f"together they get {cpu_s * self._size:.1f} cores. Stop other programs, or "
+                    "use a machine with more cores."
+                )
 
     def usage(self, seconds: float = 1) -> list[float]:
         """For one member and second: packets received, probes sent, and CPU seconds."""
@@ -124,7 +122,7 @@ def convergence(
     """For each number of members: the time until the last one knows, over some rounds."""
     figures = {}
     with ExitStack() as stack:
-        cluster = GossipCluster(stack, processes, sizes)
+        cluster = GossipCluster(stack, processes)
         for size in sizes:
             cluster.grow(size - 1)
             title = f"gossip, {size:,} members"
@@ -156,7 +154,7 @@ def false_deaths(
 ) -> dict[str, float]:
     """Counts what all members report while nobody dies, and a busy loop runs for each core."""
     with ExitStack() as stack:
-        cluster = GossipCluster(stack, processes, [size])
+        cluster = GossipCluster(stack, processes)
         cluster.grow(size)
         with _full_load():
             counts = sum(map(Counter, cluster.call_all("count_events", seconds)), Counter[str]())

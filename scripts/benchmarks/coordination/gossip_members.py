@@ -72,20 +72,13 @@ class MemberHost:
 
     def __init__(self) -> None:
         self._nodes: list[GossipNode] = []
-        self._reserved: dict[str, GossipNode] = {}
-
-    def reserve(self, name: str, namespace: str = "bench") -> None:
-        """Starts a member that stays alone, and is not counted, until it is added."""
-        keys = read_keyring(None).keys
-        self._reserved[name] = GossipNode(
-            name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
-        )
 
     def add(self, name: str, seed: str, namespace: str = "bench") -> str:
         """Starts a member and joins `seed`, unless that is empty; returns its address."""
-        if name not in self._reserved:
-            self.reserve(name, namespace)
-        node = self._reserved.pop(name)
+        keys = read_keyring(None).keys
+        node = GossipNode(
+            name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
+        )
         self._nodes.append(node)
         if seed:
             self.join([name], seed)
@@ -115,6 +108,11 @@ class MemberHost:
         behind = [node.name for node in self._nodes if len(node.members()) < size]
         self.join(behind, seed)
         return not behind
+
+    def count_suspects(self) -> int:
+        """How many members the first one in this process suspects."""
+        members = self._nodes[0].members() if self._nodes else []
+        return sum(member.state == "suspect" for member in members)
 
     def usage(self) -> tuple[int, int, float]:
         """The packets received, the probes sent and the CPU seconds used so far."""
