@@ -182,7 +182,10 @@ class QueueFull(Refused):
 
 
 class ChannelFull(Refused):
-    """The channel has too many unacknowledged messages. Try again later. Facts: channel, ids."""
+    """The channel has too many unacknowledged messages. Try again later.
+
+    Facts: channel, ids, and the group that is furthest behind.
+    """
 
 
 class DuplicateTask(Refused):

@@ -154,6 +154,7 @@ local function delete_channel(channel)
     KEYS[1] .. 'bus:pending-acks:' .. channel.name
   )
   redis.call('ZREM', KEYS[1] .. 'bus:channels', channel.name)
+  redis.call('SREM', KEYS[1] .. 'bus:full-channels', channel.name)
   -- Otherwise write_channels would create its HASH again.
   channel.freed = false
   deleted_channels = deleted_channels + 1

@@ -9,17 +9,30 @@ ARGV[3]  limit     how many, 1 to 500
 ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out,
-         {group, MEMBERSHIP, ...}, full_ms}, ...}}
+         {group, MEMBERSHIP, ...}, full_ms, is_full, {lag, ...}}, ...}}
          used_ms   when it was last published to; 0 for a named channel that only has a capacity
          full_ms   when a publisher that waits for room last found it full; 0 for never
+         is_full   1 or 0, see bus/lib/channel
+         lag       for each group, how many of the messages it has not finished; none if the channel
+                   is empty or a session
 
 Capacities are those that apply to the next message, even if the channel has not been brought up to
 date.
 ]]
 --- @include lib/clock
 --- @include bus/lib/channel
+--- @include bus/lib/done_counters
 --- @include bus/lib/find_patterns
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
+
+local function lags_of(channel, groups)
+  local names = {}
+  for i = 1, #groups, 2 do
+    names[#names + 1] = groups[i]
+  end
+  spend_work(4 + #names / 2)
+  return read_lags(channel, names)
+end
 
 local function describe(name, used)
   local channel = load_channel(name)
@@ -32,6 +45,8 @@ local function describe(name, used)
   end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
   spend_work(15 + #groups / 4)
+  local entries = counts[LANE.CRITICAL] + counts[LANE.NORMAL] + counts[LANE.LOW]
+  local has_backlog = entries > 0 and string.sub(name, 1, 1) ~= CHANNEL.SESSION
   return {
     name,
     used,
@@ -49,6 +64,8 @@ local function describe(name, used)
       channel.full_at[LANE.NORMAL],
       channel.full_at[LANE.LOW]
     ),
+    has_backlog and is_full(channel, entries) and 1 or 0,
+    has_backlog and lags_of(channel, groups) or {},
   }
 end
 
@@ -60,7 +77,11 @@ if names == '' then
   names = table.concat(redis.call('ZREVRANGE', key, ARG.offset, ARG.offset + ARG.limit - 1), ' ')
 end
 for at, name in string.gmatch(names, '()([^ ]+)') do
-  if work_left <= 0 then return { string.sub(names, at), views } end
+  -- A channel with many groups gets a call of its own.
+  local group_count = redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
+  if work_left <= 0 or (#views > 0 and group_count > work_left) then
+    return { string.sub(names, at), views }
+  end
   local used = redis.call('ZSCORE', key, name)
   if not used and redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 then used = '0' end
   if used then views[#views + 1] = describe(name, used) end

@@ -109,7 +109,10 @@ local function append(call, channel, lane, at, amount)
     local size = #header + #body + ENTRY_BYTES
     if is_compact then size = size - 1 end -- the newline does not count
     local fits = channel.entries + 1 <= entries_max and channel.used_bytes + size <= bytes_max
-    if not fits and not make_room(call, channel, lane, size) then break end
+    if not fits then
+      mark_full(channel, channel.entries)
+      if not make_room(call, channel, lane, size) then break end
+    end
     if is_compact then
       ids[i] = redis.call('XADD', key, '*', ENTRY_FIELD.COMPACT, header)
     elseif expires_ms == '0' then
@@ -131,6 +134,7 @@ local function append(call, channel, lane, at, amount)
     if size > channel.largest then channel.largest = size end
     at = at + MESSAGE_FIELDS
   end
+  if fill_level(channel, channel.entries) >= 1 then mark_full(channel, channel.entries) end
   return ids, headers
 end
 

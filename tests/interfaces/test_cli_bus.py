@@ -104,7 +104,7 @@ def test_channels_and_groups_are_listed_and_shown(shell: Shell, client: Client) 
 
     assert {row["name"] for row in shell.json("bus", "list")} == {"orders.created", "@ada"}
     assert "groups\tkeeper" in shell("bus", "show", "orders.created").stdout
-    assert "keeper\torders.*\t0\t0" in shell("bus", "groups").stdout
+    assert "keeper\torders.*\t1\t" in shell("bus", "groups").stdout
     assert "@ada\tits mailbox" in shell("bus", "groups", "@ada").stdout
 
 

@@ -145,7 +145,7 @@ class AsyncBusAPI(AsyncAPIBase):
             # A shared call does not wait for room, since that would hold up other messages.
             if reply.full and policy.mode == "wait":
                 return (await self._publish([message], policy, None))[0]
-            return publishing.results([message], [reply], policy)[0]
+            return (await operations.read_results(self._engine, [message], [reply], policy))[0]
 
     async def publish_many(
         self,
@@ -224,10 +224,11 @@ class AsyncBusAPI(AsyncAPIBase):
         wait_s = arguments.timeout("wait", wait)
         published = await self.publish(BROADCAST, body, **options)
         if wait_s is not None and published.shed:
+            lags = await operations.read_lags(self._engine, BROADCAST)
             raise ChannelFull(
-                "The broadcast was shed, so no agent has it: see who is behind with "
-                "`coordq bus list`.",
+                f"The broadcast was shed, so no agent has it: {queries.describe_lags(lags)}.",
                 channel=BROADCAST,
+                group=next(iter(lags), None),
                 ids=[published.id],
             )
         if wait_s is not None and published.receivers:
@@ -500,16 +501,17 @@ class AsyncBusAPI(AsyncAPIBase):
     # -- groups and channels -------------------------------------------------------------------
 
     async def groups(self) -> list[GroupView]:
-        """Returns all consumer groups, by name."""
-        return await operations.groups(self._engine)
+        """Returns all consumer groups with their lags, by name."""
+        return await operations.with_lags(self._engine, await operations.groups(self._engine))
 
     async def group(self, name: str) -> GroupView:
-        """Returns one consumer group.
+        """Returns one consumer group with its lag.
 
         Raises:
             NotFound: There is no such group (`group-not-found`).
         """
-        return await operations.group(self._engine, name)
+        view = await operations.group(self._engine, name)
+        return (await operations.with_lags(self._engine, [view], name))[0]
 
     async def add_group(self, group: ConsumerGroup) -> None:
         """Creates or changes a consumer group. Messages wait for it from now on."""
@@ -540,6 +542,13 @@ class AsyncBusAPI(AsyncAPIBase):
                     break
         channels.sort(key=lambda view: (-view.used_ms, view.name))
         return channels[:limit]
+
+    async def full_channels(self) -> list[ChannelView]:
+        """Returns the topics and mailboxes that are full, by name.
+
+        The `slowest_group` of each is the one that holds it up.
+        """
+        return await operations.full_channels(self._engine)
 
     async def channel(self, name: str) -> ChannelView:
         """Returns one topic or mailbox.

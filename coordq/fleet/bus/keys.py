@@ -48,6 +48,11 @@ def channels(root: str) -> str:
     return f"{root}bus:channels"
 
 
+def full_channels(root: str) -> str:
+    """Channels that have become full and not drained since: SET, see lua/bus/lib/channel.lua."""
+    return f"{root}bus:full-channels"
+
+
 def dead_letters(root: str) -> str:
     """Dead letters of the bus: STREAM, capped, see lua/bus/lib/dead_letter_message.lua."""
     return f"{root}bus:dead"

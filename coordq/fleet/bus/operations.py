@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 from uuid import uuid4
 
@@ -14,17 +15,24 @@ from coordq.base.blocking_waits import current_message_claim, waiting
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine.call import BLOCK_S, SMALL_PAGE, blocking, chunks
 from coordq.engine.codes import BUS_CLEANUP
-from coordq.errors import NotFound, RedisUnreachable, Refused
+from coordq.engine.scan import scan_set
+from coordq.errors import CoordqError, NotFound, RedisUnreachable, Refused
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
-from coordq.fleet.bus.calls.queries import GroupView
-from coordq.fleet.bus.channel import check_group, mailbox
+from coordq.fleet.bus.calls.queries import ChannelLag, ChannelView, GroupView
+from coordq.fleet.bus.channel import check_group, mailbox, shard_of_channel
 from coordq.fleet.bus.model import OutgoingMessage
-from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult, batches, results
+from coordq.fleet.bus.publishing import (
+    OverflowPolicy,
+    PublishResult,
+    batches,
+    channel_full,
+    results,
+)
 from coordq.work.handlers.hop_limit import channels_passed
 
 CLEANUP_PAGES_MAX: Final = 250
@@ -84,6 +92,52 @@ async def group(engine: AsyncEngine, name: str, *, first_shard_only: bool = Fals
     return views[0]
 
 
+async def with_lags(
+    engine: AsyncEngine, views: Sequence[GroupView], name: str = ""
+) -> list[GroupView]:
+    """Adds the lags to all groups, or to the one group `name`."""
+    lags: list[ChannelLag] = []
+    for shard in range(engine.shards):
+        lags += await engine.run(queries.get_group_lags(shard, name))
+    return queries.add_lags(views, lags)
+
+
+async def full_channels(engine: AsyncEngine) -> list[ChannelView]:
+    """Reads the channels that are full, by name."""
+    views: list[ChannelView] = []
+    for shard in range(engine.shards):
+        key = bus_keys.full_channels(keys.root(engine.namespace, shard))
+        for names in chunks(sorted(await scan_set(engine, shard, key)), SMALL_PAGE):
+            views += await engine.run(queries.list_channels(shard, *names))
+    # A channel stays listed for a while after its capacity was raised.
+    return sorted((view for view in views if view.is_full), key=lambda view: view.name)
+
+
+async def read_results(
+    engine: AsyncEngine,
+    messages: Sequence[OutgoingMessage],
+    replies: Sequence[PublishReply],
+    policy: OverflowPolicy,
+) -> list[PublishResult]:
+    """Returns what callers get for replies. Raises AgentNotFound, ChannelFull."""
+    published = results(messages, replies)
+    if policy.mode == "shed":
+        return published
+    refused = [message for message, reply in zip(messages, replies, strict=True) if reply.full]
+    if refused:
+        raise channel_full(refused, len(messages), await read_lags(engine, refused[0].channel))
+    return published
+
+
+async def read_lags(engine: AsyncEngine, channel: str) -> dict[str, int]:
+    """Reads `ChannelView.lags` for an error message, which is also raised if that fails."""
+    call = queries.list_channels(shard_of_channel(channel, engine.shards), channel)
+    with suppress(CoordqError):
+        for view in await engine.run(call):
+            return view.lags
+    return {}
+
+
 def _unknown(name: str) -> NotFound:
     return NotFound(
         f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
@@ -100,7 +154,8 @@ async def publish_messages(
     replies: dict[int, PublishReply] = {}
     for shard, indexes in batches(messages, engine.shards):
         replies |= await _publish_batch(engine, shard, messages, indexes, policy)
-    return results(messages, [replies[index] for index in range(len(messages))], policy)
+    in_order = [replies[index] for index in range(len(messages))]
+    return await read_results(engine, messages, in_order, policy)
 
 
 async def _publish_batch(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
@@ -16,6 +16,7 @@ from coordq.engine.call import BatchCalls, Call
 from coordq.engine.codes import CHANNEL
 from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption, invalid_message
 from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
+from coordq.fleet.bus.calls.queries import describe_lags
 from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
@@ -210,9 +211,9 @@ def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int,
 
 
 def results(
-    messages: Sequence[OutgoingMessage], replies: Sequence[PublishReply], policy: OverflowPolicy
+    messages: Sequence[OutgoingMessage], replies: Sequence[PublishReply]
 ) -> list[PublishResult]:
-    """Returns what callers get for replies. Raises AgentNotFound, ChannelFull."""
+    """Returns the results for replies; without room, a message is shed. Raises AgentNotFound."""
     if not any(reply.full or reply.unknown for reply in replies):
         return [PublishResult(reply.id, reply.receivers) for reply in replies]
     for message, reply in zip(messages, replies, strict=True):
@@ -225,19 +226,23 @@ def results(
                 agent=agent,
                 ids=[other.id for other in replies if other.unknown],
             )
-    full = [message for message, reply in zip(messages, replies, strict=True) if reply.full]
-    if full and policy.mode != "shed":
-        raise channel_full(full, len(messages))
     return [PublishResult(reply.id, reply.receivers, reply.full) for reply in replies]
 
 
-def channel_full(full: Sequence[OutgoingMessage], amount: int) -> ChannelFull:
-    """Makes the error for those of `amount` messages that found no room."""
+def channel_full(
+    full: Sequence[OutgoingMessage], amount: int, lags: Mapping[str, int]
+) -> ChannelFull:
+    """Makes the error for those of `amount` messages that found no room.
+
+    Args:
+        lags: Those of the first message's channel, see `ChannelView.lags`.
+    """
     channel = full[0].channel
     others = f" {amount - len(full)} of {amount} were published." if amount > 1 else ""
     return ChannelFull(
-        f"Channel {channel!r} is full: its groups have not acknowledged enough.{others} Try again "
-        "later, see which group is behind with `coordq bus list`, or raise its capacity.",
+        f"Channel {channel!r} is full: {describe_lags(lags)}.{others} Start more consumers, try "
+        "again later, or raise its capacity with `coordq bus capacity`.",
         channel=channel,
+        group=next(iter(lags), None),
         ids=[message.id for message in full],
     )

@@ -19,6 +19,7 @@ from coordq.base.terminal import printable
 from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.queries import describe_lags
 from coordq.interfaces.dashboard.page import PAGE_SIZE
 from coordq.interfaces.text_format import format_size, json_text, value_text
 
@@ -89,6 +90,7 @@ TEMPLATES.filters |= {
     "digest": digest,
     "duration": format_duration,
     "json": json_text,
+    "lags": describe_lags,
     "moment": _moment,
     "names": join_names,
     "number": _number,

@@ -62,6 +62,19 @@ MESSAGE_BACKLOG: Final = Metric(
 CHANNEL_BLOCKED: Final = Metric(
     "coordq_channel_blocked", "1 if publishers wait for room in the channel, else 0.", "channel"
 )
+CHANNEL_FULL: Final = Metric(
+    "coordq_channel_full",
+    "1 from when the channel has no room until a fifth of its messages are gone, else 0.",
+    "channel",
+)
+GROUP_LAG: Final = Metric(
+    "coordq_consumer_group_lag", "Messages that the group has not finished.", "consumer_group"
+)
+GROUP_OLDEST: Final = Metric(
+    "coordq_consumer_group_oldest_message_age_seconds",
+    "How long ago the oldest of those messages was published; 0 if there is none.",
+    "consumer_group",
+)
 SESSIONS: Final = Metric("coordq_sessions", "Open sessions.")
 PARTICIPANTS: Final = Metric("coordq_session_participants", "Participants of open sessions.")
 BREAKERS: Final = Metric("coordq_breakers", "Circuit breakers in each state.", "state")

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -24,6 +25,14 @@ PING_S: Final = 1.0
 READ_S: Final = 8.0
 """Prometheus gives a scrape 10 seconds by default."""
 _ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\]):\d{1,5}", re.ASCII)
+_SHARED_BY_MAX: Final = {
+    defined.OLDEST_READY,
+    defined.QUEUE_PAUSED,
+    defined.CHANNEL_BLOCKED,
+    defined.CHANNEL_FULL,
+    defined.GROUP_OLDEST,
+}
+"""Gauges whose sum over several names would mean nothing."""
 
 _log = logging.getLogger("coordq")
 
@@ -185,7 +194,7 @@ class LabelLimit:
                 before = self._last.get((metric, labels), 0)
                 grown = value - before if value >= before else value
                 self._shared_totals[key] = self._shared_totals.get(key, 0) + grown
-            elif metric in {defined.OLDEST_READY, defined.QUEUE_PAUSED, defined.CHANNEL_BLOCKED}:
+            elif metric in _SHARED_BY_MAX:
                 shared[key] = max(shared.get(key, 0), value)
             else:
                 shared[key] = shared.get(key, 0) + value
@@ -201,11 +210,16 @@ class LabelLimit:
 
 
 def _busiest(samples: Sequence[Sample]) -> dict[str, set[str]]:
-    """For each label that comes first in a metric, the values whose counters are the highest."""
+    """For each label that comes first in a metric, the values whose counters are the highest.
+
+    Consumer groups are chosen by their lag. Full channels come first, so that alerts name them.
+    """
     totals: dict[str, Counter[str]] = {}
     for metric, labels, value in samples:
         if labels:
-            amount = int(value) if metric.kind == "counter" else 0
+            amount = int(value) if metric.kind == "counter" or metric is defined.GROUP_LAG else 0
+            if metric is defined.CHANNEL_FULL and value:
+                amount = sys.maxsize
             by_value = totals.setdefault(metric.labels[0], Counter())
             by_value[labels[0]] += amount
     return {

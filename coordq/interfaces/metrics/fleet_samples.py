@@ -17,6 +17,7 @@ from coordq.engine.scan import scan_pairs
 from coordq.engine.schema import read_info, read_time
 from coordq.fleet.breakers.api import read_states
 from coordq.fleet.bus import keys as bus_keys
+from coordq.fleet.bus import operations as bus
 from coordq.fleet.bus.calls.queries import ChannelView, list_channels
 from coordq.fleet.supervisor.api import AsyncFleetAPI
 from coordq.fleet.supervisor.calls import get_leader
@@ -71,6 +72,7 @@ class FleetReader:
             "queues": self._read_queues,
             "breakers": self._read_breakers,
             "bus": self._read_bus,
+            "consumer-groups": self._read_consumer_groups,
         }
 
     async def _on_each_shard(self, command: str, key: Callable[[str], str], *args: Any) -> Any:
@@ -142,8 +144,17 @@ class FleetReader:
             yield defined.HANDLED, (name,), channel.handled
             yield defined.MESSAGE_BACKLOG, (name,), channel.entries
             yield defined.CHANNEL_BLOCKED, (name,), now_ms - channel.full_ms < BLOCKED_MS
+            yield defined.CHANNEL_FULL, (name,), channel.is_full
         dead = await self._on_each_shard("XLEN", bus_keys.dead_letters)
         yield defined.DEAD_LETTERS, ("message",), sum(dead)
+
+    async def _read_consumer_groups(self) -> AsyncIterator[Sample]:
+        views = await bus.with_lags(self._engine, await bus.groups(self._engine))
+        for view in views:
+            # Each subscription without a group has a new name, which would be one more series.
+            if view.lag or not view.group.ephemeral:
+                yield defined.GROUP_LAG, (view.name,), view.lag
+                yield defined.GROUP_OLDEST, (view.name,), (view.oldest_age_ms or 0) / 1000
 
     async def _read_breakers(self) -> AsyncIterator[Sample]:
         subjects = await scan_pairs(self._engine, 0, "ZSCAN", keys.breakers(self._roots[0]))

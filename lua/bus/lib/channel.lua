@@ -11,10 +11,16 @@ HASH bus:ch:<channel> has the fields of CHANNEL_FIELD, and these:
   largest          no message in the channel has more bytes
   max, bytes       the capacity, see bus/set_channel_capacity
   in, out          how many messages were published and removed
+  skipped          how many were shed and count as done for all groups, see bus/lib/done_counters
+  done:<group>     how many of the others the group has finished, or never had to
+  read:<lane><group>  the last entry that the group has read, or that came before it. XINFO knows
+                   that too, but only tells it for all groups at once, which may be thousands
+  full             its fill level when it became full; see is_full
   checked, checks  when and how often bus/lib/drop_inactive_groups has checked its groups
 HASH bus:channel-groups:<channel>: group -> its MEMBERSHIP
 HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not acknowledged it yet, for
   entries that more than one group gets; an entry that is not listed waits for one.
+SET bus:full-channels: the channels that have the field `full`.
 
 load_channel reads a channel once in a call. Whoever changes its counters sets `filled` or `freed`,
 and write_channels stores those channels at the end.
@@ -27,11 +33,11 @@ local channels = {}
 local function load_channel(name)
   if channels[name] then return channels[name] end
   -- stylua: ignore
-  local version, lanes, used_bytes, max_entries, max_bytes, published, removed, largest,
+  local version, lanes, used_bytes, max_entries, max_bytes, published, removed, largest, full_level,
     critical_full_at, normal_full_at, low_full_at = unpack(redis.call(
     'HMGET', KEYS[1] .. 'bus:ch:' .. name,
     CHANNEL_FIELD.VERSION, 'lanes', CHANNEL_FIELD.USED_BYTES,
-    'max', 'bytes', 'in', 'out', 'largest',
+    'max', 'bytes', 'in', 'out', 'largest', 'full',
     CHANNEL_FIELD.FULL_AT .. LANE.CRITICAL,
     CHANNEL_FIELD.FULL_AT .. LANE.NORMAL,
     CHANNEL_FIELD.FULL_AT .. LANE.LOW
@@ -46,6 +52,7 @@ local function load_channel(name)
     published = tonumber(published) or 0,
     removed = tonumber(removed) or 0,
     largest = tonumber(largest) or 0,
+    full_level = tonumber(full_level),
     full_at = {
       [LANE.CRITICAL] = tonumber(critical_full_at) or 0,
       [LANE.NORMAL] = tonumber(normal_full_at) or 0,
@@ -63,6 +70,34 @@ local function count_entries(channel)
   return total
 end
 
+-- Returns the number that a group's field done:<group> reaches when it has finished all messages.
+local function count_offered(channel)
+  local skipped = redis.call('HGET', KEYS[1] .. 'bus:ch:' .. channel.name, 'skipped')
+  return channel.published - (tonumber(skipped) or 0)
+end
+
+-- Returns how much of its capacity a channel uses: at 1, it takes no more normal messages.
+local function fill_level(channel, entries)
+  return math.max(
+    entries / math.max(1, channel.max_entries),
+    channel.used_bytes / math.max(1, channel.max_bytes)
+  )
+end
+
+-- A channel counts as full from when a message finds no room until a fifth of what it held then is
+-- gone. Otherwise it would be full only for moments, between the acknowledgements of a slow group.
+local function is_full(channel, entries)
+  local level = fill_level(channel, entries)
+  return entries > 0 and (level >= 1 or level >= 0.8 * (channel.full_level or math.huge))
+end
+
+local function mark_full(channel, entries)
+  if channel.full_level or entries == 0 then return end
+  channel.full_level = fill_level(channel, entries)
+  redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, 'full', tostring(channel.full_level))
+  redis.call('SADD', KEYS[1] .. 'bus:full-channels', channel.name)
+end
+
 -- Returns how many entries of a channel to read at once, so that their bytes fit into the work
 -- left.
 local function read_limit(name, wanted)
@@ -71,6 +106,13 @@ local function read_limit(name, wanted)
     1,
     math.min(wanted, 128, math.floor(work_left * WORK.BYTES_PER_UNIT / (largest + 1)))
   )
+end
+
+-- Notes the last of some new entries that a group has read.
+local function note_read(group, stream, entries)
+  if #entries == 0 then return end
+  local field = 'read:' .. string.sub(stream, 1, 1) .. group
+  redis.call('HSET', KEYS[1] .. 'bus:ch:' .. string.sub(stream, 2), field, entries[#entries][1])
 end
 
 -- Whether a stream holds the turns of a session, which are kept as long as the session.
@@ -112,6 +154,8 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
   local lane = string.sub(stream, 1, 1)
   local channel = load_channel(string.sub(stream, 2))
   local pending_key = KEYS[1] .. 'bus:pending-acks:' .. channel.name
+  local amount = string.format('%d', #ids)
+  redis.pcall('HINCRBY', KEYS[1] .. 'bus:ch:' .. channel.name, 'done:' .. group, amount)
   local unneeded = ids
   local bytes = 0
   if redis.call('EXISTS', pending_key) == 1 then
@@ -200,6 +244,10 @@ local function write_channels()
         'largest', string.format('%d', math.min(channel.largest, channel.used_bytes))
       )
       if channel.freed then wake_publishers(channel) end
+      if channel.full_level and not is_full(channel, count_entries(channel)) then
+        redis.call('HDEL', KEYS[1] .. 'bus:ch:' .. name, 'full')
+        redis.call('SREM', KEYS[1] .. 'bus:full-channels', name)
+      end
     end
   end
 end

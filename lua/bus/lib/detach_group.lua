@@ -48,7 +48,9 @@ local function take_unread(group, stream, amount)
   local read = redis.call(
     'XREADGROUP', 'GROUP', group, CONSUMER.NOBODY, 'COUNT', amount, 'NOACK', 'STREAMS', key, '>'
   )
-  for i, entry in ipairs(read and read[1] and read[1][2] or {}) do
+  local skipped = read and read[1] and read[1][2] or {}
+  note_read(group, stream, skipped)
+  for i, entry in ipairs(skipped) do
     ids[i], entries[i] = unpack(entry)
   end
   return ids, entries
@@ -87,8 +89,10 @@ local function detach_group(channel, group, drops)
   for lane in string.gmatch(channel.lanes, '.') do
     redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group)
     redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
+    redis.call('HDEL', KEYS[1] .. 'bus:ch:' .. channel.name, 'read:' .. lane .. group)
   end
   redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
+  redis.call('HDEL', KEYS[1] .. 'bus:ch:' .. channel.name, 'done:' .. group)
   spend_work(10)
   return true
 end

@@ -6,26 +6,8 @@ events. That stream is capped by those who write it, read or not. GROUP_FIELD.LA
 bus:g:<group> is the last entry that the group has read, so that it can be told when entries were
 deleted before it read them.
 ]]
---- @include bus/lib/topic
+--- @include bus/lib/event_topics
 --- @include bus/lib/receiver
-local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
-
--- Returns the topic of an entry: task.succeeded, flow.ended, fleet.leader-elected.
-local function topic_of(text)
-  local kind, queue = string.match(text, '^([^ ]+) ([^ ]*)')
-  if not kind then return nil end
-  local subject, rest = string.match(kind, '^(%l+)%-(.+)$')
-  if subject and SUBJECTS[subject] then return subject .. '.' .. rest end
-  return (queue == '-' and 'fleet.' or 'task.') .. kind
-end
-
-local function wants_topic(settings, topic)
-  for pattern in string.gmatch(settings.patterns, '[^ ]+') do
-    if topic_matches(pattern, topic) then return true end
-  end
-  return false
-end
-
 local function is_later(id, other)
   local ms, number = string.match(id, '^(%d+)%-(%d+)$')
   local other_ms, other_number = string.match(other, '^(%d+)%-(%d+)$')

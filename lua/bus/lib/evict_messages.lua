@@ -7,6 +7,7 @@ holds. The channel must have been passed to load_groups of bus/lib/match_groups.
 --- @include bus/lib/channel
 --- @include bus/lib/dead_letter_message
 --- @include bus/lib/delivery_log
+--- @include bus/lib/done_counters
 --- @include bus/lib/unread_groups
 -- Returns the position in `groups` of the first group that holds an entry, or nil.
 local function find_holding_group(groups, stream, id)
@@ -26,6 +27,7 @@ local function evict_entry(channel, id, fields, unread)
   log_deliveries('dead', stream, table.concat(unread, ','), { id }, { header }, 'shed')
   redis.call('XDEL', KEYS[1] .. 'bus:s:' .. stream, id)
   redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, LANE.LOW .. id)
+  skip_message(channel, unread)
   channel.entries = channel.entries - 1
   channel.removed = channel.removed + 1
   channel.used_bytes = math.max(0, channel.used_bytes - size_of(fields) - ENTRY_BYTES)

@@ -14,9 +14,29 @@ local MANY_GROUPS = 250
 local function make_matcher()
   --- @include bus/lib/find_patterns
 
+  -- Notes that new groups do not get the messages that a channel has had, see bus/lib/channel.
+  local function skip_earlier_messages(channel, new_groups)
+    if #new_groups == 0 or channel.published == 0 then return end
+    local function set_for_all(prefix, value)
+      local fields = {}
+      for i, group in ipairs(new_groups) do
+        fields[2 * i - 1] = prefix .. group
+        fields[2 * i] = value
+      end
+      redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, unpack(fields))
+    end
+    set_for_all('done:', string.format('%d', count_offered(channel)))
+    for lane in string.gmatch(channel.lanes, '.') do
+      local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
+      local last = redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1]
+      if last then set_for_all('read:' .. lane, last[1]) end
+    end
+  end
+
   -- Adds the matching groups that the channel lacks. Returns false if the next call must go on.
   local function add_groups(channel, groups, matching)
     local added = {}
+    local new_groups = {}
     local matches = 0
     local is_partial = false
     for group in pairs(matching) do
@@ -27,6 +47,8 @@ local function make_matcher()
         for lane in string.gmatch(channel.lanes, '.') do
           redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '$')
         end
+        -- A group that was leaving still has its place in the streams.
+        if not groups[group] then new_groups[#new_groups + 1] = group end
         added[#added + 1] = group
         added[#added + 1] = MEMBERSHIP.ACTIVE
         groups[group] = MEMBERSHIP.ACTIVE
@@ -36,6 +58,7 @@ local function make_matcher()
     if #added > 0 then
       redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, unpack(added))
     end
+    skip_earlier_messages(channel, new_groups)
     if is_partial then return false end
     spend_work(math.min(300, math.floor(matches / 3)))
     return true

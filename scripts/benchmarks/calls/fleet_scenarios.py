@@ -144,7 +144,9 @@ async def messages(run: ScenarioRun) -> None:
         await bus.publish_many([(f"{run.name}.one", run.value()) for _ in run.batch])
         sent = await bus.publish(f"{run.name}.one", run.value())
         await bus.delivery(sent.id)
+        await bus.group(run.name)
         held = await inbox.receive_many(500)
+        await bus.group(run.name)
         await held[0].extend_visibility()
         await run.call(
             receive.start_deliveries(0, run.name, [delivery.entry.received for delivery in held])
@@ -191,6 +193,7 @@ async def full_topic(run: ScenarioRun) -> None:
     await run.call(
         publish.publish(0, [encode_message(topic, 2)], mode="shed", nonce=f"s{run.name}")
     )
+    await bus.full_channels()
     await bus.dead_letters.requeue((await bus.dead_letters.list(limit=1))[0].id)
     await run.call(unsubscribe(0, run.name))
 

@@ -123,6 +123,16 @@ groups:
           summary: "A task of the queue {{ $labels.queue }} has been ready for more than 5 minutes."
           runbook: docs/production/troubleshooting.md#tasks-wait-too-long
 
+      - alert: CoordqChannelFull
+        # A slow group makes some room now and then, which must not start the five minutes again.
+        expr: |-
+          max by (namespace, channel) (max_over_time(coordq_channel_full[2m])) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The channel {{ $labels.channel }} is full, so its publishers wait or are refused."
+          runbook: docs/production/troubleshooting.md#a-topic-is-full
+
       - alert: CoordqDeadLettersGrowing
         expr: |-
           increase(max by (namespace, queue) (coordq_tasks_ended_total{state="failed"})[10m:]) > 0

@@ -76,6 +76,24 @@ tests:
               summary: Fewer than 30 % of routing decisions come from the cache.
               runbook: docs/production/troubleshooting.md#the-routing-cache-is-rarely-hit
 
+  - name: CoordqChannelFull
+    interval: 1m
+    input_series:
+      - { series: 'coordq_channel_full{namespace="bad",channel="orders.new"}', values: 1x3 0 1x3 0x9 }
+      - { series: 'coordq_channel_full{namespace="bad",channel="stock.low"}', values: 0x18 }
+      - { series: 'coordq_channel_full{namespace="good",channel="orders.new"}', values: 0x4 1 1 0x11 }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: CoordqChannelFull
+        exp_alerts:
+          - exp_labels: { namespace: bad, channel: orders.new, severity: warning }
+            exp_annotations:
+              summary: The channel orders.new is full, so its publishers wait or are refused.
+              runbook: docs/production/troubleshooting.md#a-topic-is-full
+      - eval_time: 12m
+        alertname: CoordqChannelFull
+        exp_alerts: []
+
   - name: CoordqBreakersOpenOften
     interval: 1m
     input_series:

@@ -6,6 +6,7 @@ They run on a real server. Tests do not wait: `pass_time` moves stored times int
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from typing import Any
@@ -214,10 +215,13 @@ class BusShard:
         on = self.execute("HGETALL", lua_key(self.root, "bus:channel-groups:<channel>", name))
         bound = [group.decode() for group in on[::2]]
         size = 0
+        lags: Counter[str] = Counter()
         for lane in "cnl":
             place = lane + name
             if self.execute("EXISTS", bu_keys.stream(self.root, place)):
-                size += self._audit_place(place, bound, held)
+                size += self._audit_place(place, bound, held, lags)
+        if view := self.channel(name):
+            assert view.lags == dict(+lags), name
         assert (
             int(self.execute("HGET", lua_key(self.root, "bus:ch:<channel>", name), "b") or 0)
             == size
@@ -244,11 +248,14 @@ class BusShard:
                 own = all(group[1:].encode() in known[entry][-2:] for entry in unread)
                 assert own or place.encode() in heads, (group, place)
 
-    def _audit_place(self, place: str, bound: Iterable[str], held: dict[str, set[str]]) -> int:
+    def _audit_place(
+        self, place: str, bound: Iterable[str], held: dict[str, set[str]], lags: Counter[str]
+    ) -> int:
         unsettled: dict[str, int] = {}
         for group in bound:
             pending, unread = self.pending(place, group), self.unread(place, group)
             held.setdefault(group, set()).update(f"{place} {entry}" for entry in pending)
+            lags[group] += len(pending) + len(unread)
             for entry in (*pending, *unread):
                 unsettled[entry] = unsettled.get(entry, 0) + 1
             if unread and not self._ordered(group):

@@ -265,6 +265,18 @@ def get_groups(bus: BusShard) -> tuple[Call[Any], Check]:
     return queries.get_groups(0), check
 
 
+@case
+def get_group_lags(bus: BusShard) -> tuple[Call[Any], Check]:
+    """It changes nothing."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, 2)
+
+    def check(found: Any) -> None:
+        assert [(row.group, row.lag) for row in found] == [("g", 2)]
+
+    return queries.get_group_lags(0), check
+
+
 def _dead_letter(bus: BusShard) -> str:
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from coordq.engine.sync_engine import open_engine
 from coordq.fleet.bus.calls.consumer_group import unsubscribe
+from coordq.fleet.bus.calls.queries import get_group_lags
 from coordq.fleet.bus.calls.receive import ReceivedEntry, extend_visibility
 from coordq.fleet.bus.channel import PRIORITIES
 from tests.fleet.bus.bus_shard import BusShard
@@ -221,6 +222,9 @@ class Bus(RuleBasedStateMachine):
         self.bus.audit()
         for topic in TOPICS:
             assert self.bus.count_messages(topic) == len(self.model.entries(topic))
+        for group in self.model.groups.values():
+            lags = self.bus.run(get_group_lags(0, group.name))
+            assert sum(channel.lag for channel in lags) == len(group.open_messages)
 
     def drain(self) -> None:
         """At the end, every group has received all its messages."""

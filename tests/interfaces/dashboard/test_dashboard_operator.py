@@ -1,4 +1,4 @@
-"""Four things that a new operator does with the page alone, in at most four clicks each."""
+"""Things that a new operator does with the page alone, in at most four clicks each."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from coordq import ConsumerGroup
 from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
@@ -65,3 +66,25 @@ def test_requeueing_the_dead_letters_of_one_error(shop: Shop, operator: Tab) -> 
     expect(operator.toast).to_contain_text("Requeued 300 dead letters.")
     assert shop.client.queues.get("payments").ready == sample.GATEWAY_ERRORS
     assert shop.client.dead_letters.count() == others
+
+
+def test_finding_the_consumer_that_holds_up_a_topic(shop: Shop, operator: Tab) -> None:
+    """Another group has the larger lag, but in another topic."""
+    bus = shop.client.bus
+    bus.add_group(ConsumerGroup("billing", ("orders.*",)))
+    bus.add_group(ConsumerGroup("analytics", ("orders.*", "clicks.*")))
+    bus.set_channel_capacity("orders.created", max_entries=50, max_bytes=2**20)
+    bus.publish_many([("orders.created", number) for number in range(50)])
+    with bus.subscribe(group="analytics") as inbox:
+        for _ in range(50):
+            inbox.ack_many(inbox.receive_many(1))
+    bus.publish_many([("clicks.home", number) for number in range(200)])
+
+    line = operator.page.locator(".attention li").filter(has_text="the topic orders.created")
+    expect(line).to_contain_text("the group 'billing' is 50 messages behind")
+    operator.follow(line.get_by_role("link", name="See who is behind"))
+
+    expect(operator.rows("Topics and mailboxes")).to_contain_text(["billing"])
+    cells = operator.rows("Consumer groups").first.get_by_role("cell")
+    expect(cells).to_contain_text(["billing", "orders.*", "50", "s", "0"])
+    operator.check_all_looks()

@@ -47,7 +47,7 @@ def test_tasks_are_counted_by_queue_and_state(client: Client, shell: Shell) -> N
     assert found("coordq_tasks_ended_total", state="succeeded") == 1
     assert found("coordq_tasks_ended_total", state="failed") == 1
     assert found("coordq_tasks_retried_total") == found("coordq_dead_letters", kind="task") == 1
-    assert found("coordq_collector_success") == 12
+    assert found("coordq_collector_success") == 13
 
 
 def test_shards_are_added_up(sharded_url: str) -> None:
@@ -99,8 +99,27 @@ def test_a_full_channel_shows_blocked_publishers(client: Client) -> None:
         found = scrape_fleet(client)
 
     assert found("coordq_channel_blocked", channel="orders.new") == 1
+    assert found("coordq_channel_full", channel="orders.new") == 1
+    assert found("coordq_consumer_group_lag", consumer_group="billing") == 2
+    assert found("coordq_consumer_group_oldest_message_age_seconds", consumer_group="billing") > 0.9
     assert found("coordq_messages_pending") == found("coordq_messages_published_total") == 2
     assert found("coordq_publish_blocked_seconds_total") > before
+
+
+def test_the_slow_group_and_its_topic_keep_their_names(client: Client) -> None:
+    """There are more groups and busier topics than a label may have values."""
+    names = [f"a{number}" for number in range(LABEL_VALUES_MAX + 5)]
+    for name in (*names, "slow"):
+        client.bus.add_group(coordq.ConsumerGroup(name, (f"{name}.*",)))
+    client.bus.set_channel_capacity("slow.one", max_entries=1, max_bytes=1000)
+    client.bus.publish_many([(f"{name}.one", 0) for name in names * 2])
+    client.bus.publish_many([(f"slow.{word}", 0) for word in ("one", "two", "three")])
+
+    found = scrape_fleet(client)
+
+    assert found("coordq_consumer_group_lag", consumer_group="slow") == 3
+    assert found("coordq_consumer_group_lag", consumer_group=OTHER) == 2 * 6
+    assert found("coordq_channel_full", channel="slow.one") == 1
 
 
 def test_the_collector_has_routing_plans_and_memory(client: Client) -> None:
@@ -145,7 +164,7 @@ def test_hostile_names_break_no_label(client: Client, shell: Shell, name: str) -
     for found in (scrape_fleet(client), Scrape(shell("metrics", "--once").stdout)):
         assert found("coordq_tasks", queue="default", state="ready") == 1
         assert "forged" not in found
-        assert found("coordq_collector_success") == 12
+        assert found("coordq_collector_success") == 13
 
 
 def test_damaged_data_loses_only_its_own_metrics(client: Client) -> None:
@@ -157,7 +176,7 @@ def test_damaged_data_loses_only_its_own_metrics(client: Client) -> None:
     found = scrape_fleet(client)
 
     assert found("coordq_collector_success", collector="counters") == 0
-    assert len(found.label_values("coordq_collector_success", "collector")) == 12
+    assert len(found.label_values("coordq_collector_success", "collector")) == 13
     assert (found("coordq_redis_up"), found("coordq_tasks")) == (1, 1)
 
 

@@ -244,6 +244,15 @@ def test_tasks_and_messages_that_fail(fleet: WatchedFleet) -> None:
             fleet.client.tasks.enqueue("charge", {"broken": True}, queue="orders")
 
 
+def test_a_topic_that_nobody_reads(fleet: WatchedFleet) -> None:
+    """No publisher has to wait at the moment of a scrape."""
+    bus = fleet.client.bus
+    bus.add_group(coordq.ConsumerGroup("forgotten", ("stock.low",)))
+    bus.set_channel_capacity("stock.low", max_entries=1, max_bytes=1000)
+    with fleet.raises_alert("CoordqChannelFull", channel="stock.low"):
+        bus.publish("stock.low", 1)
+
+
 def test_a_queue_that_nobody_serves(fleet: WatchedFleet) -> None:
     """A paused queue raises no alert."""
     fleet.client.queues.pause("paused")
@@ -359,7 +368,7 @@ def test_redis_fills_up_and_dies(fleet: WatchedFleet) -> None:
     """A full Redis still answers scrapes."""
     with fleet.raises_alert("CoordqRedisNearlyFull"):
         fleet.server.config(maxmemory="1mb")
-    assert scrape(fleet.exporter)("coordq_collector_success") == 12
+    assert scrape(fleet.exporter)("coordq_collector_success") == 13
     with fleet.raises_alert("CoordqRedisUnreachable"):
         fleet.server.kill9()
 

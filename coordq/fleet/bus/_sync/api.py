@@ -143,7 +143,7 @@ class BusAPI(APIBase):
             # A shared call does not wait for room, since that would hold up other messages.
             if reply.full and policy.mode == "wait":
                 return (self._publish([message], policy, None))[0]
-            return publishing.results([message], [reply], policy)[0]
+            return (operations.read_results(self._engine, [message], [reply], policy))[0]
 
     def publish_many(
         self,
@@ -222,10 +222,11 @@ class BusAPI(APIBase):
         wait_s = arguments.timeout("wait", wait)
         published = self.publish(BROADCAST, body, **options)
         if wait_s is not None and published.shed:
+            lags = operations.read_lags(self._engine, BROADCAST)
             raise ChannelFull(
-                "The broadcast was shed, so no agent has it: see who is behind with "
-                "`coordq bus list`.",
+                f"The broadcast was shed, so no agent has it: {queries.describe_lags(lags)}.",
                 channel=BROADCAST,
+                group=next(iter(lags), None),
                 ids=[published.id],
             )
         if wait_s is not None and published.receivers:
@@ -497,16 +498,17 @@ class BusAPI(APIBase):
     # -- groups and channels -------------------------------------------------------------------
 
     def groups(self) -> list[GroupView]:
-        """Returns all consumer groups, by name."""
-        return operations.groups(self._engine)
+        """Returns all consumer groups with their lags, by name."""
+        return operations.with_lags(self._engine, operations.groups(self._engine))
 
     def group(self, name: str) -> GroupView:
-        """Returns one consumer group.
+        """Returns one consumer group with its lag.
 
         Raises:
             NotFound: There is no such group (`group-not-found`).
         """
-        return operations.group(self._engine, name)
+        view = operations.group(self._engine, name)
+        return (operations.with_lags(self._engine, [view], name))[0]
 
     def add_group(self, group: ConsumerGroup) -> None:
         """Creates or changes a consumer group. Messages wait for it from now on."""
@@ -537,6 +539,13 @@ class BusAPI(APIBase):
                     break
         channels.sort(key=lambda view: (-view.used_ms, view.name))
         return channels[:limit]
+
+    def full_channels(self) -> list[ChannelView]:
+        """Returns the topics and mailboxes that are full, by name.
+
+        The `slowest_group` of each is the one that holds it up.
+        """
+        return operations.full_channels(self._engine)
 
     def channel(self, name: str) -> ChannelView:
         """Returns one topic or mailbox.

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 from uuid import uuid4
 
@@ -12,18 +13,25 @@ from coordq.base import metrics
 from coordq.base.blocking_waits import current_message_claim, waiting
 from coordq.base.clock import monotonic
 from coordq.engine import keys
-from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine._sync.scan import scan_set
+from coordq.engine.call import BLOCK_S, SMALL_PAGE, blocking, chunks
 from coordq.engine.codes import BUS_CLEANUP
 from coordq.engine.sync_engine import Engine
-from coordq.errors import NotFound, RedisUnreachable, Refused
+from coordq.errors import CoordqError, NotFound, RedisUnreachable, Refused
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
-from coordq.fleet.bus.calls.queries import GroupView
-from coordq.fleet.bus.channel import check_group, mailbox
+from coordq.fleet.bus.calls.queries import ChannelLag, ChannelView, GroupView
+from coordq.fleet.bus.channel import check_group, mailbox, shard_of_channel
 from coordq.fleet.bus.model import OutgoingMessage
-from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult, batches, results
+from coordq.fleet.bus.publishing import (
+    OverflowPolicy,
+    PublishResult,
+    batches,
+    channel_full,
+    results,
+)
 from coordq.work.handlers.hop_limit import channels_passed
 
 CLEANUP_PAGES_MAX: Final = 250
@@ -81,6 +89,50 @@ def group(engine: Engine, name: str, *, first_shard_only: bool = False) -> Group
     return views[0]
 
 
+def with_lags(engine: Engine, views: Sequence[GroupView], name: str = "") -> list[GroupView]:
+    """Adds the lags to all groups, or to the one group `name`."""
+    lags: list[ChannelLag] = []
+    for shard in range(engine.shards):
+        lags += engine.run(queries.get_group_lags(shard, name))
+    return queries.add_lags(views, lags)
+
+
+def full_channels(engine: Engine) -> list[ChannelView]:
+    """Reads the channels that are full, by name."""
+    views: list[ChannelView] = []
+    for shard in range(engine.shards):
+        key = bus_keys.full_channels(keys.root(engine.namespace, shard))
+        for names in chunks(sorted(scan_set(engine, shard, key)), SMALL_PAGE):
+            views += engine.run(queries.list_channels(shard, *names))
+    # A channel stays listed for a while after its capacity was raised.
+    return sorted((view for view in views if view.is_full), key=lambda view: view.name)
+
+
+def read_results(
+    engine: Engine,
+    messages: Sequence[OutgoingMessage],
+    replies: Sequence[PublishReply],
+    policy: OverflowPolicy,
+) -> list[PublishResult]:
+    """Returns what callers get for replies. Raises AgentNotFound, ChannelFull."""
+    published = results(messages, replies)
+    if policy.mode == "shed":
+        return published
+    refused = [message for message, reply in zip(messages, replies, strict=True) if reply.full]
+    if refused:
+        raise channel_full(refused, len(messages), read_lags(engine, refused[0].channel))
+    return published
+
+
+def read_lags(engine: Engine, channel: str) -> dict[str, int]:
+    """Reads `ChannelView.lags` for an error message, which is also raised if that fails."""
+    call = queries.list_channels(shard_of_channel(channel, engine.shards), channel)
+    with suppress(CoordqError):
+        for view in engine.run(call):
+            return view.lags
+    return {}
+
+
 def _unknown(name: str) -> NotFound:
     return NotFound(
         f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
@@ -97,7 +149,8 @@ def publish_messages(
     replies: dict[int, PublishReply] = {}
     for shard, indexes in batches(messages, engine.shards):
         replies |= _publish_batch(engine, shard, messages, indexes, policy)
-    return results(messages, [replies[index] for index in range(len(messages))], policy)
+    in_order = [replies[index] for index in range(len(messages))]
+    return read_results(engine, messages, in_order, policy)
 
 
 def _publish_batch(

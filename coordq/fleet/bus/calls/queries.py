@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
+from coordq.base.wording import join_names, pluralize
 from coordq.engine.call import Call, paged
 from coordq.engine.codes import MEMBERSHIP
 from coordq.errors import CoordqError
@@ -30,6 +31,8 @@ BYTES_MAX: Final = 2**40
 @dataclass(frozen=True, slots=True)
 class ChannelView(JSONFields):
     """The state of a channel."""
+
+    JSON_PROPERTIES = ("slowest_group",)
 
     name: str
     shard: int
@@ -53,6 +56,16 @@ class ChannelView(JSONFields):
     """Removed groups whose messages are still being released."""
     full_ms: int = 0
     """When a publisher last had to wait for room, in milliseconds since 1970; 0 means never."""
+    is_full: bool = False
+    """True from when it has no room for a message until a fifth of its messages are gone."""
+    lags: dict[str, int] = field(default_factory=dict)
+    """How many of its messages each group has not finished, the most first. Groups that have
+    finished all are left out. Sessions have none."""
+
+    @property
+    def slowest_group(self) -> str | None:
+        """The group that is furthest behind, or None if no message waits."""
+        return next(iter(self.lags), None)
 
     @property
     def entries(self) -> int:
@@ -80,6 +93,10 @@ class GroupView(JSONFields):
     """Counters since its creation: taken, again (redelivered), handled, nacked, dead, dropped."""
     consumers: dict[str, int] = field(default_factory=dict)
     """When each consumer was last active, in milliseconds since 1970."""
+    lag: int = 0
+    """Messages that it has not finished: those that are unread, and those in flight."""
+    oldest_age_ms: int | None = None
+    """How long ago the oldest of them was published, in milliseconds; None without a lag."""
 
     @property
     def name(self) -> str:
@@ -89,6 +106,17 @@ class GroupView(JSONFields):
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as plain JSON."""
         return {**self.group.to_json(), **JSONFields.to_json(self), **self.counters}
+
+
+def describe_lags(lags: Mapping[str, int]) -> str:
+    """Says which groups hold up a channel, as part of a sentence. See `ChannelView.lags`."""
+    if not lags:
+        return "its groups have not acknowledged enough"
+    (slowest, lag), *others = lags.items()
+    text = f"the group {slowest!r} is {pluralize(lag, 'message')} behind"
+    if others:
+        text += f", followed by {join_names([f'{name!r} ({lag:,})' for name, lag in others], 3)}"
+    return text
 
 
 def list_channels(
@@ -104,12 +132,15 @@ def list_channels(
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
-    name, used, *numbers, groups, full_ms = reply
+    name, used, *numbers, groups, full_ms, is_full, lags = reply
     active: list[str] = []
     leaving: list[str] = []
     for group, membership in zip(groups[::2], groups[1::2], strict=True):
         names = active if membership == MEMBERSHIP.ACTIVE.encode() else leaving
         names.append(group.decode(errors="replace"))
+    group_names = (group.decode(errors="replace") for group in groups[::2])
+    behind = [(group, lag) for group, lag in zip(group_names, lags, strict=False) if lag]
+    behind.sort(key=lambda pair: (-pair[1], pair[0]))
     counts = dict(zip(_COUNT_FIELDS, map(count_or_zero, numbers), strict=True))
     return ChannelView(
         name=name.decode(errors="replace"),
@@ -118,6 +149,8 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
         groups=tuple(sorted(active)),
         leaving=tuple(sorted(leaving)),
         full_ms=count_or_zero(full_ms),
+        is_full=is_full == 1,
+        lags=dict(behind),
         **counts,
     )
 
@@ -167,6 +200,39 @@ def merge_groups(views: Iterable[GroupView]) -> list[GroupView]:
             consumers,
         )
     return [merged[name] for name in sorted(merged)]
+
+
+class ChannelLag(NamedTuple):
+    """How far a group is behind in one channel."""
+
+    group: str
+    lag: int
+    oldest_age_ms: int
+
+
+def get_group_lags(shard: int, name: str = "") -> Call[list[ChannelLag]]:
+    """Reads the lags of all groups, or only of the group `name`: one for each channel."""
+
+    def read(reply: Any) -> list[ChannelLag]:
+        _, rows = reply
+        lags: dict[tuple[bytes, bytes], ChannelLag] = {}
+        for group, channel, lag, age_ms in rows:
+            other_priority = lags.get((group, channel))
+            oldest_age_ms = max(age_ms, other_priority.oldest_age_ms if other_priority else 0)
+            lags[group, channel] = ChannelLag(group.decode(errors="replace"), lag, oldest_age_ms)
+        return list(lags.values())
+
+    return paged("bus/get_group_lags", shard, (name,), read)
+
+
+def add_lags(views: Iterable[GroupView], lags: Iterable[ChannelLag]) -> list[GroupView]:
+    """Returns the groups with the sum of their lags in all channels."""
+    by_name = {view.name: view for view in views}
+    for group, lag, age_ms in lags:
+        if view := by_name.get(group):
+            oldest_age_ms = max(age_ms, view.oldest_age_ms or 0)
+            by_name[group] = replace(view, lag=view.lag + lag, oldest_age_ms=oldest_age_ms)
+    return list(by_name.values())
 
 
 @dataclass(frozen=True, slots=True)

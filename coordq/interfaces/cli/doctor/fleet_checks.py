@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, pluralize
+from coordq.fleet.bus.calls.queries import describe_lags
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.text_format import one_line
 
@@ -137,6 +138,17 @@ def check_read_only(client: Client) -> Iterator[DoctorFinding]:
     reason = f" ({mode.reason})" if mode.reason else ""
     message = f"yes, by {mode.role}, {mode.who}{reason}: no task is enqueued or started. {command}"
     yield finding("read-only", "warn", one_line(message), read_only=True, **mode.to_json())
+
+
+def check_full_channels(client: Client) -> Iterator[DoctorFinding]:
+    """Warns about topics and mailboxes that are full, and names the group behind the first."""
+    channels = client.bus.full_channels()
+    if not channels:
+        return
+    first, *others = [channel.name for channel in channels]
+    also = f" Also full: {join_names(others)}." if others else ""
+    message = f"{first} is full: {describe_lags(channels[0].lags)}.{also} See: coordq bus groups"
+    yield finding("topics", "warn", one_line(message), full=[first, *others])
 
 
 def check_dead_messages(client: Client) -> Iterator[DoctorFinding]:

@@ -313,6 +313,7 @@ CHECKS: Final = {
     "sqlite": coordination_checks.check_sqlite,
     "cold-store": coordination_checks.check_cold_store,
     "queues": _check_queues,
+    "topics": fleet_checks.check_full_channels,
     "messages": fleet_checks.check_dead_messages,
     "tasks": task_checks.check_tasks,
     "schedules": task_checks.check_schedules,

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus._sync.api import BusAPI
+    from coordq.fleet.bus.calls.queries import ChannelView
 
 
 def _registry(visit: Visit) -> Context:
@@ -42,8 +46,26 @@ def _breakers(visit: Visit) -> Context:
 
 
 def _topics(visit: Visit) -> Context:
-    groups = visit.slice(visit.shared(visit.client.bus.groups), "groups")
-    return {"channels": visit.slice_of(visit.client.bus.channels), "groups": groups}
+    """Lists all channels and groups, or the channel that a parameter names, and its groups."""
+    bus = visit.client.bus
+    groups = visit.shared(bus.groups)
+    if name := visit.params["channel"]:
+        channel = visit.shared(bus.channel, name)
+        channels = visit.slice([channel])
+        readers = set(channel.groups)
+        groups = [group for group in groups if group.name in readers]
+        lags = channel.lags
+    else:
+        channels = visit.slice_of(_full_channels_first, bus=bus)
+        lags = {group.name: group.lag for group in groups}
+    slowest_first = sorted(groups, key=lambda group: -lags.get(group.name, 0))
+    return {"channels": channels, "groups": visit.slice(slowest_first, "groups")}
+
+
+def _full_channels_first(*, bus: BusAPI, limit: int) -> list[ChannelView]:
+    """A full channel takes no messages, so it would sink to the end of the recently used ones."""
+    channels = {view.name: view for view in bus.full_channels() + bus.channels(limit=limit)}
+    return list(channels.values())[:limit]
 
 
 def _sessions(visit: Visit) -> Context:

@@ -40,6 +40,7 @@ def _overview(visit: Visit) -> Context:
             for queue in waiting
             if not queue.paused and (queue.oldest_ready_ms or 0) > slow_ms
         ],
+        "full_channels": visit.shared(client.bus.full_channels),
         "limits": [limit for limit in visit.shared(client.limits.list) if limit.waiting],
         "durability": visit.shared(read_status, client.engine),
         "fleet": visit.shared(client.fleet.status),

@@ -85,7 +85,8 @@ def publish_in_order(
             except ChannelFull as error:
                 first_refused_id = error.facts["ids"][0]
                 first = [message.id for message in messages].index(first_refused_id)
-                raise publishing.channel_full(messages[first:], len(messages)) from error
+                lags = operations.read_lags(engine, messages[first].channel)
+                raise publishing.channel_full(messages[first:], len(messages), lags) from error
     return results
 
 

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordq.base.wording import pluralize
+from coordq.base.durations import format_duration
+from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE
@@ -43,15 +44,18 @@ _CHANNEL_COLUMNS: Final[Columns[ChannelView]] = (
     ),
     Column("Published", lambda view: view.published, right=True),
     Column("Done", lambda view: view.handled, right=True),
-    Column("Groups", lambda view: len(view.groups), right=True),
+    Column("Groups", lambda view: len(view.groups), right=True, drop=1),
+    Column("Slowest", lambda view: view.slowest_group or "-", truncate=True),
     Column("Last used", lambda view: _ago(view.used_ms), right=True, drop=3),
 )
 _GROUP_COLUMNS: Final[Columns[GroupView]] = (
     Column("Group", lambda view: view.name, truncate=True),
     Column("Patterns", lambda view: " ".join(view.group.patterns) or "its mailbox", truncate=True),
+    Column("Lag", lambda view: view.lag, right=True),
+    Column("Oldest", lambda view: _length(view.oldest_age_ms), right=True),
     Column("Unacked", lambda view: view.in_flight, right=True),
-    Column("Delivered", lambda view: view.counters["taken"], right=True),
-    Column("Redelivered", lambda view: view.counters["again"], right=True, drop=2),
+    Column("Delivered", lambda view: view.counters["taken"], right=True, drop=2),
+    Column("Redelivered", lambda view: view.counters["again"], right=True, drop=3),
     Column("Handled", lambda view: view.counters["handled"], right=True),
     Column("Dead", lambda view: failure_count(view.counters["dead"]), right=True),
     Column("Consumers", lambda view: len(view.consumers), right=True),
@@ -65,6 +69,7 @@ _CAPACITY_COLUMNS: Final[Columns[ChannelCapacity]] = (
     Column("Size", lambda capacity: format_size(capacity.max_bytes), right=True),
 )
 NEARLY_FULL: Final = 0.8
+LAGS_SHOWN: Final = 10
 
 
 @click.command("list", cls=CLICommand)
@@ -72,7 +77,7 @@ NEARLY_FULL: Final = 0.8
 def bus_list(cli: GlobalOptions, *, limit: int) -> None:
     """List channels in use: topics, mailboxes and sessions.
 
-    The last used one comes first.
+    The last used one comes first. Slowest is the consumer group that is furthest behind.
     """
     views = cli.client.bus.channels(limit=limit)
     empty = "No channel has been used recently."
@@ -81,6 +86,10 @@ def bus_list(cli: GlobalOptions, *, limit: int) -> None:
 
 def _ago(ms: int) -> str:
     return f"{format_age(ms)} ago" if ms else "never"
+
+
+def _length(ms: int | None) -> str:
+    return "-" if ms is None else format_duration(max(1000, round(ms, -3)))
 
 
 @click.command("show", cls=CLICommand)
@@ -100,6 +109,9 @@ def _channel_fields(view: ChannelView) -> Fields:
         ("groups", ", ".join(view.groups) or "none"),
         ("last used", _ago(view.used_ms)),
     ]
+    if view.lags:
+        lags = [f"{group} ({format_number(lag)})" for group, lag in view.lags.items()]
+        fields.append(("behind", join_names(lags, LAGS_SHOWN)))
     if view.leaving:
         fields.append(("leaving", ", ".join(view.leaving)))
     return fields
@@ -108,7 +120,11 @@ def _channel_fields(view: ChannelView) -> Fields:
 @click.command("groups", cls=CLICommand)
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
-    """List consumer groups: their patterns, counters and consumers."""
+    """List consumer groups: their patterns, lags, counters and consumers.
+
+    The lag is the number of messages that a group has not finished, whether unread or
+    unacknowledged. Oldest is the age of the first of them.
+    """
     views = [cli.client.bus.group(name) for name in names] if names else cli.client.bus.groups()
     cli.print_table(views, _GROUP_COLUMNS, empty="There are no consumer groups.")
 

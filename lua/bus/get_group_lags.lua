@@ -1,0 +1,67 @@
+--[[
+bus/get_group_lags: returns how many messages consumer groups have not finished, and their age.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  group     one group; "" for all
+ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+
+Returns  {cursor, {{group, channel, lag, age_ms}, ...}}
+         channel  "" for the stream of events
+         lag      messages of that channel that the group has not read, or still holds
+         age_ms   since the oldest of them was published
+
+A channel may have several rows for a group, one for each priority. Each has the lag of the whole
+channel, and the age for that priority. A group without a lag has no row.
+]]
+--- @include lib/clock
+--- @include lib/pages
+--- @include bus/lib/group
+--- @include bus/lib/lag
+local state = read_cursor(ARG.cursor)
+local rows = {}
+
+-- Takes what bus/lib/lag returns. Returns true if the next call must go on with that channel.
+local function add_row(group, channel, lag, oldest_ms)
+  if not lag then return true end
+  if lag > 0 and oldest_ms then
+    rows[#rows + 1] = { group, channel, lag, math.max(0, math.floor(now - oldest_ms)) }
+  end
+  return false
+end
+
+-- Adds the rows of a group. Returns true if the next call must go on, with the same `progress`.
+local function add_group(group, progress)
+  local settings = get_group_settings(group)
+  if not settings then return false end
+  local is_added = {}
+
+  -- A member is a stream, or "<stream> <entry>".
+  local function add_stream(member, count)
+    local stream = string.match(member, '^[^ ]*')
+    if is_added[stream] or string.sub(stream, 1, 1) == LANE.EVENTS then return false end
+    is_added[stream] = true
+    local channel = string.sub(stream, 2)
+    if is_session(stream) then return add_row(group, channel, session_lag(group, stream, count)) end
+    return add_row(group, channel, channel_lag(group, stream))
+  end
+
+  -- A stream is not listed as unread once the group holds all of it, or its next message in order.
+  for _, index in ipairs({ 'bus:unread-index:', 'bus:in-flight:' }) do
+    progress[index] = progress[index] or {}
+    if scan_members('ZSCAN', KEYS[1] .. index .. group, progress[index], add_stream) then
+      return true
+    end
+  end
+  if not settings.wants_events then return false end
+  progress.events = progress.events or {}
+  return add_row(group, '', event_lag(group, settings, progress.events))
+end
+
+local stopped
+if ARG.group == '' then
+  stopped = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, add_group)
+else
+  stopped = add_group(ARG.group, state)
+end
+return { stopped and cjson.encode(state) or '', rows }

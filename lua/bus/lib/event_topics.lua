@@ -1,0 +1,21 @@
+--[[
+bus/lib/event_topics: names the topics under which groups get the shard's events.
+]]
+--- @include bus/lib/topic
+local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
+
+-- Returns the topic of an entry: task.succeeded, flow.ended, fleet.leader-elected.
+local function topic_of(text)
+  local kind, queue = string.match(text, '^([^ ]+) ([^ ]*)')
+  if not kind then return nil end
+  local subject, rest = string.match(kind, '^(%l+)%-(.+)$')
+  if subject and SUBJECTS[subject] then return subject .. '.' .. rest end
+  return (queue == '-' and 'fleet.' or 'task.') .. kind
+end
+
+local function wants_topic(settings, topic)
+  for pattern in string.gmatch(settings.patterns, '[^ ]+') do
+    if topic_matches(pattern, topic) then return true end
+  end
+  return false
+end
