@@ -7,9 +7,10 @@ context of its own task or message. `integrations/opentelemetry.py` sets a trace
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl, urlencode
 
 from coordq.base import features, settings
 from coordq.base.blocking_waits import current_claims
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 NoteResult = Callable[[Any], None]
 _NO_SPAN: Final[AbstractContextManager[NoteResult]] = nullcontext(lambda _: None)
 _NO_CONTEXT: Final[Mapping[str, str]] = {}
+CONTEXT_MAX: Final = 8192
+"""Characters in the values of a context besides its traceparent, as W3C Baggage allows."""
 
 tracer: SpanMaker | None = None
 
@@ -44,12 +47,20 @@ def start_from_environment(*, own_process: bool = False) -> None:
     start(own_process=own_process)
 
 
-def sending(operation: str, destination: object) -> AbstractContextManager[NoteResult]:
+def sending(
+    operation: str, destination: object, task: object = None
+) -> AbstractContextManager[NoteResult]:
     """Returns the span in which tasks or messages are sent.
 
     It yields a function to note a list of them.
     """
-    return _NO_SPAN if tracer is None else tracer.sending(operation, destination)
+    return _NO_SPAN if tracer is None else tracer.sending(operation, destination, task)
+
+
+def shared_task_name(items: Sequence[Any]) -> str | None:
+    """Returns the name that all items of `enqueue_many` have. They have not been checked yet."""
+    names = {str(item[0]) for item in items if isinstance(item, tuple | list) and item}
+    return names.pop() if len(names) == 1 else None
 
 
 def routing() -> AbstractContextManager[NoteResult]:
@@ -58,19 +69,48 @@ def routing() -> AbstractContextManager[NoteResult]:
 
 
 def current_context() -> Mapping[str, str]:
-    """Returns the W3C trace headers of the current span, or else of the running handler."""
+    """Returns the headers of the current span and baggage, or else those of the running handler."""
     if tracer is not None:
         headers = tracer.current_context()
         if headers:
             return headers
+    return _handlers_context()
+
+
+def current_traceparent() -> str:
+    """Returns the traceparent of `current_context`, or "". Unlike that, it never logs a warning."""
+    traceparent = tracer.current_traceparent() if tracer is not None else ""
+    return traceparent or _handlers_context().get("traceparent", "")
+
+
+def _handlers_context() -> Mapping[str, str]:
     claims = current_claims.get()
     return context_of(claims[0]) if len(claims) == 1 else _NO_CONTEXT
 
 
-def context_of(claim: Any) -> Mapping[str, str]:
-    """Returns the W3C trace context that a task or message came with, if it is valid."""
+def headers_of(claim: Any) -> Mapping[str, str]:
+    """Returns the headers that a task or message came with, in which propagators find theirs."""
     message = getattr(claim, "message", None)
-    headers = {"traceparent": message.trace} if message else getattr(claim.spec, "headers", None)
-    if not headers or not TRACEPARENT.match(headers.get("traceparent", "")):
+    if message is None:
+        return getattr(claim.spec, "headers", None) or _NO_CONTEXT
+    if not message.trace and not message.trace_headers:
         return _NO_CONTEXT
-    return {name: headers[name] for name in ("traceparent", "tracestate") if name in headers}
+    return {"traceparent": message.trace, **dict(parse_qsl(message.trace_headers))}
+
+
+def context_of(claim: Any) -> Mapping[str, str]:
+    """Returns the W3C baggage of a task or message, and its trace context if that is valid."""
+    headers = headers_of(claim)
+    if not headers:
+        return _NO_CONTEXT
+    is_valid = TRACEPARENT.match(headers.get("traceparent", ""))
+    names = ("traceparent", "tracestate", "baggage") if is_valid else ("baggage",)
+    return {name: headers[name] for name in names if name in headers}
+
+
+def as_envelope(context: Mapping[str, str]) -> tuple[str, str]:
+    """Returns a context as the fields `trace` and `trace_headers` of a message."""
+    if not context:
+        return "", ""
+    others = {name: value for name, value in context.items() if name != "traceparent"}
+    return context.get("traceparent", ""), urlencode(others, safe="=,;")

@@ -18,7 +18,7 @@ from coordq.errors import missing_extra
 from coordq.work.process import logs
 
 try:
-    from opentelemetry import trace
+    from opentelemetry import baggage, context, propagate, trace
     from opentelemetry.context import Context as TraceContext
     from opentelemetry.trace import Link, SpanKind, StatusCode, TracerProvider
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -57,21 +57,53 @@ class SpanMaker:
     def __init__(self, provider: TracerProvider | None) -> None:
         self.provider = provider
         self._tracer = trace.get_tracer("coordq", coordq.__version__, provider)
+        self._refused_size = 0
 
     def current_context(self) -> dict[str, str]:
-        """Returns the headers that continue the current span; none outside a span."""
+        """Returns the headers that continue the current span and baggage; none without either.
+
+        They are those of the configured propagator. W3C Trace Context is always among them, since
+        log lines and processes without OpenTelemetry know only that.
+        """
+        trace_context: dict[str, str] = {}
+        _W3C.inject(trace_context)
+        headers = dict(trace_context)
+        propagate.inject(headers)
+        size = sum(len(value) for name, value in headers.items() if name not in trace_context)
+        if size <= tracing.CONTEXT_MAX:
+            return headers
+        # Baggage often comes with a request from outside, which must not make an enqueue fail.
+        if size != self._refused_size:  # once for all tasks of a bulk or a flow
+            self._refused_size = size
+            _log.warning(
+                "the baggage is not passed on, because it has %d characters and may have %d: "
+                "pass large values as arguments",
+                size,
+                tracing.CONTEXT_MAX,
+            )
+        return trace_context
+
+    def current_traceparent(self) -> str:
+        """Returns the W3C traceparent of the current span; "" outside a span."""
         headers: dict[str, str] = {}
         _W3C.inject(headers)
-        return headers
+        return headers.get("traceparent", "")
+
+    def clear_baggage(self) -> None:
+        """Removes the baggage for the rest of the current asyncio task."""
+        context.attach(baggage.clear())
 
     @contextmanager
-    def sending(self, operation: str, destination: object) -> Iterator[tracing.NoteResult]:
+    def sending(
+        self, operation: str, destination: object, task: object
+    ) -> Iterator[tracing.NoteResult]:
         """Runs the block in a producer span, and yields a function that adds what was sent.
 
         Args:
             destination: A queue, channel or flow; None for several.
+            task: The name of the tasks; None for messages, and for tasks of several names.
         """
-        name, attributes = _messaging("send", operation, destination)
+        name, attributes = _messaging("send", operation, destination, task)
         with self._tracer.start_as_current_span(
             name, kind=SpanKind.PRODUCER, attributes=attributes
         ) as span:
@@ -109,22 +141,21 @@ class SpanMaker:
         self, claim: Any, agent: str, run: Callable[[Any], Awaitable[TaskOutcome | None]]
     ) -> TaskOutcome | None:
         """Runs a task or listener in a consumer span, which is a child of the span that sent it."""
-        # An empty context as the base: the event loop may have inherited any span.
-        parent = _W3C.extract(tracing.context_of(claim), TraceContext())
-        sender = trace.get_current_span(parent).get_span_context()
-        name, attributes = _messaging("process", "process", claim.queue)
-        with self._tracer.start_as_current_span(
-            name,
-            parent,
-            SpanKind.CONSUMER,
-            attributes | _run_attributes(claim, agent),
-            [Link(sender)] if sender.is_valid else None,
-        ) as span:
-            outcome = await run(claim)
-            span.set_attribute("coordq.outcome", "lost" if outcome is None else outcome.kind)
-            if outcome is not None and outcome.kind in {"retry", "failed"}:
-                _record_error(span, parse_object(outcome.body))
-            return outcome
+        task = None if hasattr(claim, "message") else claim.name
+        name, attributes = _messaging("process", "process", claim.queue, task)
+        with _continuing(claim):
+            sender = trace.get_current_span().get_span_context()
+            with self._tracer.start_as_current_span(
+                name,
+                kind=SpanKind.CONSUMER,
+                attributes=attributes | _run_attributes(claim, agent),
+                links=[Link(sender)] if sender.is_valid else None,
+            ) as span:
+                outcome = await run(claim)
+                span.set_attribute("coordq.outcome", "lost" if outcome is None else outcome.kind)
+                if outcome is not None and outcome.kind in {"retry", "failed"}:
+                    _record_error(span, parse_object(outcome.body))
+                return outcome
 
     def flush(self) -> None:
         """Waits until the spans that have ended are exported. The process is about to exit."""
@@ -133,19 +164,37 @@ class SpanMaker:
             provider.force_flush()
 
 
-def _messaging(kind: str, operation: str, destination: object) -> tuple[str, dict[str, Any]]:
+@contextmanager
+def _continuing(claim: Any) -> Iterator[None]:
+    """Runs the block with the baggage of a task or message, under the span that sent it."""
+    headers = tracing.headers_of(claim)
+    # An empty context as the base: the event loop may have inherited any span.
+    configured = propagate.extract(headers, TraceContext())
+    token = context.attach(_W3C.extract(headers, configured))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+def _messaging(
+    kind: str, operation: str, destination: object, task: object
+) -> tuple[str, dict[str, Any]]:
     """Returns the name and the attributes of a span.
 
-    Names leave out sessions, as there are many.
+    A span is named after its task, or else its destination. Sessions are too many for that.
     """
     attributes = {
         "messaging.system.name": "coordq",
         "messaging.operation.type": kind,
         "messaging.operation.name": operation,
     }
+    if isinstance(destination, str):
+        attributes["messaging.destination.name"] = destination
+    if isinstance(task, str):
+        return f"{kind} {task}", attributes | {"coordq.task.name": task}
     if not isinstance(destination, str):
         return kind, attributes
-    attributes["messaging.destination.name"] = destination
     if destination.startswith("~"):
         return f"{kind} session", attributes | {"gen_ai.conversation.id": destination[1:]}
     return f"{kind} {destination}", attributes

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ from tests.scraping import scrape
 from tests.waiting import wait_until
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
-HEADERS = {"traceparent": f"00-{TRACE}-{SPAN}-01", "tracestate": "vendor=1"}
+HEADERS = {"traceparent": f"00-{TRACE}-{SPAN}-01", "tracestate": "vendor=1", "baggage": "user=ada"}
 SHOP = Path(__file__).parents[2] / "docs/examples/monitoring/shop.py"
 
 
@@ -65,6 +66,7 @@ def test_children_inherit_the_trace_however_they_are_made(client: Client) -> Non
     assert sorted(seen, key=len) == [HEADERS] * 6 + [HEADERS | {"own": "kept"}]
     assert delivery is not None
     assert delivery.message.trace == HEADERS["traceparent"]
+    assert delivery.message.trace_headers == "tracestate=vendor=1&baggage=user=ada"
     assert (logged["trace_id"], logged["span_id"]) == (TRACE, SPAN)
 
 
@@ -184,8 +186,8 @@ def test_each_attempt_is_a_span_under_the_producer(client: Client, spans: Any) -
     with InProcessWorker(client, agent):
         client.tasks.run("charge", wait_timeout=60)
 
-    (send,) = [one for one in spans() if one.name == "send default"]
-    failed, succeeded = [one for one in spans() if one.name == "process default"]
+    (send,) = [one for one in spans() if one.name == "send charge"]
+    failed, succeeded = [one for one in spans() if one.name == "process charge"]
     assert send.attributes["messaging.operation.name"] == "enqueue"
     assert send.attributes["messaging.message.id"] == failed.attributes["messaging.message.id"]
     assert {one.parent.span_id for one in (failed, succeeded)} == {send.context.span_id}
@@ -240,6 +242,115 @@ def test_a_refused_task_marks_its_span(client: Client, spans: Any) -> None:
     assert spans()[1].attributes["error.type"] == "queue-full"
 
 
+@contextmanager
+def with_baggage(**values: str) -> Iterator[None]:
+    from opentelemetry import baggage, context
+
+    filled = context.get_current()
+    for name, value in values.items():
+        filled = baggage.set_baggage(name, value, filled)
+    token = context.attach(filled)
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+def current_baggage() -> dict[str, object]:
+    from opentelemetry import baggage
+
+    return dict(baggage.get_all())
+
+
+@pytest.mark.integration
+def test_baggage_reaches_tasks_flows_and_listeners(client: Client, spans: Any) -> None:
+    """It is larger than the headers that a caller may give, and grows on the way."""
+    agent, seen = Agent("a"), list[dict[str, object]]()
+    sent = {"user": "Zoë & Ada, 100 %", "first": "x" * 3000, "second": "y" * 3000}
+
+    @agent.task
+    async def child() -> None:
+        seen.append(current_baggage())
+
+    @agent.on("news.*")
+    def listener() -> None:
+        seen.append(current_baggage())
+
+    @agent.task(max_attempts=3)
+    def parent(ctx: Context[Client]) -> None:
+        with with_baggage(step="2"):
+            ctx.spawn(child)
+            ctx.client.tasks.enqueue_many([("child", {})] * 2)
+            flow = Flow("f")
+            flow.task("child", after=flow.task("child"))
+            ctx.client.flows.run(flow)
+            ctx.publish("news.today", {})
+
+    with with_baggage(**sent):
+        handle = client.tasks.enqueue("parent")  # before its options are declared
+    with InProcessWorker(client, agent):
+        handle.result(60)
+        wait_until(lambda: len(seen) == 6)
+
+    assert seen == [sent | {"step": "2"}] * 6
+    assert [span.name for span in spans()].count("send child") == 2
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("spans")
+def test_the_tasks_of_a_batch_keep_their_own_baggage(client: Client) -> None:
+    """The batch runs in the span of one of them, whose user must not be given to the others."""
+    agent = Agent("a")
+
+    @agent.task(batch=coordq.Batch(size=2, delay=60))
+    async def several(ctx: Context, user: list[str]) -> list[Any]:
+        for task, name in zip(ctx.tasks, user, strict=True):
+            await task.publish("news.today", name)
+        return [current_baggage()] * 2
+
+    handles = []
+    for user in ("ada", "bob"):
+        with with_baggage(user=user):
+            handles.append(client.tasks.enqueue("several", {"user": user}))
+    with client.bus.subscribe("news.*") as news, InProcessWorker(client, agent):
+        assert [handle.result(60) for handle in handles] == [{}, {}]
+        for _ in handles:
+            delivery = news.receive(60)
+            assert delivery is not None
+            assert delivery.message.trace_headers == f"baggage=user={delivery.message.body}"
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("spans")
+def test_the_configured_propagator_decides(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The one here has a header of its own and no limit, so coordq's limit applies."""
+    from opentelemetry import propagate
+    from opentelemetry.baggage.propagation import W3CBaggagePropagator
+
+    class Unlimited(W3CBaggagePropagator):
+        _BAGGAGE_HEADER_NAME = "x-context"
+        _MAX_HEADER_LENGTH = _MAX_PAIR_LENGTH = 100_000
+
+    agent, default = Agent("a"), propagate.get_global_textmap()
+    agent.task(current_baggage)
+    propagate.set_global_textmap(Unlimited())
+    try:
+        with with_baggage(user="ada"):
+            small = client.tasks.enqueue("current_baggage")
+        with with_baggage(user="x" * 9000):
+            large = client.tasks.enqueue("current_baggage")
+        with InProcessWorker(client, agent):
+            assert (small.result(60), large.result(60)) == ({"user": "ada"}, {})
+    finally:
+        propagate.set_global_textmap(default)
+
+    assert set(small.get().spec.headers) == {"traceparent", "x-context"}
+    assert set(large.get().spec.headers) == {"traceparent"}
+    assert caplog.text.count("the baggage is not passed on") == 1
+
+
 @pytest.mark.integration
 def test_the_fleet_check_makes_no_spans(shell: Shell, spans: Any) -> None:
     """It may run every minute, and each of its messages would be a trace."""
@@ -290,7 +401,8 @@ def outline(spans: list[Any]) -> set[str]:
 
     def path(span: Any) -> str:
         attributes = {one.key: one.value.string_value for one in span.attributes}
-        word = attributes.get("coordq.task.name") or attributes.get("messaging.operation.name")
+        operation = attributes.get("messaging.operation.name")
+        word = attributes["coordq.task.name"] if operation == "process" else operation
         above = f"{path(by_id[span.parent_span_id])} > " if span.parent_span_id else ""
         return f"{above}{word or span.name}"
 

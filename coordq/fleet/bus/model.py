@@ -34,6 +34,8 @@ from coordq.work.tasks.payload import FLAT, why_not_json
 TEXT_MAX: Final = 200
 """Characters of texts in the envelope, such as the sender."""
 OTHER_READINGS_MAX: Final = 4096
+TRACE_HEADERS_MAX: Final = 4 * tracing.CONTEXT_MAX
+"""Encoding makes a context up to three times as long, and adds its names."""
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
 
@@ -88,6 +90,8 @@ class Message(NamedTuple):
     """The last channels of those messages, each once, separated by spaces."""
     other_readings: str = ""
     """Other readings of fields that were typed as key=value, see `tasks/ambiguous_values.py`."""
+    trace_headers: str = ""
+    """The rest of its trace context, such as baggage, in the form of a URL's query."""
 
     @property
     def topic(self) -> str:
@@ -117,7 +121,10 @@ class Message(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as plain JSON, without what only coordq needs."""
-        hidden = ("reply_to", "topology_version", "clock", "hops", "via", "other_readings")
+        hidden = (
+            *("reply_to", "topology_version", "clock", "hops", "via"),
+            *("other_readings", "trace_headers"),
+        )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
 
@@ -164,6 +171,7 @@ def new_template(
     correlation_id: str = "",
     causation_id: str = "",
     trace: str = "",
+    trace_headers: str = "",
     schema: int = 1,
     reply_to: str = "",
     topology_version: int = 0,
@@ -184,8 +192,8 @@ def new_template(
     lane = LANES.get(priority) if isinstance(priority, str) else None
     if lane is None:
         raise invalid_message(f"priority={priority!r}: use one of {', '.join(LANES)}.")
-    if trace == "":
-        trace = tracing.current_context().get("traceparent", "")
+    if trace == "" and trace_headers == "":
+        trace, trace_headers = tracing.as_envelope(tracing.current_context())
     # A field with its default becomes "", which is not stored.
     fields: dict[str, object] = {
         "sender": sender,
@@ -193,6 +201,7 @@ def new_template(
         "correlation_id": correlation_id,
         "causation_id": causation_id,
         "trace": trace,
+        "trace_headers": trace_headers,
         "schema": "" if type(schema) is int and schema == 1 else schema,
         "reply_to": reply_to,
         "topology_version": topology_version or "",
@@ -281,6 +290,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "correlation_id": ("c", _check_text),
     "causation_id": ("a", _check_text),
     "trace": ("t", _check_trace),
+    "trace_headers": ("b", partial(_check_text, longest=TRACE_HEADERS_MAX)),
     "schema": ("s", _check_version),
     "reply_to": ("r", _check_text),
     "topology_version": ("v", _check_version),

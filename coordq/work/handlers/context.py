@@ -994,8 +994,13 @@ class Context(Generic[ClientT]):
         correlation = claim.spec.flow if message is None else message.correlation_id
         # The bus takes the current span. That of a batch belongs to another task.
         in_own_span = tracing.tracer is not None and current_claims.get() == (claim,)
-        trace = "" if in_own_span else tracing.context_of(claim).get("traceparent", "")
-        return {"causation_id": claim.id, "correlation_id": correlation or claim.id, "trace": trace}
+        trace, trace_headers = tracing.as_envelope({} if in_own_span else tracing.context_of(claim))
+        return {
+            "causation_id": claim.id,
+            "correlation_id": correlation or claim.id,
+            "trace": trace,
+            "trace_headers": trace_headers,
+        }
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """Returns a message id that is the same in each run, but differs between listeners."""

@@ -70,7 +70,7 @@ def claim_fields(claim: Claim) -> dict[str, Any]:
 
 def trace_fields() -> dict[str, str]:
     """Returns `trace_id` and `span_id` of the current span, or of the one that sent the task."""
-    traceparent = tracing.current_context().get("traceparent", "")
+    traceparent = tracing.current_traceparent()
     _version, *ids = traceparent.split("-")
     return dict(zip(("trace_id", "span_id"), ids, strict=False))
 

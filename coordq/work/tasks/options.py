@@ -436,7 +436,7 @@ class TaskTemplate:
         if not context or "traceparent" in headers:
             return self.spec_line
         others = [word for word in self.spec_line.split(" ") if not word.startswith("h=")]
-        return " ".join([*others, f"h={write_headers({**headers, **context})}"])
+        return " ".join([*others, f"h={write_headers({**context, **headers})}"])
 
     @cached_property
     def group_args(self) -> tuple[str, ...]:

@@ -187,7 +187,7 @@ class TasksAPI(APIBase):
         self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> TaskHandle[Any]:
         resolved = self._catalog.resolve(name, options)
-        with tracing.sending("enqueue", resolved.get("queue", "default")) as note:
+        with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
             if "depends_on" in options:
                 (result,) = self._enqueue_after([(name, args)], options)
             else:
@@ -199,7 +199,7 @@ class TasksAPI(APIBase):
         self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
     ) -> TaskRequest:
         """Checks and serializes the call of a task function, for a later `_enqueue`."""
-        with tracing.sending("enqueue", options.get("queue", "default")) as note:
+        with tracing.sending("enqueue", options.get("queue", "default"), name) as note:
             request = self._builder.build(name, args, options)
             blobs.check_size(self._engine.address, request.args, f"The arguments of task {name!r}")
             note([request])
@@ -249,7 +249,11 @@ class TasksAPI(APIBase):
         NotReplicated has the ids of all items in order, to repeat the call with.
         `depends_on` holds for all items.
         """
-        with tracing.sending("enqueue", options.get("queue")) as note:
+        task_name = None
+        if tracing.tracer is not None:
+            items = list(items)
+            task_name = tracing.shared_task_name(items)
+        with tracing.sending("enqueue", options.get("queue"), task_name) as note:
             if "depends_on" in options:
                 results = self._enqueue_after(items, options)
             else:
@@ -327,7 +331,7 @@ class TasksAPI(APIBase):
         mailbox = self._completions.get().mailbox
         resolved = self._catalog.resolve(name, options)
         with ExitStack() as stack:
-            with tracing.sending("enqueue", resolved.get("queue", "default")) as note:
+            with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = self._enqueue(request)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from coordq.base import tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
 from coordq.work.handlers import run_control
@@ -170,6 +171,8 @@ class TaskBatcher:
         if not items:
             return
         current_claims.set([item.run.claim for item in items])
+        if tracing.tracer is not None and len(items) > 1:
+            tracing.tracer.clear_baggage()  # it is that of one task, and may name its user
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
         try:
             results = await self._results(run, items)

@@ -149,7 +149,8 @@ class ContextBackend:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
         try:
-            with tracing.sending("spawn", _queue_of(child)) as note:
+            name = getattr(child.task, "name", child.task)
+            with tracing.sending("spawn", _queue_of(child), name) as note:
                 task_id = await _outlast_outage(self._spawn, claim, label, child, entry)
                 note([task_id])
                 return task_id
