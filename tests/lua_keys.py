@@ -86,9 +86,6 @@ LUA_KEYS = {
     "bus:pending-acks:<channel>": (
         "How many groups have not acknowledged an entry: HASH, for entries of several groups."
     ),
-    "bus:question-waits:<resource>": (
-        "Listeners that wait for an answer, by what they hold: ZSET, first shard only, expires."
-    ),
     "bus:removed-groups": (
         "Removed groups whose messages are not all dropped yet: HASH, group to why."
     ),
@@ -231,9 +228,6 @@ LUA_KEYS = {
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
     "signal:<name>": (
         "Signals that are kept for tasks that wait later: ZSET of their numbers, expires."
-    ),
-    "slots:<slot>": (
-        "Tasks that hold a slot of a limit: ZSET of ids, score = birth in milliseconds."
     ),
     "spawner:<name>": "The worker groups of such a fleet: STRING, JSON, expires; shard 0 only.",
     "spawners": (

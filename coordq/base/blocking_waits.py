@@ -24,6 +24,8 @@ blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]
 """Makes the context manager around a blocking Redis call; the thread pool grows meanwhile."""
 current_claims: Final[ContextVar[Sequence[Any]]] = ContextVar("coordq_claims", default=())
 """The claim whose handler runs in this context; several in a batch."""
+FOLLOWING: Final = "following a task"
+"""The kind of a recorded wait for the progress or the output of a task, and not for its end."""
 WaitObserver = Callable[[Any, int, str], object]
 """Takes a claim, 1 when a wait begins or -1 when it ends, and the queue of `waiting`."""
 wait_observer: Final[ContextVar[WaitObserver | None]] = ContextVar("wait_observer", default=None)

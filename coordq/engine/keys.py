@@ -298,6 +298,16 @@ def read_only(root: str) -> str:
     return f"{root}read-only"
 
 
+def limit_slots(root: str, slot: str) -> str:
+    """The tasks that hold a slot of a limit: ZSET of ids, by when they were created."""
+    return f"{root}slots:{slot}"
+
+
+def question_waits(root: str, resource: str) -> str:
+    """Handlers that block, by what they hold, such as their task: ZSET, shard 0 only, expires."""
+    return f"{root}bus:question-waits:{resource}"
+
+
 def limit_waiting(root: str, slot: str) -> str:
     """Ready tasks that a limit does not let start yet: ZSET of entries of ready lists."""
     return f"{root}limit-waiting:{slot}"

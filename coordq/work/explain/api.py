@@ -22,6 +22,7 @@ from coordq.work.explain.sentences import (
     explain_waiting,
 )
 from coordq.work.explain.sentences import explain_task as explain
+from coordq.work.explain.wait_graph import explain_deadlock
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
@@ -47,6 +48,11 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
         if summary := await find_summary(engine, task_id):
             return explain_expired(summary)
         raise
+    deadlock = "" if details.task.state.ended else await explain_deadlock(engine, details.task.id)
+    return deadlock or await _explain_state_and_place(engine, details)
+
+
+async def _explain_state_and_place(engine: AsyncEngine, details: queries.TaskDetails) -> str:
     place = details.place
     if place is None:
         return await _explain_state(engine, details)

@@ -63,6 +63,7 @@ from coordq.work.tasks.task_builder import (
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.claims.api import AsyncClaimedTask
+    from coordq.work.explain.deadlock import Deadlock
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
@@ -391,6 +392,15 @@ class AsyncTasksAPI(AsyncAPIBase):
         with features.loading:
             from coordq.integrations.rq.views.explain import explain_task_or_job
         return await explain_task_or_job(self._engine, as_id(task_id))
+
+    async def deadlocks(self) -> builtins.list[Deadlock]:
+        """Finds tasks that wait for a task which cannot start because of their own limits or keys.
+
+        If there are any, the call takes up to three seconds to make sure. It changes nothing.
+        """
+        with features.loading:
+            from coordq.work.explain.wait_graph import find_deadlocks
+        return await find_deadlocks(self._engine)
 
     async def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps of a task that have ended or are being retried, oldest first.

@@ -6,6 +6,7 @@ from typing import Any
 
 from coordq.base.ids import new_id
 from coordq.engine.call import Call
+from coordq.engine.keys import question_waits
 from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions import calls as talk
@@ -137,6 +138,6 @@ def record_question_wait(bus: BusShard) -> tuple[Call[Any], Check]:
 
     def check(result: Any) -> None:
         assert result[1] == []
-        assert bus.execute("ZCARD", lua_key(bus.root, "bus:question-waits:<resource>", "@ada")) == 1
+        assert bus.execute("ZCARD", question_waits(bus.root, "@ada")) == 1
 
     return find_question_cycle(wait, [HeldResource("@ada")], 1), check

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 import coordq
@@ -141,7 +143,7 @@ def test_the_error_names_the_slowest_group(client: Client, bus: BusShard, how: s
     bus.set_capacity("orders.new", 3)
     bus.publish("orders.new", 1, 2, 3)
     bus.ack(*bus.receive("audit").entries, *bus.receive("billing", want=1).entries)
-    publish = {
+    publish: dict[str, Callable[[], object]] = {
         "reject": lambda: client.bus.publish("orders.new", 4, on_full="reject"),
         "wait": lambda: client.bus.publish("orders.new", 4, timeout=0),
         "many": lambda: client.bus.publish_many([("orders.new", 4)], timeout=0),

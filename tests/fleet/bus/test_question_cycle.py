@@ -7,9 +7,9 @@ from itertools import pairwise
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from coordq.engine.keys import question_waits
 from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from tests.fleet.bus.bus_shard import BusShard, nonce
-from tests.lua_keys import lua_key
 
 AGENT = st.sampled_from("abcd")
 
@@ -18,7 +18,7 @@ def ask(bus: BusShard, number: int, hold: HeldResource, to: str, *, since_ms: in
     """Records a wait that stays confirmed however slow the test is; returns its cycle."""
     wait = QuestionWait(f"{number:03}", hold.name[0], str(number), "ask", [to])
     cycle: list[str] = bus.run(find_question_cycle(wait, [hold], since_ms))[1]
-    key = lua_key(bus.root, "bus:question-waits:<resource>", hold.name)
+    key = question_waits(bus.root, hold.name)
     bus.execute("PERSIST", key)
     for member in bus.execute("ZRANGE", key, "0", "-1"):
         bus.execute("ZADD", key, str(2**50), member)
@@ -68,6 +68,6 @@ def test_listeners_of_other_kinds_and_unreadable_waits_do_not_count(bus: BusShar
     """Another listener of that agent is free to answer."""
     ask(bus, 1, HeldResource("a", only_kind="plan"), "b")
     ask(bus, 2, HeldResource("a", other_kinds=["ask"]), "b")
-    bus.execute("ZADD", lua_key(bus.root, "bus:question-waits:<resource>", "a"), str(2**50), "{}")
+    bus.execute("ZADD", question_waits(bus.root, "a"), str(2**50), "{}")
 
     assert ask(bus, 3, HeldResource("b"), "a") == []

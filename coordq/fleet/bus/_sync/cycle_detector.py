@@ -4,6 +4,7 @@
 While `ask` waits in a handler, it tells Redis now and then which resources the handler *holds*
 (such as its listener's only slot) and which ones the answer *needs*. Redis looks for a cycle among
 all such waits, see `calls/question_cycle.py`. Outside a handler nothing is checked.
+`work/explain/wait_graph.py` reads these waits too.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from coordq.base.blocking_waits import current_claims
+from coordq.base.blocking_waits import FOLLOWING, current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id
 from coordq.engine.sync_engine import Engine
@@ -20,6 +21,8 @@ from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, fi
 
 CHECK_MIN_S: Final = 0.1
 CHECK_MAX_S: Final = 1.0
+BATCH_MAX: Final = 50
+"""For how many tasks of a batch a wait is recorded."""
 
 
 class CycleDetector:
@@ -31,19 +34,30 @@ class CycleDetector:
     def __init__(self, engine: Engine, kind: str) -> None:
         self._engine = engine
         claims = current_claims.get()
-        self._claim = claims[0] if len(claims) == 1 else None
+        self._claims = claims[:BATCH_MAX]
         self._id = new_id(0)
         self._kind = kind
         self._began = monotonic()
         self._since_ms = 0
+        self._recorded_at = self._began
 
     def block_s(self, left_s: float) -> float:
         """Returns how long the asker may block before it calls `check`, at most `left_s`."""
-        if self._claim is None:
+        if not self._claims:
             return left_s
         waited_s = monotonic() - self._began
         check_every_s = min(CHECK_MAX_S, max(CHECK_MIN_S, waited_s / 4))
         return min(left_s, check_every_s)
+
+    def record(self, subject: str) -> None:
+        """Tells Redis now and then that the handler follows a task, without looking for a cycle.
+
+        Two tasks may well read each other's output, so questions ignore such a wait.
+        """
+        if monotonic() - self._recorded_at >= CHECK_MAX_S / 2:
+            self._recorded_at = monotonic()
+            self._since_ms = 0  # the first call for a wait only records it
+            self.check([subject])
 
     def check(self, needs: Sequence[str]) -> None:
         """Tells Redis that the handler still waits. Raises AskFailed (question-cycle).
@@ -51,9 +65,9 @@ class CycleDetector:
         Args:
             needs: Names of the resources that keep the question from being answered.
         """
-        claim = self._claim
-        if claim is None or not needs:
+        if not self._claims or not needs:
             return
+        claim = self._claims[0]
         if hasattr(claim, "message"):  # a listener's MessageClaim, and not a task's Claim
             agent = claim.listener.agent.name
             run = claim.key
@@ -61,7 +75,10 @@ class CycleDetector:
         else:
             agent = f"task {claim.spec.name}"
             run = claim.id
-            holds = [HeldResource(name) for name in (claim.id, claim.spec.flow) if name]
+            names = {name: None for one in self._claims for name in (one.id, one.spec.flow)}
+            holds = [HeldResource(name) for name in names if name]
+        if self._kind == FOLLOWING:
+            holds = [hold._replace(only_kind=FOLLOWING) for hold in holds]
         if not holds:
             return
         wait = QuestionWait(self._id, agent, run, self._kind, needs)

@@ -153,14 +153,17 @@ def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckRes
 
 
 def _check_deadlocks(client: Client) -> CheckResult:
-    """Looks for stalled workers and stuck flows. Cycles of waits are broken when they arise."""
+    """Looks for stalled workers, tasks that wait for each other, and stuck flows."""
     stalled = [
         worker.name for worker in client.workers.list() if worker.info.get("state") == "stalled"
     ]
     if stalled:
         return False, f"the event loop of {join_names(stalled)} is blocked"
+    if deadlocks := client.tasks.deadlocks():
+        amount = pluralize(len(deadlocks), "deadlock")
+        return False, f"{amount}, such as: {deadlocks[0].description}"
     flows = client.flows.list(state="running", limit=FLOWS_MAX)
     if stuck := [flow for flow in flows if flow.stuck_reason]:
         first = f"{stuck[0].id}: {stuck[0].stuck_reason}"
         return False, f"{pluralize(len(stuck), 'flow')} stuck, such as {first}"
-    return True, "no worker is stalled, and no flow is stuck"
+    return True, "no worker is stalled, no task is deadlocked, and no flow is stuck"

@@ -12,6 +12,7 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
+from coordq.work.explain._sync.wait_graph import explain_deadlock
 from coordq.work.explain.sentences import (
     explain_expired,
     explain_kept_key,
@@ -46,6 +47,11 @@ def explain_task(engine: Engine, task_id: str) -> str:
         if summary := find_summary(engine, task_id):
             return explain_expired(summary)
         raise
+    deadlock = "" if details.task.state.ended else explain_deadlock(engine, details.task.id)
+    return deadlock or _explain_state_and_place(engine, details)
+
+
+def _explain_state_and_place(engine: Engine, details: queries.TaskDetails) -> str:
     place = details.place
     if place is None:
         return _explain_state(engine, details)

@@ -63,6 +63,7 @@ from coordq.work.tasks.task_builder import (
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.claims._sync.api import ClaimedTask
+    from coordq.work.explain.deadlock import Deadlock
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
@@ -391,6 +392,15 @@ class TasksAPI(APIBase):
         with features.loading:
             from coordq.integrations.rq.views._sync.explain import explain_task_or_job
         return explain_task_or_job(self._engine, as_id(task_id))
+
+    def deadlocks(self) -> builtins.list[Deadlock]:
+        """Finds tasks that wait for a task which cannot start because of their own limits or keys.
+
+        If there are any, the call takes up to three seconds to make sure. It changes nothing.
+        """
+        with features.loading:
+            from coordq.work.explain._sync.wait_graph import find_deadlocks
+        return find_deadlocks(self._engine)
 
     def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps of a task that have ended or are being retried, oldest first.

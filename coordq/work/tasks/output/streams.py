@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Final
@@ -19,6 +20,7 @@ from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
+from coordq.work.tasks.results.progress_poller import new_wait_recorder
 
 INLINE_READ_S: Final = 0.05
 """How long a read waits in a test with an InlineRunner, whose tasks run between the reads."""
@@ -45,10 +47,14 @@ class AsyncOutputStreams:
     ) -> AsyncIterator[OutputItem]:
         check_may_wait(self._engine.namespace, "task", task_id)
         began = monotonic()
+        recorder = new_wait_recorder(self._engine)
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:
                 raise TASKS.too_late(task_id, timeout or 0)
+            if recorder is not None:
+                await recorder.record(task_id)
+                left_s = recorder.block_s(math.inf if left_s is None else left_s)
             if inline.runner is not None:
                 await inline.runner.between_reads_async(self._engine, task_id)
                 left_s = INLINE_READ_S

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from coordq.base import inline
-from coordq.base.blocking_waits import check_may_wait
+from coordq.base import features, inline
+from coordq.base.blocking_waits import FOLLOWING, check_may_wait, current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -29,6 +29,9 @@ from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.cycle_detector import CycleDetector
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -84,6 +87,7 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
         polls = self._sequences.setdefault(lock_scope(), AsyncPollSequence())
         began = monotonic()
         last: object = None
+        recorder = new_wait_recorder(self._engine)
         while True:
             snapshot = await self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
@@ -95,6 +99,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             if late:
                 raise self._completion.too_late(subject, timeout or 0)
             check_may_wait(self._namespace, self._completion.noun, subject)
+            if recorder is not None:
+                await recorder.record(subject)
             if inline.runner is not None:
                 await inline.runner.between_reads_async(self._engine, subject)
 
@@ -170,3 +176,12 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
 
     def _ended(self, snapshot: Task) -> bool:
         return snapshot.state.ended
+
+
+def new_wait_recorder(engine: AsyncEngine) -> CycleDetector | None:
+    """Returns what tells `coordq why` that a handler follows a task; None outside handlers."""
+    if not current_claims.get():
+        return None
+    with features.loading:
+        from coordq.fleet.bus.cycle_detector import CycleDetector
+    return CycleDetector(engine, FOLLOWING)

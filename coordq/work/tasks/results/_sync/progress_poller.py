@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from coordq.base import inline
-from coordq.base.blocking_waits import check_may_wait
+from coordq.base import features, inline
+from coordq.base.blocking_waits import FOLLOWING, check_may_wait, current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -28,6 +28,9 @@ from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus._sync.cycle_detector import CycleDetector
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -83,6 +86,7 @@ class ProgressPoller(APIBase, Generic[T]):
         polls = self._sequences.setdefault(lock_scope(), PollSequence())
         began = monotonic()
         last: object = None
+        recorder = new_wait_recorder(self._engine)
         while True:
             snapshot = self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
@@ -94,6 +98,8 @@ class ProgressPoller(APIBase, Generic[T]):
             if late:
                 raise self._completion.too_late(subject, timeout or 0)
             check_may_wait(self._namespace, self._completion.noun, subject)
+            if recorder is not None:
+                recorder.record(subject)
             if inline.runner is not None:
                 inline.runner.between_reads(self._engine, subject)
 
@@ -167,3 +173,12 @@ class TaskPoller(ProgressPoller[Task]):
 
     def _ended(self, snapshot: Task) -> bool:
         return snapshot.state.ended
+
+
+def new_wait_recorder(engine: Engine) -> CycleDetector | None:
+    """Returns what tells `coordq why` that a handler follows a task; None outside handlers."""
+    if not current_claims.get():
+        return None
+    with features.loading:
+        from coordq.fleet.bus._sync.cycle_detector import CycleDetector
+    return CycleDetector(engine, FOLLOWING)

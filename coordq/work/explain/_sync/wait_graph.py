@@ -1,0 +1,252 @@
+# Generated from ../wait_graph.py by scripts/generate_sync_client.py: do not edit.
+"""Reads from Redis what tasks wait for, to find those that wait for each other.
+
+Scripts refuse the cycles that they see when a wait begins. They cannot see one that closes later,
+when a task finds all slots of a limit taken, or one that leads through a handler that blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from coordq.base.blocking_waits import FOLLOWING
+from coordq.base.clock import monotonic
+from coordq.base.ids import is_id, shard_of
+from coordq.base.json_fields import parse_object
+from coordq.base.untrusted_data import count_or_zero
+from coordq.engine import keys
+from coordq.engine._sync.scan import scan_set
+from coordq.engine.codes import LENGTH
+from coordq.engine.schema import read_time
+from coordq.engine.sync_concurrency import sleep
+from coordq.engine.sync_engine import Engine
+from coordq.errors import FlowNotFound, UnrecognizedData
+from coordq.work.explain.deadlock import Deadlock, Deadlocks, Need, Waiter
+from coordq.work.explain.sentences import read_wait
+from coordq.work.flows._sync.lookup import get_flow_view
+from coordq.work.flows.status.view import FlowView
+from coordq.work.limits.calls import get_limits
+from coordq.work.limits.model import LIMITS_SHARD, UNIQUE_KEY_LIMIT
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.stored_waits import open_conditions
+
+TASKS_MAX: Final = 1000
+"""How many tasks a search reads, and how many holders of one limit."""
+SLOTS_MAX: Final = 5000
+"""How many limits and keys with waiting tasks `find_deadlocks` looks at."""
+PAGE: Final = 100
+FRESH_MS: Final = 3000
+"""A handler that blocks confirms its wait every second. After this time, the wait has ended."""
+CONFIRM_EVERY_S: Final = 0.25
+_NOT_STARTED: Final = (TaskState.READY, TaskState.SCHEDULED)
+
+
+def explain_deadlock(engine: Engine, task_id: str) -> str:
+    """Explains the deadlock that a task is part of, or waits behind; "" if there is none."""
+    return (_search(engine, [task_id])).explain(task_id)
+
+
+def find_deadlocks(engine: Engine) -> list[Deadlock]:
+    """Finds the deadlocks that hold up limits and keys, from the first task that waits for each."""
+    first_ids: list[str] = []
+    for shard in range(engine.shards):
+        root = keys.root(engine.namespace, shard)
+        slots = scan_set(engine, shard, keys.limits_with_waiting(root))
+        for slot in sorted(slots)[: SLOTS_MAX // engine.shards]:
+            entries = engine.execute(shard, "ZRANGE", keys.limit_waiting(root, slot), 0, 0)
+            first_ids += (entry[: LENGTH.ID].decode(errors="replace") for entry in entries)
+    return (_search(engine, first_ids)).find_all()
+
+
+def _search(engine: Engine, ids: Sequence[str]) -> Deadlocks:
+    """Looks for deadlocks, and takes up to a few seconds to make sure of those that it finds.
+
+    The graph is no snapshot, and a wait stays recorded for a while after its timeout. So a deadlock
+    only counts if it is found again, with waits that their handlers have confirmed since.
+    """
+    began_ms = read_time(engine.execute(0, "TIME"))
+    suspected = _GraphReader(engine, began_ms - FRESH_MS).read(ids)
+    if not suspected.stuck:
+        return suspected
+    since_ms = read_time(engine.execute(0, "TIME"))
+    deadline = monotonic() + FRESH_MS / 1000
+    while True:
+        is_last_try = monotonic() >= deadline
+        confirmed = _GraphReader(engine, since_ms).read(ids)
+        if confirmed.stuck >= suspected.stuck or is_last_try:
+            return confirmed
+        sleep(CONFIRM_EVERY_S)
+
+
+class _GraphReader:
+    """Reads the graph once.
+
+    Args:
+        since_ms: The wait of a running handler counts if it was confirmed since then.
+    """
+
+    def __init__(self, engine: Engine, since_ms: int) -> None:
+        self._engine = engine
+        self._since_ms = since_ms
+        self._slot_needs: dict[tuple[int, str], Need | None] = {}
+        self._flows: dict[str, FlowView | None] = {}
+
+    def _root(self, shard: int) -> str:
+        return keys.root(self._engine.namespace, shard)
+
+    def read(self, ids: Sequence[str]) -> Deadlocks:
+        """Reads these tasks, those that they wait for, and so on."""
+        waiters: dict[str, Waiter] = {}
+        seen: set[str] = set()
+        most = TASKS_MAX + 4 * len(ids)
+        stack = list(ids)  # depth first, or a task with many children would use up the search
+        while stack and len(seen) < most:
+            page = {one for one in stack[-PAGE:] if one not in seen and self._is_known_id(one)}
+            del stack[-PAGE:]
+            seen |= page
+            for group in by_shard(sorted(page)):
+                found = self._read_waiters(group)
+                waiters |= found
+                for needs in {waiter.needs for waiter in found.values()}:
+                    stack += (other for need in needs for other in need.ids if other not in seen)
+        return Deadlocks(waiters)
+
+    def _is_known_id(self, text: str) -> bool:
+        return is_id(text) and shard_of(text) < self._engine.shards
+
+    def _read_waiters(self, ids: Sequence[str]) -> dict[str, Waiter]:
+        """Returns those of some ids of one shard that wait for anything."""
+        execute = self._engine.execute
+        shard = shard_of(ids[0])
+        records = execute(shard, "MGET", *(keys.task(self._root(shard), one) for one in ids))
+        wait_keys = [keys.question_waits(self._root(0), one) for one in ids]
+        does_any_block = execute(0, "EXISTS", *wait_keys)
+        waiters = {}
+        for one, record in zip(ids, records, strict=True):
+            with suppress(UnrecognizedData):  # one bad record must not hide the others
+                if record is None:
+                    waiters[one] = self._flow_or_question(one)
+                    continue
+                task = read_task(one, record)
+                if task.state is not TaskState.RUNNING or does_any_block:
+                    needs = tuple(self._task_needs(task))
+                    waiters[one] = Waiter(f"task {one} ({task.name})", needs)
+        return {one: waiter for one, waiter in waiters.items() if waiter.needs}
+
+    def _flow_or_question(self, subject: str) -> Waiter:
+        flow = self._flow(subject)
+        if flow is None:
+            return Waiter(f"the answer to {subject}", tuple(self._handler_needs(subject)))
+        begun = tuple(node.id for node in flow.nodes if not node.ended and node.state != "waiting")
+        return Waiter(f"flow {subject} ({flow.name})", (Need(begun),))
+
+    def _flow(self, flow_id: str) -> FlowView | None:
+        if flow_id not in self._flows:
+            self._flows[flow_id] = None
+            with suppress(FlowNotFound):
+                self._flows[flow_id] = get_flow_view(self._engine, flow_id, nodes=True)
+        return self._flows[flow_id]
+
+    def _task_needs(self, task: Task) -> list[Need]:
+        if task.cancel_requested:
+            return []
+        if task.state in _NOT_STARTED:
+            return self._limit_needs(task)
+        if task.state is TaskState.RUNNING:
+            return self._handler_needs(task.id)
+        if task.state is TaskState.SUSPENDED:
+            return self._suspended_needs(task)
+        if task.state is TaskState.WAITING:
+            return self._parent_needs(task)
+        return []
+
+    def _limit_needs(self, task: Task) -> list[Need]:
+        """Returns what a task needs of its limits. See slots_of in limits/lib/limit_state."""
+        spec = task.spec
+        slots = [f"queue:{spec.queue}", f"task:{spec.name}", *spec.limits]
+        if spec.tenant:
+            slots.append(f"tenant:{spec.tenant}")
+        needs = []
+        for slot in slots:
+            is_unique_key = slot.startswith(f"{UNIQUE_KEY_LIMIT}:")
+            shard = shard_of(task.id) if is_unique_key else LIMITS_SHARD
+            if (shard, slot) not in self._slot_needs:
+                self._slot_needs[shard, slot] = self._slot_need(shard, slot)
+            need = self._slot_needs[shard, slot]
+            # It may be the first of its key, or have kept its slots through a crash.
+            if need is not None and task.id not in need.ids:
+                needs.append(need)
+        return needs
+
+    def _slot_need(self, shard: int, slot: str) -> Need | None:
+        """Returns which tasks keep all others from starting in a limit or key, if any do."""
+        views = self._engine.run(get_limits(shard, slot))
+        if not views or (limit := views[0].limit) is None:
+            return None
+        name = views[0].slot
+        if limit.ordered:
+            first = self._members(shard, keys.limit_order(self._root(shard), slot), 1)
+            return Need(first, 1, f"waits in the ordered key {name!r} behind")
+        if limit.on_conflict != "queue" or not 0 < limit.concurrency <= views[0].running:
+            return None
+        holders = self._members(shard, keys.limit_slots(self._root(shard), slot), TASKS_MAX)
+        if slot.startswith(f"{UNIQUE_KEY_LIMIT}:"):
+            wording = "has the same unique key as"
+        elif limit.concurrency == 1:
+            wording = f"needs the only slot of the limit {name!r}, held by"
+        else:
+            wording = (
+                f"needs the limit {name!r}, whose {limit.concurrency} slots are all held by tasks "
+                "that wait, such as"
+            )
+        return Need(holders, limit.concurrency, wording)
+
+    def _members(self, shard: int, key: str, most: int) -> tuple[str, ...]:
+        members = self._engine.execute(shard, "ZRANGE", key, 0, most - 1)
+        return tuple(member.decode(errors="replace") for member in members)
+
+    def _handler_needs(self, subject: str) -> list[Need]:
+        """Returns what the handler of a task or question blocks on; see `CycleDetector`."""
+        key = keys.question_waits(self._root(0), subject)
+        texts = self._engine.execute(
+            0, "ZRANGEBYSCORE", key, self._since_ms, "+inf", "LIMIT", 0, TASKS_MAX
+        )
+        awaited: set[str] = set()
+        for wait in map(parse_object, texts):
+            needed = wait.get("needs")
+            ids = filter(self._is_known_id, map(str, needed if isinstance(needed, list) else ()))
+            for other in ids:
+                # A follower may be content with what a task has reported so far.
+                if wait.get("kind") != FOLLOWING or self._has_not_started(other):
+                    awaited.add(other)
+        return [Need(tuple(sorted(awaited)))] if awaited else []
+
+    def _has_not_started(self, subject: str) -> bool:
+        shard = shard_of(subject)
+        record = self._engine.execute(shard, "GET", keys.task(self._root(shard), subject))
+        return record is not None and read_task(subject, record).state in _NOT_STARTED
+
+    def _suspended_needs(self, task: Task) -> list[Need]:
+        (fields,) = self._engine.run(get_checkpoints(shard_of(task.id), [task.id]))
+        wait = read_wait(task, fields)
+        if any(condition.get("kind") != "tasks" for condition in open_conditions(wait)):
+            return []  # a person, a signal or the clock may resume it
+        ids = tuple(dict.fromkeys(map(str, wait.get("ids", ()))))
+        if not ids:
+            return []
+        return [Need(ids, len(ids) if wait.get("kind") == "first" else 1)]
+
+    def _parent_needs(self, task: Task) -> list[Need]:
+        flow = self._flow(task.spec.flow) if task.spec.flow else None
+        if flow is None:
+            return [Need(task.spec.depends_on)]
+        parents = tuple({node.id: None for node in flow.parents_of(task.id) if not node.ended})
+        shard = shard_of(task.id)
+        key = keys.pending_parents(self._root(shard), task.id)
+        left = count_or_zero(self._engine.execute(shard, "HGET", key, "left")) or 1
+        # A node that needs only some of its parents can do without the others.
+        return [Need(parents, max(1, len(parents) - left + 1))]

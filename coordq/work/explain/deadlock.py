@@ -1,0 +1,152 @@
+"""Finds deadlocks in a graph of what tasks wait for, and puts them into words."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from coordq.base.json_fields import JSONFields
+
+STEPS_AT_EACH_END: Final = 3
+"""The description of a long cycle leaves out the steps between these."""
+_ADVICE: Final = (
+    "Cancel one of them with `coordq cancel ID`. To avoid this, give an awaited task other limits "
+    "and keys than the task that waits."
+)
+
+
+class Need(NamedTuple):
+    """Something that a task, a flow or a question needs before it can end."""
+
+    ids: tuple[str, ...]
+    """The tasks, flows or questions on which that depends."""
+    blocked_by: int = 1
+    """It never comes if so many of them never end."""
+    wording: str = "waits for"
+    """What stands between the waiter and one of the others in a sentence."""
+
+
+class Waiter(NamedTuple):
+    """A task, a flow or a question that has not ended."""
+
+    title: str
+    needs: tuple[Need, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Deadlock(JSONFields):
+    """Tasks that wait for each other, so that none of them can end."""
+
+    ids: tuple[str, ...]
+    """Each waits for the next, and the last for the first. Some may be flows or messages."""
+    description: str
+    """The same in words, with the limits and keys between them."""
+
+
+class Deadlocks:
+    """The waiters of a graph that can never end.
+
+    Args:
+        waiters: By id. Whatever is not among them is taken to end at some time.
+    """
+
+    def __init__(self, waiters: Mapping[str, Waiter]) -> None:
+        self._waiters = waiters
+        self.stuck = _find_stuck(waiters)
+
+    def find_all(self) -> list[Deadlock]:
+        """Returns a cycle for each set of waiters that block each other."""
+        deadlocks = []
+        covered: set[str] = set()
+        for start in sorted(self.stuck):
+            if start in covered:
+                continue
+            reached = self._reach(start)
+            if covered.isdisjoint(reached):
+                deadlocks.append(self._describe(self._nearest_cycle(start)))
+            covered |= {start, *reached}
+        return deadlocks
+
+    def explain(self, task_id: str) -> str:
+        """Explains the deadlock that a task is part of, or waits behind; "" if there is none."""
+        if task_id not in self.stuck:
+            return ""
+        deadlock = self._describe(self._nearest_cycle(task_id))
+        relation = "is part of" if task_id in deadlock.ids else "waits behind"
+        return f"It {relation} a deadlock: {deadlock.description}. {_ADVICE}"
+
+    def _blockers(self, waiter_id: str) -> dict[str, Need]:
+        """Returns the stuck waiters that keep one from ending, each with what it needs of them."""
+        blockers: dict[str, Need] = {}
+        for need in self._waiters[waiter_id].needs:
+            stuck_ids = [other for other in need.ids if other in self.stuck]
+            if len(stuck_ids) >= need.blocked_by:
+                blockers |= dict.fromkeys(stuck_ids, need)
+        return blockers
+
+    def _reach(self, start: str) -> dict[str, str]:
+        """Returns all that block `start`, nearest first, each with the one that waits for it."""
+        waited_for_by: dict[str, str] = {}
+        queue = [start]
+        for waiter_id in queue:  # grows meanwhile
+            for blocker in self._blockers(waiter_id):
+                if blocker not in waited_for_by:
+                    waited_for_by[blocker] = waiter_id
+                    queue.append(blocker)
+        return waited_for_by
+
+    def _nearest_cycle(self, start: str) -> list[str]:
+        """Returns the shortest cycle through `start`, or else through one of its blockers."""
+        waited_for_by = self._reach(start)
+        if start not in waited_for_by:
+            # Whoever is stuck has a blocker, so following them leads into a cycle.
+            passed = set()
+            while start not in passed:
+                passed.add(start)
+                start = next(iter(self._blockers(start)))
+            waited_for_by = self._reach(start)
+        backwards = [waited_for_by[start]]
+        while backwards[-1] != start:
+            backwards.append(waited_for_by[backwards[-1]])
+        return backwards[::-1]
+
+    def _describe(self, cycle: list[str]) -> Deadlock:
+        steps = [
+            f"{self._blockers(waiter_id)[blocker].wording} {self._waiters[blocker].title}"
+            for waiter_id, blocker in zip(cycle, [*cycle[1:], cycle[0]], strict=True)
+        ]
+        if len(steps) > 2 * STEPS_AT_EACH_END + 1:
+            title = self._waiters[cycle[-STEPS_AT_EACH_END]].title
+            steps[STEPS_AT_EACH_END:-STEPS_AT_EACH_END] = [f"waits through others for {title}"]
+        return Deadlock(tuple(cycle), f"{self._waiters[cycle[0]].title} {', which '.join(steps)}")
+
+
+def _find_stuck(waiters: Mapping[str, Waiter]) -> set[str]:
+    """Returns the waiters that can never end.
+
+    All count as stuck at first. One that lacks nothing because of stuck ones will end, which may
+    free others. This is the usual reduction of a wait-for graph.
+    """
+    stuck_counts: Counter[tuple[str, int]] = Counter()  # by waiter, and position of its need
+    depending: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
+    for waiter_id, waiter in waiters.items():
+        for position, need in enumerate(waiter.needs):
+            for other in waiters.keys() & need.ids:
+                stuck_counts[waiter_id, position] += 1
+                depending[other].append((waiter_id, position))
+
+    def is_blocked(waiter_id: str) -> bool:
+        needs = enumerate(waiters[waiter_id].needs)
+        return any(stuck_counts[waiter_id, position] >= need.blocked_by for position, need in needs)
+
+    stuck = set(filter(is_blocked, waiters))
+    ending = [waiter_id for waiter_id in waiters if waiter_id not in stuck]
+    for ending_id in ending:  # grows meanwhile
+        for waiter_id, position in depending[ending_id]:
+            stuck_counts[waiter_id, position] -= 1
+            if waiter_id in stuck and not is_blocked(waiter_id):
+                stuck.remove(waiter_id)
+                ending.append(waiter_id)
+    return stuck

@@ -1,0 +1,236 @@
+"""Tasks that wait for a task which can never start, because of their own limits or keys."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Agent, Client, Context, Flow, allow_blocking_waits
+from coordq.engine import keys
+from coordq.testing import InProcessWorker
+from coordq.work.explain.deadlock import Deadlocks, Need, Waiter
+from tests.fixtures.commands import Shell
+from tests.waiting import wait_until
+
+agent = Agent("a")
+LIMITED: dict[str, Any] = {"limits": ["model:x y"]}
+may_go_on = threading.Event()
+
+
+@agent.task
+async def leaf() -> int:
+    return 1
+
+
+@agent.task
+async def busy() -> None:
+    await asyncio.to_thread(may_go_on.wait)
+
+
+@agent.task
+async def blocks(ctx: Context, child: str = "leaf", options: dict[str, Any] = LIMITED) -> Any:
+    with allow_blocking_waits():
+        return await ctx.client.tasks.run(child, **options)
+
+
+@agent.task
+def blocks_thread(ctx: Context[Client]) -> Any:
+    with allow_blocking_waits():
+        return ctx.client.tasks.enqueue("leaf", **LIMITED).result()
+
+
+@agent.task(batch=coordq.Batch(size=2, delay=60))
+async def blocks_batch(ctx: Context, number: list[int]) -> list[int]:
+    with allow_blocking_waits():
+        return [await ctx.client.tasks.run("leaf", **LIMITED)] * len(number)
+
+
+@agent.task
+async def suspends(ctx: Context, child: str = "leaf") -> Any:
+    return await ctx.wait_for(await ctx.spawn(child, **(LIMITED if child == "leaf" else {})))
+
+
+@agent.task
+async def runs_flow(ctx: Context) -> Any:
+    flow = Flow("two")
+    flow.task("leaf", after=flow.task("leaf", **LIMITED))
+    with allow_blocking_waits():
+        return await (await ctx.client.flows.run(flow)).result()
+
+
+@agent.task
+def follows(ctx: Context[Client], how: str) -> None:
+    with allow_blocking_waits():
+        list(getattr(ctx.client.tasks.enqueue("leaf", **LIMITED), how)())
+
+
+@agent.task
+async def gives_up(ctx: Context) -> None:
+    with allow_blocking_waits(), pytest.raises(coordq.errors.WaitTimeout):
+        await ctx.client.tasks.run("leaf", wait_timeout=0.5, **LIMITED)
+    await ctx.client.tasks.enqueue("gave_up", queue="unserved")
+    await asyncio.to_thread(may_go_on.wait)
+
+
+@pytest.fixture
+def fleet(client: Client) -> Iterator[Client]:
+    """A client with a worker, and a limit with one slot for each key."""
+    client.limits.set("model", concurrency=1)
+    may_go_on.clear()
+    with InProcessWorker(client, agent):
+        yield client
+        may_go_on.set()
+        client.limits.delete("model")
+        for task in client.tasks.list():
+            client.tasks.cancel(task.id)
+
+
+def assert_deadlock(client: Client, parent_id: str, words: str) -> None:
+    """There is one cycle, and `why` says so for the parent and the task that cannot start."""
+    (deadlock,) = wait_until(client.tasks.deadlocks)
+    assert words in deadlock.description
+    (child,) = client.tasks.list(state="ready")
+    for task_id in (parent_id, child.id):
+        assert task_id in deadlock.ids
+        assert client.tasks.why(task_id).startswith(f"It is part of a deadlock: task {task_id}")
+
+
+@pytest.mark.quick
+def test_a_task_that_blocks_on_its_own_limit_is_reported(fleet: Client) -> None:
+    """Raising the limit ends the deadlock, and the report."""
+    parent = fleet.tasks.enqueue("blocks", **LIMITED)
+
+    assert_deadlock(fleet, parent.id, "needs the only slot of the limit 'model:x y', held by task")
+
+    fleet.limits.set("model", concurrency=2)
+    assert parent.result(60) == 1
+    assert fleet.tasks.deadlocks() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [
+        ("blocks_thread", {}),
+        ("blocks", {"child": "suspends", "options": {}}),
+        ("follows", {"how": "follow"}),
+        ("follows", {"how": "stream"}),
+    ],
+)
+def test_each_way_to_block_is_reported(
+    fleet: Client, name: str, args: dict[str, Any], *, ordered: bool
+) -> None:
+    """One of them waits for a grandchild."""
+    if ordered:
+        fleet.limits.set("model", ordered=True)
+    parent = fleet.tasks.enqueue(name, args, **LIMITED)
+
+    assert_deadlock(fleet, parent.id, "in the ordered key" if ordered else "the only slot")
+
+
+@pytest.mark.long
+def test_a_suspended_task_keeps_its_key_from_a_grandchild(fleet: Client) -> None:
+    """No script sees this cycle, since the child blocks."""
+    fleet.limits.set("model", ordered=True)
+    parent = fleet.tasks.enqueue("suspends", {"child": "blocks"}, **LIMITED)
+
+    assert_deadlock(fleet, parent.id, "waits in the ordered key 'model:x y' behind task")
+
+
+@pytest.mark.long
+def test_a_cycle_may_lead_through_a_flow(fleet: Client) -> None:
+    """The second node is not part of it, but cannot start either."""
+    parent = fleet.tasks.enqueue("runs_flow", **LIMITED)
+
+    assert_deadlock(fleet, parent.id, "(two)")
+    (flow,) = fleet.flows.list()
+    (second,) = [
+        node for node in fleet.flows.get(flow.id, nodes=True).nodes if node.state == "waiting"
+    ]
+    assert fleet.tasks.why(second.id).startswith("It waits behind a deadlock")
+
+
+@pytest.mark.long
+def test_a_unique_key_is_reported(fleet: Client) -> None:
+    """With keep-last, the second task starts when the first has ended."""
+    unique: dict[str, Any] = {"unique": "report", "on_duplicate": "keep-last"}
+    parent = fleet.tasks.enqueue("blocks", {"child": "blocks", "options": unique}, **unique)
+
+    assert_deadlock(fleet, parent.id, "has the same unique key as")
+
+
+@pytest.mark.long
+def test_the_tasks_of_a_batch_hold_their_slots_together(fleet: Client) -> None:
+    """They have one handler."""
+    fleet.limits.set("model", concurrency=2)
+    fleet.tasks.enqueue_many([("blocks_batch", {"number": n}) for n in range(2)], **LIMITED)
+
+    (deadlock,) = wait_until(fleet.tasks.deadlocks)
+
+    assert "whose 2 slots are all held" in deadlock.description
+
+
+@pytest.mark.integration
+def test_a_slot_that_will_be_free_is_no_deadlock_until_a_parent_takes_it(
+    fleet: Client, shell: Shell
+) -> None:
+    """The second parent is older than the first one's child, so it gets the slot."""
+    fleet.limits.set("model", concurrency=2)
+    other = fleet.tasks.enqueue("busy", **LIMITED)
+    wait_until(lambda: other.get().state == "running")
+    first, second = fleet.tasks.enqueue_many([("blocks", {})] * 2, **LIMITED)
+    waits = keys.question_waits(keys.root(fleet.namespace, 0), first.id)
+    wait_until(lambda: fleet.engine.execute(0, "EXISTS", waits))
+    assert fleet.tasks.deadlocks() == []
+    assert fleet.tasks.why(first.id).startswith("It is running")
+
+    may_go_on.set()
+
+    wait_until(
+        lambda: "whose 2 slots are all held by tasks that wait" in fleet.tasks.why(second.id)
+    )
+    check = shell("fleet", "check", "--timeout", "10ms", "--json")
+    assert check.exit_code == 1
+    assert "1 deadlock, such as: task" in check.output
+
+
+@pytest.mark.long
+def test_a_wait_that_has_timed_out_is_no_deadlock(fleet: Client) -> None:
+    """Redis still has its record."""
+    parent = fleet.tasks.enqueue("gives_up", **LIMITED)
+    wait_until(lambda: fleet.tasks.list(queue="unserved"))
+
+    assert fleet.tasks.why(parent.id).startswith("It is running")
+
+
+def test_only_waiters_whose_blockers_never_end_are_stuck() -> None:
+    """`either` needs one of two tasks, and `both` needs both."""
+    deadlocks = Deadlocks(
+        {
+            "a": Waiter("a", (Need(("b",)),)),
+            "b": Waiter("b", (Need(("free", "a")),)),
+            "both": Waiter("both", (Need(("a", "either")),)),
+            "either": Waiter("either", (Need(("a", "free"), blocked_by=2),)),
+            "after": Waiter("after", (Need(("either",)),)),
+        }
+    )
+
+    assert deadlocks.stuck == {"a", "b", "both"}
+    assert [deadlock.ids for deadlock in deadlocks.find_all()] == [("a", "b")]
+    assert deadlocks.explain("both").startswith("It waits behind a deadlock: a waits for b, which")
+
+
+def test_a_long_cycle_is_shortened_in_words() -> None:
+    """Its ends have the limit, and the task that was asked about."""
+    ring = {str(n): Waiter(str(n), (Need((str((n + 1) % 50),)),)) for n in range(50)}
+
+    (deadlock,) = Deadlocks(ring).find_all()
+
+    assert len(deadlock.ids) == 50
+    assert "for 3, which waits through others for 47, which waits for 48," in deadlock.description
