@@ -125,6 +125,16 @@ function task_runs.add(task, stored_error)
   write_earlier_runs(task, runs)
 end
 
+-- Returns the line of a task's options, with only those that lists show.
+local function short_spec(task, name)
+  local spec = task.queue .. ' ' .. name
+  local priority = option(task, OPTION.PRIORITY)
+  local tenant = option(task, OPTION.TENANT)
+  if priority then spec = spec .. ' ' .. OPTION.PRIORITY .. '=' .. priority end
+  if tenant then spec = spec .. ' ' .. OPTION.TENANT .. '=' .. tenant end
+  return spec
+end
+
 -- Adds a task to the history, before it gets the state in which it ends. `outcome` is the name of its
 -- counter, and `body` its result or error.
 function task_runs.summarize(task, state, outcome, body)
@@ -135,10 +145,8 @@ function task_runs.summarize(task, state, outcome, body)
   local release = run and run.release or '-'
   if state ~= STATE.SUCCEEDED then add_error(runs, run, body or '') end
   count_attempts(name, release, outcome, run and runs.duration_ms, 1)
-  local priority = option(task, OPTION.PRIORITY)
-  local tenant = option(task, OPTION.TENANT)
   local summary = string.format(
-    '%s %s %d %d %d %.15g %s %s %s %s%s%s\t[%s]',
+    '%s %s %d %d %d %.15g %s %s %s\t[%s]',
     state,
     now_text,
     runs.started_ms,
@@ -147,10 +155,7 @@ function task_runs.summarize(task, state, outcome, body)
     runs.cost,
     task.worker,
     release,
-    task.queue,
-    name,
-    priority and ' ' .. OPTION.PRIORITY .. '=' .. priority or '',
-    tenant and ' ' .. OPTION.TENANT .. '=' .. tenant or '',
+    short_spec(task, name),
     table.concat(runs.errors, ',')
   )
   add_to_history(summary, task.id)
