@@ -64,6 +64,7 @@ def test_other_commands_know_an_expired_task(
 
 
 def test_stats_name_the_task_that_a_deploy_has_made_slow(shell: Shell, shard: ShardClient) -> None:
+    """Nobody should have to compare the numbers of two releases."""
     for release, duration_ms in (("v1", 1_000_000), ("v2", 30_000_000)):
         shard.run(add_deploy(release, ["shop"]))
         run_for(shard, duration_ms, release)
@@ -82,6 +83,7 @@ def test_stats_name_the_task_that_a_deploy_has_made_slow(shell: Shell, shard: Sh
 
 
 def test_bounds_that_are_not_given_stay(shell: Shell) -> None:
+    """So one of them can be changed without knowing the others."""
     shell.json("history", "set", "--max-age", "30d")
     shell.json("history", "set", "--max-bytes", "1MiB")
 

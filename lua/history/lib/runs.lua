@@ -95,6 +95,20 @@ local function all_runs(task, run)
   return runs
 end
 
+-- Returns the release of a claimant that cannot report it, from the last heartbeat of its worker.
+local releases_by_worker = {}
+function task_runs.release_of(claimant)
+  local worker = string.match(claimant, '^[^/]*')
+  if not releases_by_worker[worker] then
+    local text = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or ''
+    spend_work(1 + #text / WORK.BYTES_PER_UNIT)
+    local is_json, info = pcall(cjson.decode, text)
+    local release = is_json and type(info) == 'table' and info.release
+    releases_by_worker[worker] = type(release) == 'string' and string.match(release, '^%S+$') or '-'
+  end
+  return releases_by_worker[worker]
+end
+
 -- `release` and `cost` are optional. A `name` replaces that of the task in history and statistics.
 function task_runs.note_run(task, release, cost, name)
   task.run = {

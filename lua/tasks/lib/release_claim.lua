@@ -31,7 +31,7 @@ local function release_claim(task, what, crashed)
   local transitions = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
   change_counter(task.queue, 'running', -1)
-  get_task_runs().note_run(task)
+  get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
   if crashed and not was_waiting then task.crashes = task.crashes + 1 end

@@ -55,6 +55,7 @@ def test_the_hash_changes_with_the_code_and_not_with_its_folder(
 def test_a_task_that_succeeds_has_one_line_without_its_values(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
+    """A log system gets what the history has, and no personal data."""
     task = client.tasks.enqueue("price", {"item": "saffron"}, tenant="acme")
     worker = new_worker(targets=write_shop(tmp_path), release="shop@2.1", log_format="json")
     worker.wait_for("succeeded in")
@@ -70,6 +71,7 @@ def test_a_task_that_succeeds_has_one_line_without_its_values(
 
 
 def test_the_line_can_be_turned_off(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
+    """It costs more than a very short task does."""
     worker = new_worker(targets=write_shop(tmp_path), log_tasks=False)
     task = client.tasks.enqueue("price", {"item": "tea"})
     task.result(60)

@@ -263,6 +263,7 @@ def test_somebody_elses_data_stops_no_task(shard: ShardClient, client: Client) -
     "bound", [{"max_tasks": -1}, {"max_age": 0}, {"max_bytes": 2**40}], ids=str
 )
 def test_invalid_bounds_change_nothing(client: Client, bound: dict[str, Any]) -> None:
+    """Not even the valid one that is given with them."""
     before = client.history.info()
 
     with pytest.raises(InvalidOption, match=next(iter(bound))):

@@ -70,6 +70,20 @@ def test_a_rollback_ends_a_regression(shard: ShardClient, client: Client) -> Non
     assert client.history.stats()[0].regression == ""
 
 
+def test_crashes_count_against_the_release_of_their_worker(
+    shard: ShardClient, client: Client
+) -> None:
+    """A deploy may make a task run out of memory, and then no outcome is reported."""
+    shard.heartbeat(info=b'{"labels": {"release": "other"}, "release": "v2"}')
+    shard.enqueue(max_crashes=2)
+    for _ in range(2):
+        shard.release(shard.claim_only(), reason="crash")
+
+    (stats,) = client.history.stats()
+
+    assert (stats.releases["v2"].retries, stats.releases["v2"].failed) == (1, 1)
+
+
 def test_only_a_change_of_release_is_a_deploy(shard: ShardClient, client: Client) -> None:
     """Not a further worker, nor another group that gets the same release or keeps its own."""
     starts = [("a1", "shop"), ("b1", "mail"), ("a1", "shop"), ("v2", "shop"), ("v2", "mail")]
@@ -120,5 +134,6 @@ def test_names_without_room_are_counted_together(shard: ShardClient, client: Cli
 
 
 def test_an_unknown_period_is_refused(client: Client) -> None:
+    """The error names the periods that there are."""
     with pytest.raises(InvalidOption, match="hour"):
         client.history.stats("week")  # type: ignore[arg-type]
