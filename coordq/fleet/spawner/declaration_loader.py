@@ -28,7 +28,7 @@ async def store_declarations(spec: LaunchSpec) -> dict[str, Any]:
     try:
         process = await asyncio.create_subprocess_exec(
             *(python, "-P", "-m", f"{__name__}_main", *arguments),
-            env=spec.environment,
+            env=spec.current_environment(),
             cwd=spec.folder,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,

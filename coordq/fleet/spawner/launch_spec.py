@@ -57,6 +57,8 @@ class LaunchSpec:
     """The rest of it."""
     environment: dict[str, str]
     folder: Path
+    first_folder: Path
+    """Where the links in `folder` led when the fleet started."""
     size: int
     """How many are started at first."""
     restart_policy: RestartConfig
@@ -71,6 +73,14 @@ class LaunchSpec:
     """How it scales by itself; None if it does not."""
     queues: tuple[str, ...] = ()
     processes: int = 1
+
+    def current_environment(self) -> dict[str, str]:
+        """Returns the environment for a process that starts now."""
+        environment = dict(self.environment)
+        if self.folder.resolve() != self.first_folder:
+            # It names the code that the fleet was started with, and would hide the deploy.
+            environment.pop("COORDQ_RELEASE", None)
+        return environment
 
 
 def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
@@ -107,6 +117,7 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         command_tail=("--", *group.targets),
         environment=_environment(shared, fleet.environment, group.environment),
         folder=shared.folder,
+        first_folder=shared.folder.resolve(),
         size=group.min_workers,
         restart_policy=group.restart,
         drain_s=group.limits.drain_timeout,
@@ -137,6 +148,7 @@ def _of_supervisor(config: SupervisorConfig, fleet: FleetFile, shared: FleetSett
         command_tail=(),
         environment=_environment(shared, fleet.environment, config.environment),
         folder=shared.folder,
+        first_folder=shared.folder.resolve(),
         size=1,
         restart_policy=config.restart,
         drain_s=SUPERVISOR_END_S,

@@ -87,7 +87,7 @@ class ManagedProcess:
         try:
             process = subprocess.Popen(
                 [*command, "--spawner-fds", f"{link},{output_reader}", *spec.command_tail],
-                env=spec.environment,
+                env=spec.current_environment(),
                 cwd=spec.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=output_writer,

@@ -55,3 +55,20 @@ def test_a_virtual_environment_in_the_release_follows_the_link(
 
     assert current_python(spec.command[0]) == f"{app}/releases/2/.venv/bin/python"
     assert spec.environment["PYTHONPATH"].startswith(f"{app}/current/src:/opt/shared")
+
+
+def test_the_name_of_a_release_does_not_follow_the_link(
+    app: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New code under the old name would be no deploy, and nothing would be compared."""
+    monkeypatch.setenv("COORDQ_RELEASE", "v1")
+    fleet = parse_file('[groups.web]\ntargets = "app"', Path("fleet.toml"), {})
+    (spec,) = launch_specs(fleet, FleetSettings("shop", app / "current"))
+
+    names = []
+    for release in ("1", "2", "1"):
+        (app / "current").unlink()
+        (app / "current").symlink_to(f"releases/{release}")
+        names.append(spec.current_environment().get("COORDQ_RELEASE"))
+
+    assert names == ["v1", None, "v1"]

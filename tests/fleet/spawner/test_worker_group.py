@@ -35,6 +35,7 @@ SPEC = LaunchSpec(
     command_tail=(),
     environment={"PATH": os.defpath},
     folder=Path(),
+    first_folder=Path.cwd(),
     size=0,
     restart_policy=RestartConfig(max_restarts=1, initial_delay=0, window=3600),
     drain_s=60,
