@@ -29,12 +29,10 @@ if not state then return 'open' end
 if redis.call('ZREM', KEYS[1] .. 'lease', ARG.member) == 0 then return 'stale' end
 redis.call('UNLINK', key)
 change_counter(task.queue, 'running', -1)
+local reason = state ~= STATE.SUCCEEDED and string.match(body, '"reason":"([^"]*)"') or ''
 get_task_runs().note_run(task, ARG.release, nil, ARG.name)
-end_task(
-  task,
-  state,
-  body,
-  state ~= STATE.SUCCEEDED and string.match(body, '"reason":"([^"]*)"') or ''
-)
+-- Each of RQ's retries is a task of its own, so the one before it ends as cancelled.
+if reason == 'rq-retried' then task.run.outcome = 'retried' end
+end_task(task, state, body, reason)
 flush_changes()
 return state

@@ -150,7 +150,7 @@ local function short_spec(task, name)
 end
 
 -- Adds a task to the history, before it gets the state in which it ends. `outcome` is the name of its
--- counter, and `body` its result or error.
+-- counter, unless the run has an `outcome` of its own, and `body` its result or error.
 function task_runs.summarize(task, state, outcome, body)
   if not task.run and task.state == STATE.RUNNING then task_runs.note_run(task) end
   local run = take_run(task)
@@ -158,7 +158,7 @@ function task_runs.summarize(task, state, outcome, body)
   local runs = all_runs(task, run)
   local release = run and run.release or '-'
   if state ~= STATE.SUCCEEDED then add_error(runs, run, body or '') end
-  count_attempts(name, release, outcome, run and runs.duration_ms, 1)
+  count_attempts(name, release, run and run.outcome or outcome, run and runs.duration_ms, 1)
   local summary = string.format(
     '%s %s %d %d %d %.15g %s %s %s\t[%s]',
     state,

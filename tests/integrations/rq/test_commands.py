@@ -131,13 +131,17 @@ def test_ended_tasks_are_shown_as_their_jobs(
     assert rows == [
         (retried.id, "scheduled", "jobs.fail"),
         (failed.id, "failed", "jobs.fail"),
-        (gone.id, "succeeded", "jobs.add"),
+        (ended.id, "succeeded", "jobs.add"),
     ]
+    totals = [one.total for one in client.history.stats()]
+    assert sum(total.retries for total in totals) == 1
+    assert sum(total.cancelled for total in totals) == 0
     assert shell.json("list", "-n", "jobs.add", "-q", "default")[0]["args"]["task"] == ended.id
     assert "is scheduled to run again" in shell.json("show", task_id(retried))["why"]
     assert "It failed: ValueError: no. Run it again" in shell.line("why", task_id(failed))
     assert 'raise ValueError("no")' in shell("show", failed.id).stdout
-    assert "has expired" in shell.line("why", ended.id)
+    assert f"{gone.id} has expired" in shell.line("why", ended.id)
+    assert "coordq list --name" in shell("show", gone.id).stderr
     assert all(text in top.get() for text in (failed.id, "jobs.fail", "the report"))
 
 

@@ -99,7 +99,8 @@ async def find_job(engine: AsyncEngine, job_id: str) -> RQJob:
     if job is None:
         raise TaskNotFound(
             f"There is no task and no RQ job with the id {job_id!r:.200}: it never existed, or "
-            "has expired. RQ keeps a finished job for 500 seconds by default (result_ttl).",
+            "has expired. RQ keeps a finished job for 500 seconds by default (result_ttl). "
+            "After that, `coordq list --name FUNCTION` shows its run under the id of a task.",
             id=job_id,
         )
     if job.status == "failed":

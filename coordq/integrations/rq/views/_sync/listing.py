@@ -118,7 +118,8 @@ def _has_name(task: Task, name: str) -> bool:
 def name_jobs(engine: Engine, listed: Iterable[Task]) -> list[Task]:
     """Shows the task of a job as that job: with RQ's id, and with the function's name.
 
-    The task's own id moves to `args["task"]`. Ordinary tasks stay as they are.
+    The task's own id moves to `args["task"]`. If RQ has deleted the job, the task keeps its id,
+    because the job's would lead nowhere. Ordinary tasks stay as they are.
     """
     named = []
     for task in listed:
@@ -129,7 +130,7 @@ def name_jobs(engine: Engine, listed: Iterable[Task]) -> list[Task]:
         job = jobs.read_job(engine, job_id)
         args = {**(task.args or {}), "task": task.id}
         function = job.function if job else function_in_description(str(args.get("description")))
-        named.append(replace(task, id=job_id, name=function, args=args))
+        named.append(replace(task, id=job_id if job else task.id, name=function, args=args))
     return named
 
 
