@@ -43,11 +43,11 @@ def find_rq_job(client: Client, job_id: str, error: TaskNotFound) -> RQJob:
     """Looks an id up among RQ's jobs, after looking it up as a task has raised `error`.
 
     Raises:
-        TaskNotFound: There is no such job either. This is `error` itself if the id is a flow's, or
-            if Redis has no data of RQ.
+        TaskNotFound: There is no such job either. This is `error` itself if the id is that of a
+            flow or of an expired task, or if Redis has no data of RQ.
     """
     engine = client.engine
-    if "flow" in error.facts or not jobs.has_rq(engine):
+    if error.facts.keys() & {"flow", "state"} or not jobs.has_rq(engine):
         raise error
     return jobs.find_job(engine, job_id)
 

@@ -52,14 +52,15 @@ def test_other_commands_know_an_expired_task(
     expire(shard, task_id)
 
     listed = shell("list", "--tenant", "acme")
-    result = shell("result", task_id)
 
     assert task_id in listed.stdout
     assert "result expired" in listed.stdout
     assert "reaches back to" in listed.stderr
     assert "reaches back" not in shell("list", "--state", "ready").stderr
-    assert result.exit_code == 3
-    assert "has ended as succeeded" in result.stderr
+    for command in ("result", "cancel", "retry", "retry --from ask", "task logs", "task progress"):
+        refused = shell(*command.split(), task_id)
+        assert refused.exit_code == 3
+        assert "has ended as succeeded" in refused.stderr, command
     assert "succeeded at attempt 2" in shell.line("why", task_id)
 
 
@@ -92,3 +93,15 @@ def test_bounds_that_are_not_given_stay(shell: Shell) -> None:
     assert (info["max_tasks"], info["max_age_ms"]) == (100_000, 30 * 86_400_000)
     assert info["max_bytes"] == 2**20
     assert shell("history", "set").exit_code == 2
+
+
+@pytest.mark.parametrize("bound", ["--max-age", "--max-bytes"])
+def test_a_bound_without_its_unit_deletes_nothing(shell: Shell, bound: str) -> None:
+    """Whoever types 30 means days or megabytes."""
+    before = shell.json("history", "info")
+
+    refused = shell("history", "set", bound, "30")
+
+    assert refused.exit_code == 2
+    assert "needs a unit" in refused.stderr
+    assert shell.json("history", "info") == before

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION, SIZE
+from coordq.interfaces.cli.param_types import DURATION, SIZE, ParsedType
 from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
@@ -113,10 +113,23 @@ def history_info(cli: GlobalOptions) -> None:
     _print_info(cli, cli.client.history.info())
 
 
+def _with_unit(plain: ParsedType, example: str) -> ParsedType:
+    """Refuses a bare number: 30 seconds instead of 30 days would delete the history."""
+
+    def parse(text: str) -> Any:
+        if text[-1:].isdigit():
+            raise click.BadParameter(f"{text!r} needs a unit, as in {example}.")
+        return plain.convert(text, None, None)
+
+    return ParsedType(plain.name, parse)
+
+
 @history_command.command("set")
 @option("--max-tasks N", "How many tasks it keeps. Default: 100,000.", type=int)
-@option("--max-age", "For how long it keeps them. Default: 7d.", type=DURATION)
-@option("--max-bytes", "How much memory it may use. Default: 32MiB.", type=SIZE)
+@option("--max-age", "For how long it keeps them. Default: 7d.", type=_with_unit(DURATION, "30d"))
+@option(
+    "--max-bytes", "How much memory it may use. Default: 32MiB.", type=_with_unit(SIZE, "256MB")
+)
 def history_set(
     cli: GlobalOptions, *, max_tasks: int | None, max_age: float | None, max_bytes: int | None
 ) -> None:

@@ -131,7 +131,8 @@ def retry_command(
 
     def retry(client: Client, task_id: str) -> Outcome:
         try:
-            state: str = client.tasks.retry(task_id, budget=budget).state.value
+            with explaining_missing_task(client, task_id, "retry"):
+                state: str = client.tasks.retry(task_id, budget=budget).state.value
         except TaskNotFound as error:
             from coordq.interfaces.rq_jobs import find_task_of_job
 
@@ -162,7 +163,8 @@ def _rewind(
     yes: bool,
 ) -> Outcome:
     """Says what will run again, and then retries a task from a step."""
-    preview = client.tasks.preview_retry(task_id, from_step=step)
+    with explaining_missing_task(client, task_id, "retry"):
+        preview = client.tasks.preview_retry(task_id, from_step=step)
     asks = sys.stdin.isatty() and not yes and not dry_run
     if asks or not cli.json:
         for line in str(preview).splitlines():

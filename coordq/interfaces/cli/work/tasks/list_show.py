@@ -246,7 +246,8 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
     """
     printed = cli.client.tasks.logs(task_id)
     if not printed:
-        cli.client.tasks.get(task_id, load_blobs=False)  # raises TaskNotFound for an unknown id
+        with explaining_missing_task(cli.client, task_id, "show"):
+            cli.client.tasks.get(task_id, load_blobs=False)  # raises TaskNotFound for an unknown id
     _print_lines(cli, printed)
     while follow:
         # Read the state before the log, so that no line before the end is missed.

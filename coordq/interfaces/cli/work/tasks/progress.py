@@ -11,6 +11,7 @@ import click
 from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import explaining_missing_task
 from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import live_options
 from coordq.interfaces.cli.views.progress import Bar, draw, flow_bars, task_bars
@@ -70,7 +71,8 @@ def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], lis
         try:
             flows.append(client.flows.progress(task_or_flow_id))
         except FlowNotFound:
-            tasks.append(client.tasks.get(task_or_flow_id, load_blobs=False))
+            with explaining_missing_task(client, task_or_flow_id, "show"):
+                tasks.append(client.tasks.get(task_or_flow_id, load_blobs=False))
     return flows, tasks
 
 
