@@ -243,6 +243,9 @@ class ChildPool:
         if not is_clean_exit and not child.load_error:
             how = describe_exit(code)
             tasks = pluralize(len(claims), "task")
+            if suspects:  # the child could not log them, and this may make them dead letters
+                ids = sorted(member.partition("|")[0] for member in suspects)
+                tasks += f", with a crash counted for {', '.join(ids)}"
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)

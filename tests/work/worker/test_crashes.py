@@ -79,12 +79,13 @@ def test_task_that_kills_its_workers_becomes_a_dead_letter(
     new_worker: NewWorker, client: Client
 ) -> None:
     """After three crashes; otherwise one bad input would crash workers again and again."""
-    new_worker(concurrency=4)
+    worker = new_worker(concurrency=4)
 
     handle = client.tasks.enqueue("deadly")
 
     wait_until(lambda: handle.get().state == "failed", within=120, what="the third crash")
     assert handle.get().reason == "poison"
+    worker.wait_for(f"a crash counted for {handle.id}")
 
 
 def test_tasks_beside_a_deadly_one_succeed(
