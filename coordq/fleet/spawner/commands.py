@@ -232,7 +232,8 @@ class CommandHandler:
             work = self._restart_one_by_one if one_by_one else self._restart_all
             await self._run_exclusively(group, "restarting", work(group, report))
         for group in self._chosen(name):
-            await group.declare_without_workers()
+            if await group.declare_without_workers():
+                await report(f"{group.name}: its code loads, and its next worker will run it")
         return "restarted: " + (", ".join(group.name for group in groups) or "none has a worker")
 
     async def _restart_all(self, group: WorkerGroup, report: ReportProgress) -> None:

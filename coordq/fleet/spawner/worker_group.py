@@ -329,14 +329,14 @@ class WorkerGroup:
             self._redis.record_event(self.name, "group-scaled", detail)
             self.resize(size)
 
-    async def declare_without_workers(self) -> None:
+    async def declare_without_workers(self) -> bool:
         """Stores what its code declares if it has scaled to zero, so that work can wake it.
 
-        Raises CoordqError if the code cannot be loaded.
+        Returns whether it did. Raises CoordqError if the code cannot be loaded.
         """
         if self._autoscaler is None or self.wanted or self.drained:
             self._is_declaring = False
-            return
+            return False
         try:
             self._note_code(await store_declarations(self.spec))
         except CoordqError:
@@ -345,6 +345,7 @@ class WorkerGroup:
         finally:
             self._is_declaring = False
             self._changes.notify()
+        return True
 
     # -- status --------------------------------------------------------------------------------
 

@@ -100,6 +100,8 @@ def test_a_group_at_zero_passes_the_check_unless_it_cannot_wake(
         return shell("fleet", "check", "--max-latency", "1m", "--timeout", "1m").exit_code
 
     assert check() == 0
+    _, progress = spawner.order(do="restart", rolling=True)
+    assert any("its code loads" in line for line in progress)
     file.write_text("import missing")
     with pytest.raises(CoordqError, match="No module named 'missing'"):
         spawner.order(do="restart", rolling=True)
