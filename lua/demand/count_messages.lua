@@ -16,36 +16,40 @@ that is behind on very many channels.
 --- @include lib/clock
 --- @include lib/work
 --- @include bus/lib/channel
+--- @include bus/lib/done_counters
 --- @include bus/lib/group
 local STREAMS_MAX = 50
 
--- Returns what XINFO GROUPS says about a group, by field; nil if the stream does not have it.
-local function stream_position(key, group)
-  local groups = redis.pcall('XINFO', 'GROUPS', key)
-  spend_work(5 + 2 * #groups)
-  for _, fields in ipairs(groups) do
-    if fields[2] == group then
-      local position = {}
-      for i = 1, #fields, 2 do
-        position[fields[i]] = fields[i + 1]
-      end
-      return position
-    end
-  end
-  return nil
+local function count_held(group, stream)
+  local pending = redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)
+  spend_work(2 + #(pending[4] or {}) / 2) -- it lists the consumers too
+  return pending[1] or 0
 end
 
-local function count_unread(group, settings, stream)
-  local key = KEYS[1] .. 'bus:s:' .. stream
-  local position = stream_position(key, group)
-  if not position then return 0 end
-  -- Redis does not always know the lag. All entries that the group does not hold are at least as
-  -- many.
-  local unread = math.max(0, redis.call('XLEN', key) - position.pending)
-  unread = math.min(unread, position.lag or unread)
-  if not settings.ordered and not is_session(stream) then return unread end
-  -- These deliver one message at a time.
-  return position.pending > 0 and 0 or math.min(unread, 1)
+-- Returns how many messages of a channel a group has not read, in all lanes. The length of its
+-- streams does not tell: they keep what the group has finished, for as long as others need it.
+local function count_unread(group, name)
+  local channel = load_channel(name)
+  local unread = read_lags(channel, { group })[1]
+  spend_work(8)
+  for lane in string.gmatch(channel.lanes, '.') do
+    unread = unread - count_held(group, lane .. name)
+  end
+  return math.max(0, unread)
+end
+
+-- Returns how many messages a consumer could get from a stream that is listed as unread.
+-- `is_counted` has the channels whose lanes have been counted together.
+local function count_available(group, settings, stream, is_counted)
+  local name = string.sub(stream, 2)
+  if settings.ordered or is_session(stream) then
+    -- These deliver one message at a time.
+    if count_held(group, stream) > 0 then return 0 end
+    return is_session(stream) and 1 or math.min(count_unread(group, name), 1)
+  end
+  if is_counted[name] then return 0 end
+  is_counted[name] = true
+  return count_unread(group, name)
 end
 
 local function count_messages(group)
@@ -56,9 +60,10 @@ local function count_messages(group)
   local due = redis.call('ZCOUNT', in_flight_key, '-inf', string.format('%.0f', now))
   local index_key = KEYS[1] .. 'bus:unread-index:' .. group
   local streams_left = redis.call('ZCARD', index_key)
+  local is_counted = {}
   local unread = 0
   for _, stream in ipairs(redis.call('ZRANGE', index_key, 0, STREAMS_MAX - 1)) do
-    unread = unread + count_unread(group, settings, stream)
+    unread = unread + count_available(group, settings, stream, is_counted)
     streams_left = streams_left - 1
     if work_left <= 0 then break end
   end

@@ -206,6 +206,18 @@ def test_messages_count_for_the_workers_of_their_listener(client: Client) -> Non
     assert demand(client).load == 0, "the other group still has them"
 
 
+def test_messages_that_are_stored_for_another_group_do_not_count(client: Client) -> None:
+    """Redis cannot tell the lag of a group that has joined in the middle of a stream."""
+    with client.bus.subscribe("news.*", group="slow"):
+        for number in range(20):
+            client.bus.publish("news.a", number)
+    run_burst(client, new_agent())
+    for priority in ("critical", "normal", "low"):
+        client.bus.publish("news.a", 21, priority=priority)
+
+    assert demand(client).waiting == 3
+
+
 def test_an_ordered_listener_has_one_message_of_each_channel_to_do(client: Client) -> None:
     """More workers could not take the others."""
     run_burst(client, new_agent(ordered=True))
