@@ -148,6 +148,17 @@ def test_secrets_reach_the_handler_and_no_output(
     assert received == [VALUES] * 10
 
 
+def test_the_history_has_no_secret_from_the_error_of_an_outside_agent(client: Client) -> None:
+    """Once the arguments have expired, a command could not tell what to mask."""
+    task = client.tasks.enqueue("review", WRAPPED)
+    claimed = client.tasks.claim(me="ada", names=["review"])
+    assert claimed is not None
+
+    client.tasks.claimed(claimed.token).fail(f"refused: {VALUES}", retry=False)
+
+    assert_masked(client.history.get(task.id).errors[0].message)
+
+
 def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     """It is the operator's own key, and callers get the text of a rejection."""
     other = Agent("other")

@@ -41,6 +41,7 @@ from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
+from coordq.work.tasks.secret_arguments import masking_secrets_of
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
@@ -198,11 +199,13 @@ class AsyncClaimedTask(AsyncAPIBase):
         if delay is not None and not retry:
             raise InvalidOption("A task that is not retried takes no delay.", option="delay")
         cause = Exception(error) if isinstance(error, str) else error
+        with masking_secrets_of(self.claim):
+            body = error_body(cause, "exception" if retry else "rejected")
         if retry:
             delay_s = None if delay is None else to_seconds("delay", delay)
-            outcome = self._failed_attempt(error_body(cause, "exception"), delay_s)
+            outcome = self._failed_attempt(body, delay_s)
         else:
-            outcome = self._outcome("failed", error_body(cause, "rejected"))
+            outcome = self._outcome("failed", body)
         is_retried = outcome.kind == "retry"
         await self._end(outcome, cost, _BACK_IN_QUEUE if is_retried else (TaskState.FAILED,))
         return is_retried

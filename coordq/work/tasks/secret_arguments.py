@@ -8,6 +8,7 @@ the task. It is among the options that a task declares, so every way to enqueue 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.blocking_waits import current_claims
@@ -177,3 +178,16 @@ def current_secrets() -> list[str]:
     # The claim of a listener's message has no arguments, and so no `secrets`.
     task_claims = [claim for claim in current_claims.get() if hasattr(claim, "secrets")]
     return [text for claim in task_claims for text in secrets_of(claim)]
+
+
+@contextmanager
+def masking_secrets_of(claim: Claim) -> Iterator[None]:
+    """Adds the secrets of a task that no worker runs to `current_secrets`.
+
+    Its errors must be stored masked, since the history keeps them for longer than its arguments.
+    """
+    token = current_claims.set((*current_claims.get(), claim))
+    try:
+        yield
+    finally:
+        current_claims.reset(token)
