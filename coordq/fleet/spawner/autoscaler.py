@@ -48,7 +48,7 @@ class ScalingInput:
     waiting: int
     """The part of the load that waits for a worker."""
     has_worked: bool = False
-    """Whether tasks have ended since the last check. Short ones are seldom seen in the load."""
+    """Whether tasks or messages have ended since the last check. The load misses short ones."""
 
 
 class Autoscaler:

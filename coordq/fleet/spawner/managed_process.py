@@ -18,6 +18,7 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.terminal import printable_json, write_lines
+from coordq.base.untrusted_data import count_or_zero
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
@@ -68,9 +69,9 @@ class ManagedProcess:
         self.worker = ""
         """Its name in the registry of workers; empty until it was seen there."""
         self.running = 0
-        """How many tasks it ran at its last heartbeat."""
+        """How many tasks and messages it ran at its last heartbeat."""
         self.ended = 0
-        """How many tasks had ended in it by then."""
+        """How many of them had ended in it by then."""
         self.was_resumed = False
         self.trial = False
         """It replaces another process of its number, once it serves."""
@@ -129,8 +130,8 @@ class ManagedProcess:
     def update(self, view: WorkerView) -> None:
         """Takes over what the registry of workers says of it."""
         self.worker = view.name
-        self.running = view.info.get("running", 0)
-        self.ended = view.info.get("succeeded", 0) + view.info.get("failed", 0)
+        self.running = _sum_of(view, "running", "messages_running")
+        self.ended = _sum_of(view, "succeeded", "failed", "messages_ended")
         children = view.info.get("children") or []
         ready = [child for child in children if child.get("state") != "starting"]
         if view.info.get("agents") and len(ready) >= self._spec.processes:
@@ -294,3 +295,7 @@ def _write(lines: list[str]) -> None:
     """Writes to stderr, unless it is closed: that is no reason to stop."""
     with suppress(OSError, ValueError):
         write_lines(lines, sys.stderr)
+
+
+def _sum_of(view: WorkerView, *counters: str) -> int:
+    return sum(count_or_zero(view.info.get(name)) for name in counters)

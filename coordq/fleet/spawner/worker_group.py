@@ -16,7 +16,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any
@@ -82,7 +82,7 @@ class WorkerGroup:
         self._changes = changes
         self._form = form
         self._autoscaler = Autoscaler(spec.scaling_rule) if spec.scaling_rule else None
-        self._tasks_ended = 0
+        self._runs_ended = 0
 
     # -- size ----------------------------------------------------------------------------------
 
@@ -310,18 +310,18 @@ class WorkerGroup:
         """Grows or shrinks, if the group scales by itself."""
         if self._autoscaler is None or not self.scales_now:
             return
-        # Tasks that run in other groups or on other machines need no slot here.
+        # Work that runs in other groups or on other machines needs no slot here.
         running_here = sum(process.running for process in self.serving)
-        load = replace(demand, running={}).load + running_here
-        tasks_ended = sum(process.ended for process in self.serving)
+        load = demand.waiting + running_here
+        runs_ended = sum(process.ended for process in self.serving)
         group = ScalingInput(
             size=self.wanted,
             serving=len(self.serving),
             load=load,
             waiting=demand.waiting,
-            has_worked=tasks_ended > self._tasks_ended,
+            has_worked=runs_ended > self._runs_ended,
         )
-        self._tasks_ended = tasks_ended
+        self._runs_ended = runs_ended
         size = self._autoscaler.decide(group, now_s=clock.monotonic())
         if size != self.wanted:
             detail = f"{self.wanted} -> {size}: load {load}, of which {demand.waiting} waiting"

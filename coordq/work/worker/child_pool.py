@@ -67,6 +67,7 @@ class ChildPoolTotals:
 
     succeeded: int = 0
     failed: int = 0
+    messages_ended: int = 0
     held_ms: int = 0
     """For how long slots were taken; see `TimeAccounting`."""
     worked_ms: int = 0
@@ -79,6 +80,7 @@ class ChildPoolTotals:
         claim_table = child.claim_table
         self.succeeded += claim_table.get(CounterField.SUCCEEDED)
         self.failed += claim_table.get(CounterField.FAILED)
+        self.messages_ended += claim_table.get(CounterField.MESSAGES_ENDED)
         self.held_ms += claim_table.get(CounterField.HELD_MS)
         self.worked_ms += claim_table.get(CounterField.WORKED_MS)
         self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS)))
@@ -374,6 +376,10 @@ class ChildPool:
     def running(self) -> int:
         """Returns how many tasks the children hold."""
         return sum(child.claim_table.get(CounterField.RUNNING) for child in self.children)
+
+    def messages_running(self) -> int:
+        """Returns how many messages the children's listeners are handling."""
+        return sum(child.claim_table.get(CounterField.MESSAGES_RUNNING) for child in self.children)
 
     def totals(self) -> ChildPoolTotals:
         """Returns the summed counters of all children, including those that have exited."""

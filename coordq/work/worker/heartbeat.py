@@ -55,7 +55,7 @@ RECLAIMS_MAX: Final = 125
 RETRY_S: Final = 0.3
 COUNTERS: Final = frozenset(
     ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")
-)
+) | {"messages_running", "messages_ended"}
 """Fields that Redis may learn a few seconds late. A change of any other makes a beat full."""
 CHECK_EVERY: Final = 3
 """Every so many beats one checks. With one more beat in between, a lease that was just extended at
@@ -204,7 +204,7 @@ class Heartbeat:
         if _status_in(info) != state.sent_status:
             return False
         # A change between idle and busy is sent at once, or `coordq top` is wrong for three beats.
-        is_busy = bool(info.get("running"))
+        is_busy = _is_busy(info)
         detailed = kind is BeatKind.CHECK or is_busy != state.sent_busy
         encoded_info = _encoded(info) if detailed else b""
         changed_info = encoded_info if encoded_info != state.sent_info else b""
@@ -274,7 +274,7 @@ class Heartbeat:
             state.sent_info = encoded_info
             state.joined_as = incarnation
             state.sent_status = _status_in(info)
-            state.sent_busy = bool(info.get("running"))
+            state.sent_busy = _is_busy(info)
         else:
             self._rejoin_fleet(shard)
         return reply
@@ -331,6 +331,10 @@ def _expiry(expires_in_ms: int | None) -> float:
 
 def _encoded(info: dict[str, Any]) -> bytes:
     return json.dumps(info, separators=(",", ":")).encode()
+
+
+def _is_busy(info: dict[str, Any]) -> bool:
+    return bool(info.get("running") or info.get("messages_running"))
 
 
 def _status_in(info: dict[str, Any]) -> dict[str, Any]:

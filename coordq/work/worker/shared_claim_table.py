@@ -65,6 +65,8 @@ class CounterField(IntEnum):
     SHARDS = 2
     TICK = 3
     """When the child's event loop last ran, in monotonic nanoseconds."""
+    MESSAGES_RUNNING = 4
+    """How many messages its listeners are handling."""
     SUCCEEDED = 5
     FAILED = 6
     RUNNING = 7
@@ -82,6 +84,8 @@ class CounterField(IntEnum):
     """The process group of a running RQ job, which must not outlive the child; 0 for none."""
     SUSPECT_LOCK = 14
     """The descriptor of the file for `SuspectLock`."""
+    MESSAGES_ENDED = 15
+    """How many runs of listeners have ended, in whichever way."""
 
 
 class Histogram(IntEnum):

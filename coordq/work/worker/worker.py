@@ -493,6 +493,8 @@ class Worker:
             "running": self._child_pool.running(),
             "succeeded": totals.succeeded,
             "failed": totals.failed,
+            "messages_running": self._child_pool.messages_running(),
+            "messages_ended": totals.messages_ended,
             "held_ms": totals.held_ms,
             "worked_ms": totals.worked_ms,
             "waits": trimmed(totals.waits),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,17 @@ agent = Agent("billing")
 @agent.on()
 async def quote(body: str) -> str:
     return {answer!r}
+"""
+GATED_LISTENER = """
+import asyncio, os
+from coordq import Agent
+
+agent = Agent("billing")
+
+@agent.on("gates")
+async def wait(body: str) -> None:
+    while not os.path.exists(body):
+        await asyncio.sleep(0.02)
 """
 AT_ZERO = """
 [groups.web]
@@ -69,6 +81,34 @@ def test_a_shutdown_gives_a_surplus_worker_its_deadline(
 
     assert spawner.stop() == 0
     assert endless.get().state == "ready"
+
+
+@pytest.mark.long
+def test_scaling_in_keeps_the_worker_that_handles_a_message(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path
+) -> None:
+    """Of two idle workers the second would stop, so the message has to reach that one."""
+    (tmp_path / "billing.py").write_text(GATED_LISTENER)
+    spawner = new_spawner(GROUP.replace("tester.py", "billing.py") + "workers = 2")
+    spawner.wait_until_serving(times=2)
+    first, second = spawner.workers()
+
+    def counted(counter: str) -> dict[int, int]:
+        return {worker.info["pid"]: worker.info[counter] for worker in client.workers.list()}
+
+    for number in count():
+        gate = tmp_path / f"gate{number}"
+        client.bus.publish("gates", str(gate))
+        wait_until(lambda: any(counted("messages_running").values()))
+        if counted("messages_running")[second]:
+            break
+        gate.touch()
+        wait_until(lambda: not any(counted("messages_running").values()))
+
+    assert spawner.order(do="scale", sizes={"web": 1})[0] == "web has 1"
+    wait_until(lambda: first not in counted("messages_running"))
+    gate.touch()
+    wait_until(lambda: counted("messages_ended") == {second: 1})
 
 
 def test_a_question_wakes_a_group_that_has_never_run(

@@ -68,9 +68,9 @@ def play(redis_url: str, namespace: str) -> Play:
     return lambda scenario: asyncio.run(run(scenario))
 
 
-def report(group: WorkerGroup, *, running: Sequence[int] = (0, 0, 0, 0)) -> None:
+def report(group: WorkerGroup, *, running: Sequence[int] = (0, 0, 0, 0), **counters: int) -> None:
     """Tells a group that all its processes serve, and how many tasks each of them runs."""
-    info = {"agents": ["a"], "children": [{"state": "serving"}]}
+    info = {"agents": ["a"], "children": [{"state": "serving"}], **counters}
     workers = tuple(
         WorkerView(f"shop.web.{process.number}.{process.pid}-x", 0, info | {"running": tasks})
         for process, tasks in zip(group.processes, running, strict=False)
@@ -141,6 +141,23 @@ def test_tasks_that_run_elsewhere_do_not_count_for_a_group(play: Play) -> None:
         assert size_after(demand(startable=1, running=50), running_here=1) == 1
         assert size_after(demand(running=50), running_here=1) == 1
         assert size_after(demand(running=50)) == 0
+
+    play(scenario)
+
+
+def test_only_the_messages_of_its_own_listeners_keep_a_group(play: Play) -> None:
+    """Also those that end too quickly to be seen, but none that is held elsewhere or delayed."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        def size_after(*, running: int, ended: int) -> int:
+            report(group, messages_running=running, messages_ended=ended)
+            group.scale(Demand({}, {}, held_messages=50))
+            return group.wanted
+
+        group.resize(1)
+        assert size_after(running=1, ended=0) == 1
+        assert size_after(running=0, ended=1) == 1
+        assert size_after(running=0, ended=1) == 0
 
     play(scenario)
 

@@ -99,6 +99,7 @@ class MessageConsumer:
         self._claim_table = claim_table
         self._deadlines_ns: dict[str, int] = {}
         """By claim key, for listeners with a timeout: when the parent may kill a blocked child."""
+        self._messages_ended = 0
         self._open = True
         listeners = tuple(listeners)
         self._dispatcher = MessageDispatcher(
@@ -179,6 +180,11 @@ class MessageConsumer:
         """Gives back prefetched messages that have not started in time: others may be idle."""
         for consumer, claim in self._dispatcher.remove_stale_prefetch():
             self._defer(consumer, claim.entry, claim.listener)
+
+    def write_counters(self) -> None:
+        """Shows the parent how busy the listeners are."""
+        self._claim_table.put(CounterField.MESSAGES_RUNNING, len(self._dispatcher.running))
+        self._claim_table.put(CounterField.MESSAGES_ENDED, self._messages_ended)
 
     async def close(self) -> None:
         """Stops receiving, and closes the connections."""
@@ -488,6 +494,7 @@ class MessageConsumer:
         self, consumer: ShardConsumer, entry: ReceivedEntryState, outcome: TaskOutcome | None
     ) -> bool:
         """Settles an entry by the outcome of its message. Returns True if it succeeded."""
+        self._messages_ended += 1
         kind = "lost" if outcome is None else outcome.kind
         if kind == "succeeded":
             self._end_message(consumer, entry, SETTLEMENT.ACK)

@@ -474,6 +474,7 @@ class ChildMain:
         for consumer in self._consumers:
             self._check_confirmation(consumer.shard)
         if self._messages:
+            self._messages.write_counters()
             self._messages.cancel_expired()
             self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0:
