@@ -124,6 +124,7 @@ LUA_KEYS = {
     "task-history": "The newest page of the history of ended tasks: STRING, expires.",
     "task-history:<number>": "An older page of the history: STRING, expires.",
     "task-history:pages": "The older pages, by the time of their last task: ZSET, expires.",
+    "task-history:revoked": "The ends of tasks that were run again afterwards: ZSET, expires.",
     "task-history:settings": "The bounds of the history, if they were changed: HASH.",
     "task-history:totals": "How many tasks and bytes the older pages have: HASH, expires.",
     "epoch": "The highest epoch of a leader that was seen: STRING.",

@@ -22,6 +22,7 @@ local want = tonumber(ARG.want)
 local since_ms = math.max(tonumber(ARG.since_ms), history_start_ms())
 local until_ms = tonumber(ARG.until_ms)
 local first_page, first_offset = string.match(ARG.position, '^(%d+) ?(%d*)$')
+local has_revoked_ends = redis.call('EXISTS', HISTORY_KEY .. ':revoked') == 1
 local rows = {}
 local scanned = 0
 local last_ms = 2 ^ 53
@@ -45,9 +46,12 @@ local function matches(state, ended_ms, queue, name, options)
 end
 
 -- A task that was retried or rewound since is listed under the state that it has now.
-local function has_left_state(id, state)
+local function has_left_state(id, state, ended_ms)
   local letter = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', '0')
-  return letter ~= '' and letter ~= state
+  if letter ~= '' then return letter ~= state end
+  if not has_revoked_ends then return false end
+  spend_work(0.5)
+  return tonumber(redis.pcall('ZSCORE', HISTORY_KEY .. ':revoked', id .. ' ' .. ended_ms)) ~= nil
 end
 
 -- Adds the rows of a line's tasks whose ids begin before `offset`. Returns the offset at which the
@@ -67,7 +71,7 @@ local function visit_line(page, number, line, line_end, offset)
     local id = string.sub(page, tab + 1, tab + LENGTH.ID)
     scanned = scanned + 1
     spend_work(1.5 + #summary / WORK.BYTES_PER_UNIT)
-    if not has_left_state(id, state) then
+    if not has_left_state(id, state, ended_ms) then
       rows[#rows + 1] = string.format('%s %s %s\n%d %d\n', id, ended_ms, name, number, tab)
         .. summary
     end

@@ -145,6 +145,7 @@ local function make_retry(flow, flows)
     task.flags = string.gsub(task.flags, '[^' .. KEPT .. ']', '') .. flags
     redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
     change_counter(task.queue, 'waiting', 1)
+    get_task_runs().revoke_end(task)
     task.state = STATE.WAITING
     task.version = task.version + 1
     task.since = now

@@ -47,6 +47,7 @@ local function delete_old_pages(totals, settings)
     if not (is_surplus or is_old or totals.bytes > max_bytes) then return deleted end
     redis.call('DEL', page_key(page.number))
     redis.call('ZREM', HISTORY_KEY .. ':pages', member)
+    redis.pcall('ZREMRANGEBYSCORE', HISTORY_KEY .. ':revoked', '-inf', '(' .. last_ms)
     totals.tasks = math.max(0, totals.tasks - page.tasks)
     totals.bytes = math.max(0, totals.bytes - page.bytes)
   end
@@ -70,7 +71,7 @@ local function maintain_history()
   end
   -- Lines may be added for a minute before this runs again.
   local keep_ms = string.format('%d', settings.max_age_ms + 60000)
-  for _, suffix in ipairs({ '', ':pages', ':totals' }) do
+  for _, suffix in ipairs({ '', ':pages', ':totals', ':revoked' }) do
     redis.call('PEXPIRE', HISTORY_KEY .. suffix, keep_ms)
   end
   return deleted

@@ -6,6 +6,8 @@ history/lib/pages: reads the settings and the pages of the history.
   ZSET task-history:pages        "<number> <tasks> <bytes> <first_ms>" of those, scored with the time
                                  of their last line
   HASH task-history:totals       last (the highest number), and tasks and bytes of the older pages
+  ZSET task-history:revoked      "<id> <ended_ms>" of the tasks that have succeeded or were cancelled
+                                 at that time and were then run again, scored with that time
   HASH task-history:settings     max_tasks, max_age_ms and max_bytes, for all shards together
 
 The newest page has the number after `last`, and keeps it when it is full. So a page's number and an

@@ -139,6 +139,16 @@ function task_runs.add(task, stored_error)
   write_earlier_runs(task, runs)
 end
 
+-- Takes back the end of a task that runs again, so that no list shows it once the record is gone.
+-- Dead letters are not listed from the history.
+function task_runs.revoke_end(task)
+  if task.state ~= STATE.SUCCEEDED and task.state ~= STATE.CANCELLED then return end
+  --- @include history/lib/pages
+  local key = HISTORY_KEY .. ':revoked'
+  redis.pcall('ZADD', key, task.since, task.id .. ' ' .. task.since)
+  redis.call('PEXPIRE', key, string.format('%d', read_history_settings().max_age_ms))
+end
+
 -- Returns the line of a task's options, with only those that lists show.
 local function short_spec(task, name)
   local spec = task.queue .. ' ' .. name

@@ -37,6 +37,7 @@ local function requeue_task(task)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
     on_task_keys(task.id, 'PERSIST')
   end
+  get_task_runs().revoke_end(task)
   task.state = STATE.READY
   task.version = task.version + 1
   task.since = now

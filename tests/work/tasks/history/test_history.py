@@ -115,6 +115,31 @@ def test_a_requeued_task_keeps_its_errors(shard: ShardClient, client: Client) ->
     assert (summary.state, len(summary.errors)) == ("succeeded", 2)
 
 
+@pytest.mark.parametrize("whole_flow", [True, False])
+def test_a_retried_flow_leaves_no_task_listed_as_cancelled(
+    shard: ShardClient, client: Client, *, whole_flow: bool
+) -> None:
+    """The history still has the line of that end, and the record that overruled it is gone."""
+    flow = coordq.Flow("f")
+    flow.task("job", key="second", after=flow.task("job", key="first"))
+    handle = client.flows.run(flow)
+    first = shard.claim_only(served=("job",))
+    end(shard, first, "failed")
+    (second,) = all_listed(client, state="cancelled")
+
+    if whole_flow:
+        handle.retry()
+    else:
+        client.tasks.retry(first.id)
+    for _ in range(2):
+        end(shard, wait_until(lambda: shard.claim(1, served=("job",)).claims)[0], "succeeded")
+    expire(shard, first.id, second)
+
+    assert all_listed(client, state="cancelled") == []
+    assert all_listed(client, state="succeeded") == [second, first.id]
+    assert shard.execute("TTL", shard.key("task-history:revoked")) > 0
+
+
 def test_errors_are_bounded_and_cannot_forge_a_line(shard: ShardClient, client: Client) -> None:
     """The latest are kept, and a long message is cut between two characters."""
     other_id = coordq.new_id()
