@@ -78,7 +78,7 @@ class TaskNameStats(JSONFields):
     """What the tasks of one name did in the last hour or day."""
 
     name: str
-    """`(other)` stands for names that found no room."""
+    """`(other)` stands for the further names of a minute or hour that has thousands of them."""
     total: AttemptStats
     intervals: Mapping[int, AttemptStats]
     """By the start of each minute or hour in which something happened, in milliseconds."""
@@ -191,10 +191,11 @@ def summarize(
     for row in last_day:
         if row.release != NO_RELEASE:
             releases[row.name][row.release].add(row)
-    deployed_ms = {deploy.release: deploy.at_ms for deploy in deploys}  # its latest deploy counts
+    # The latest deploy of a release counts. Times would not do, since two can be the same.
+    position = {deploy.release: index for index, deploy in enumerate(deploys)}
 
     def of_name(name: str) -> TaskNameStats:
-        latest_first = sorted(releases[name], key=lambda release: -deployed_ms.get(release, 0))
+        latest_first = sorted(releases[name], key=lambda release: -position.get(release, -1))
         return TaskNameStats(
             name,
             totals[name].stats(),

@@ -8,7 +8,8 @@ from coordq import Client
 from coordq.errors import InvalidOption
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
-from coordq.work.tasks.history.stats import AttemptStats, TaskNameStats
+from coordq.work.tasks.history.model import Deploy
+from coordq.work.tasks.history.stats import AttemptStats, TaskNameStats, read_counter, summarize
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.history.test_history import end
 
@@ -82,6 +83,16 @@ def test_crashes_count_against_the_release_of_their_worker(
     (stats,) = client.history.stats()
 
     assert (stats.releases["v2"].retries, stats.releases["v2"].failed) == (1, 1)
+
+
+def test_deploys_in_the_same_millisecond_keep_their_order() -> None:
+    """So do those around a step of the server's clock."""
+    rows = [read_counter(f"job {release} succeeded 1", b"1", 0) for release in "abc"]
+    deploys = [Deploy("a", 5), Deploy("b", 5), Deploy("c", 4)]
+
+    (stats,) = summarize(rows, rows, deploys)
+
+    assert list(stats.releases) == ["c", "b", "a"]
 
 
 def test_only_a_change_of_release_is_a_deploy(shard: ShardClient, client: Client) -> None:
