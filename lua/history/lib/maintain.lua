@@ -43,7 +43,9 @@ local function delete_old_pages(totals, settings)
     if not member then return deleted end
     local page = parse_page_entry(member) or { number = 0, tasks = 0, bytes = 0 }
     local is_surplus = totals.tasks - page.tasks >= settings.max_tasks / shards
+    -- It may have expired by a shorter max_age, which applied when it was closed.
     local is_old = tonumber(last_ms) < now - settings.max_age_ms
+      or redis.call('EXISTS', page_key(page.number)) == 0
     if not (is_surplus or is_old or totals.bytes > max_bytes) then return deleted end
     redis.call('DEL', page_key(page.number))
     redis.call('ZREM', HISTORY_KEY .. ':pages', member)

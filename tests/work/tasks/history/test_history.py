@@ -225,6 +225,18 @@ def test_old_tasks_leave_the_history(shard: ShardClient, client: Client) -> None
     assert lasting == [shard.key("task-history:settings")]
 
 
+def test_a_page_that_has_expired_no_longer_counts(shard: ShardClient, client: Client) -> None:
+    """After `max_age` was raised, the older pages still expire at their former time."""
+    succeed_many(shard, TASKS_PER_PAGE + 100)
+    assert shard.execute("DEL", shard.key("task-history:1")) == 1
+
+    info = client.history.set(max_age="30d")
+
+    listed = all_listed(client)
+    assert info.tasks == len(listed)
+    assert info.since_ms == client.history.get(listed[-1]).ended_ms
+
+
 def test_the_tasks_of_all_shards_are_listed_once(url: str) -> None:
     """They end at the same time, and a list merges them by time."""
 
@@ -256,6 +268,8 @@ async def test_the_history_gives_way_to_new_tasks(
             padding = "x" * LENGTH.HISTORY_PAGE  # in place of hundreds of tasks
             shard.execute("APPEND", shard.key("task-history"), f"f {shard.now_ms()} {padding}\n")
             end(shard, held, "succeeded")
+        # Redis counts Lua's garbage, and collecting it later could make enough room by itself.
+        server.ask("EVAL", "collectgarbage()", "0")
         used = int(server.ask("INFO", "memory").split(b"used_memory:")[1].split()[0])
         server.config(maxmemory=str(used - client.history.info().bytes // 3))
 
