@@ -172,9 +172,13 @@ class InlineHooks:
                 code="real-redis-in-test",
             )
 
+    def note_agent(self, agent: Agent) -> None:
+        """Learns the agent of a task function that the test uses."""
+        self._agents.add(agent)
+
     def note_call(self, handler: Handler, task: OutgoingTask) -> None:
-        """Learns the agent of a task that is about to be enqueued."""
-        self._agents.add(handler.agent)
+        """Prepares for a task that is about to be enqueued."""
+        self.note_agent(handler.agent)
         self._timers.follow_frozen_time(self.client.engine)
         self._timers.translate_start_time(task.options)
 

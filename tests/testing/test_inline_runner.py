@@ -452,9 +452,14 @@ def test_nobody_waits_for_room_that_only_the_runner_can_make(runner: InlineRunne
 
 
 def test_a_triggered_schedule_runs_at_once(runner: InlineRunner) -> None:
-    """It is the way to test a schedule, since none fires by itself."""
+    """None fires by itself. The given function runs, and not an imported task of the same name."""
+
+    @Agent("local").task
+    def note(text: str) -> None:
+        events.append(f"{text} here")
+
     runner.client.schedules.add("daily", note, {"text": "due"}, cron="@daily")
 
     runner.client.schedules.trigger("daily")
 
-    assert events == ["due"]
+    assert events == ["due here"]

@@ -235,6 +235,8 @@ class TaskFunction(Generic[P, R]):
         signature = self.handler.signature
         options = with_header(self._options, signature.secret_names)
         bound = signature.bind((), arguments, by_name=True)
+        if inline.runner is not None:
+            inline.runner.note_agent(self.handler.agent)
         return self.name, bound, dict(fill_keys(self.name, bound, options))
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
