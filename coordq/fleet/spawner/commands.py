@@ -290,7 +290,7 @@ class CommandHandler:
 
 def _describe_size(group: WorkerGroup) -> str:
     text = f"{group.name} has {len(group.serving)}"
-    return f"{text}, and {len(group.finishing)} finishing tasks" if group.finishing else text
+    return f"{text} ({len(group.finishing)} more finishing)" if group.finishing else text
 
 
 def _sizes(sizes: Any) -> dict[str, int]:

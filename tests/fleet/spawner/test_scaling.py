@@ -55,9 +55,9 @@ def test_scaling_in_lets_a_task_outlast_the_drain_timeout(
     long = client.tasks.enqueue("gated", {"path": str(gate)})
     wait_until(lambda: [worker for worker in client.workers.list() if worker.info["running"]])
 
-    assert spawner.order(do="scale", sizes={"web": 0})[0] == "web has 0, and 1 finishing tasks"
+    assert spawner.order(do="scale", sizes={"web": 0})[0] == "web has 0 (1 more finishing)"
     wait_until(lambda: client.workers.list()[0].info["state"] == "draining")
-    assert "(1 finishing)" in shell("fleet", "status").stdout
+    wait_until(lambda: "(1 finishing)" in shell("fleet", "status").stdout)
     assert spawner.order(do="scale", sizes={"web": 1})[0] == "web has 1"
     client.tasks.enqueue("about").result(60)
     spawner.order(do="scale", sizes={"web": 0})

@@ -90,6 +90,11 @@ def fleet(client: Client) -> Iterator[Client]:
             client.tasks.cancel(task.id)
 
 
+def wait_for_reason(client: Client, task_id: str, beginning: str) -> None:
+    """After a pause of the machine, a deadlock counts only once its handlers have confirmed it."""
+    wait_until(lambda: client.tasks.why(task_id).startswith(beginning), what=beginning)
+
+
 def assert_deadlock(client: Client, parent_id: str, words: str) -> None:
     """There is one cycle, and `why` says so for the parent and the task that cannot start."""
     (deadlock,) = wait_until(client.tasks.deadlocks)
@@ -97,7 +102,7 @@ def assert_deadlock(client: Client, parent_id: str, words: str) -> None:
     (child,) = client.tasks.list(state="ready")
     for task_id in (parent_id, child.id):
         assert task_id in deadlock.ids
-        assert client.tasks.why(task_id).startswith(f"It is part of a deadlock: task {task_id}")
+        wait_for_reason(client, task_id, f"It is part of a deadlock: task {task_id}")
 
 
 @pytest.mark.quick
@@ -153,7 +158,7 @@ def test_a_cycle_may_lead_through_a_flow(fleet: Client) -> None:
     (second,) = [
         node for node in fleet.flows.get(flow.id, nodes=True).nodes if node.state == "waiting"
     ]
-    assert fleet.tasks.why(second.id).startswith("It waits behind a deadlock")
+    wait_for_reason(fleet, second.id, "It waits behind a deadlock")
 
 
 @pytest.mark.long
@@ -195,9 +200,12 @@ def test_a_slot_that_will_be_free_is_no_deadlock_until_a_parent_takes_it(
     wait_until(
         lambda: "whose 2 slots are all held by tasks that wait" in fleet.tasks.why(second.id)
     )
-    check = shell("fleet", "check", "--timeout", "10ms", "--json")
-    assert check.exit_code == 1
-    assert "1 deadlock, such as: task" in check.output
+
+    def check_fails_for_it() -> bool:
+        check = shell("fleet", "check", "--timeout", "10ms", "--json")
+        return check.exit_code == 1 and "1 deadlock, such as: task" in check.output
+
+    wait_until(check_fails_for_it)
 
 
 @pytest.mark.long
