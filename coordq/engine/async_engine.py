@@ -518,7 +518,8 @@ class DedicatedConnection:
             trim = trim_history(self.shard)
             if not await self._run_by_sha_or_source(trim, self._engine.encoder.pack(trim)):
                 raise
-        return await self._run_script(call, packed)  # Redis had refused it before its first write
+        # Repeating it is safe: a full Redis refuses a script only at its first write.
+        return await self._run_script(call, packed)
 
     async def _look_for_loss(self) -> None:
         """Checks the shard on the way to another call, which a refusal here must not fail."""

@@ -274,7 +274,8 @@ class Engine(EngineBase):
             trim = trim_history(call.shard)
             if not self._run_by_sha_or_source(trim, self.encoder.pack(trim), deadline):
                 raise
-        return self._run_script(call, packed, deadline)  # it was refused before its first write
+        # Repeating it is safe: a full Redis refuses a script only at its first write.
+        return self._run_script(call, packed, deadline)
 
     def _run_by_sha_or_source(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
         shard = call.shard

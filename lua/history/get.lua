@@ -11,7 +11,7 @@ Returns  {cursor, summary, earlier_runs}
                        pages of this call, or the task has not ended
          earlier_runs  see history/lib/runs; false if there are none
 
-Pages are searched and not indexed, since an index would cost every task more than its history does.
+The pages are searched one by one. Keeping an index would cost each task more than writing its line.
 ]]
 --- @include history/lib/pages
 --- @include tasks/lib/record
@@ -25,7 +25,7 @@ if task then
   until_ms = tonumber(task.since) + 1
 end
 
--- Returns where the last line begins that has the id, or nil.
+-- Returns the offset of the last line that has the id, or nil.
 local function find_line(page)
   local last
   local at = string.find(page, '\t' .. ARG.id, 1, true)
