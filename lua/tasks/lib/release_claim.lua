@@ -34,7 +34,8 @@ local function release_claim(task, what, crashed)
   get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
-  if crashed and not was_waiting then task.crashes = task.crashes + 1 end
+  local counts_as_crash = crashed and not was_waiting
+  if counts_as_crash then task.crashes = task.crashes + 1 end
   local fence = task.fence
   local worker = task.worker
   if is_worker_child(worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
@@ -52,7 +53,9 @@ local function release_claim(task, what, crashed)
       'poison'
     )
   else
-    if crashed then get_task_runs().add(task, reason_json('crashed', REASON_BY_EVENT[what])) end
+    if counts_as_crash then
+      get_task_runs().add(task, reason_json('crashed', REASON_BY_EVENT[what]))
+    end
     count_put_back(task, REASON_BY_EVENT[what])
     task.state = STATE.READY
     task.version = task.version + 1

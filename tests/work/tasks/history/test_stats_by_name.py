@@ -76,13 +76,13 @@ def test_crashes_count_against_the_release_of_their_worker(
 ) -> None:
     """A deploy may make a task run out of memory, and then no outcome is reported."""
     shard.heartbeat(info=b'{"labels": {"release": "other"}, "release": "v2"}')
-    shard.enqueue(max_crashes=2)
-    for _ in range(2):
+    shard.enqueue()
+    for _ in range(3):  # at the third crash it is a suspect that has not begun to run
         shard.release(shard.claim_only(), reason="crash")
 
     (stats,) = client.history.stats()
 
-    assert (stats.releases["v2"].retries, stats.releases["v2"].failed) == (1, 1)
+    assert (stats.releases["v2"].retries, stats.releases["v2"].failed) == (2, 0)
 
 
 def test_deploys_in_the_same_millisecond_keep_their_order() -> None:
