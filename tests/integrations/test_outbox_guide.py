@@ -76,7 +76,7 @@ def test_a_relay_that_is_killed_before_its_commit_causes_no_second_task(
 
     assert (task.name, task.args) == ("send_receipt", {"order_id": 1})
     assert again.split() == ["1", "0"]
-    assert client.tasks.list() == []
+    assert [one.expired for one in client.tasks.list()] == [True]
 
 
 @pytest.mark.parametrize("start", ["sqlite"], indirect=True)

@@ -52,7 +52,7 @@ async def test_a_key_holds_after_the_task_has_ended_and_expired(sharded_url: str
         ):
             other = await http.post(f"/tasks/{name}", json=body, headers=key)
             assert problem(other) == (409, "id-conflict")
-        assert await client.tasks.list() == []
+        assert [task.expired for task in await client.tasks.list()] == [True]
 
     assert (ended.json()["id"], ended.json()["result"]) == (task_id, 3)
     assert expired.json() == {"id": task_id, "name": "add", "state": "expired"}

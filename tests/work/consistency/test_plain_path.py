@@ -30,7 +30,7 @@ pytestmark = pytest.mark.integration
 SWITCHES = {
     "tasks/enqueue": ("enqueue_plain(ARGV, 2)", "false"),
     "tasks/claim": ("= claim_plain(claim_request, true)", "= nil"),
-    "tasks/finish": ("= finish_plain(ARGV, 7)", "= nil"),
+    "tasks/finish": ("= finish_plain(ARGV, 8, ARGV[7])", "= nil"),
 }
 GENERAL_PATH_BEGINS = "-- The general path."
 OPTIONS: list[dict[str, Any]] = [

@@ -31,9 +31,9 @@ RESOLUTIONS: Final[Mapping[str, Resolution]] = {
 BUCKETS_PER_DOUBLING: Final = 4
 BUCKET_MAX: Final = 200
 NO_RELEASE: Final = "-"
-FEW_RUNS: Final = 5
+FEW_RUNS: Final = 30
 SLOWER: Final = (2, 20)
-SLOWER_IN_FEW_RUNS: Final = (10, 250)
+SLOWER_IN_FEW_RUNS: Final = (5, 100)
 """By which factor, and by how many milliseconds, a median must have grown. Less may be noise."""
 ERROR_SHARE_RISE: Final = 0.05
 ERRORS_MIN: Final = 2
@@ -92,8 +92,8 @@ class TaskNameStats(JSONFields):
         """Says how its latest release is worse than the one before; "" if it is not.
 
         That is when the median has at least doubled, or the share of errors has risen by five
-        percentage points and at least doubled. With fewer than five runs, the median must have
-        grown tenfold.
+        percentage points and at least doubled. With fewer than 30 runs, the median must have
+        grown fivefold.
         """
         with_runs = [(name, stats) for name, stats in self.releases.items() if stats.runs]
         if not with_runs[1:]:
