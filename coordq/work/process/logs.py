@@ -213,6 +213,8 @@ def _stacks(formatter: logging.Formatter, record: logging.LogRecord) -> dict[str
 
 def _json_value(value: Any) -> Any:
     """Returns a value as JSON has it; text where JSON has no form for it."""
+    if type(value) in {str, int}:  # as in the line of each task, which must be cheap
+        return value
     try:
         return json.loads(json.dumps(value, default=str), parse_constant=str)
     except Exception:  # noqa: BLE001 - a cycle or a broken __str__ must not cost the line

@@ -4,8 +4,8 @@ The members are the nodes that workers run, with the same timing and with encryp
 They share four processes. The one that is killed has a process of its own, and gets SIGKILL.
 Their only metadata is the load. Progress goes to stderr.
 
-A thousand members need two cores to themselves (see `GossipCluster.grow`), so they have benchmarks
-of their own.
+A thousand members need more than two cores (see `GossipCluster.grow`), so they have benchmarks of
+their own.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class GossipCluster:
             if not suspects and packets <= probes * (IDLE_PACKETS_PER_PROBE + spare):
                 return
             if clock.monotonic() > deadline:
-                raise RuntimeError(
+                raise SystemExit(
                     f"{self._size} members do not settle: {suspects} live ones are suspected, and "
                     f"together they get {cpu_s * self._size:.1f} cores. Stop other programs, or "
                     "use a machine with more cores."
