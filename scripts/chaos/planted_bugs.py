@@ -35,8 +35,8 @@ BUGS: Final = {
     ),
     "waiting-suspects-are-blamed": PlantedBug(
         "lua/tasks/lib/release_claim.lua",
-        "if crashed and not was_waiting then",
-        "if crashed then",
+        "local counts_as_crash = crashed and not was_waiting",
+        "local counts_as_crash = crashed",
         frozenset({"blame"}),
     ),
     "success-on-claim": PlantedBug(
