@@ -82,7 +82,7 @@ def test_a_worker_appears_and_is_drained(client: Client, tab: Tab) -> None:
 def test_workers_are_sorted_filtered_and_paged(client: Client, tab: Tab) -> None:
     """Among a thousand, the one that is silent comes first."""
     for at in range(999):
-        add_worker(client, f"w{at:03}", zone=f"zone-{at % 3}", code_version=f"build-{at // 990}")
+        add_worker(client, f"w{at:03}", zone=f"zone-{at % 3}", release=f"build-{at // 990}")
     add_worker(client, "z-silent", zone="zone-9", beat_ms=1000, silent_ms=5000)
     rows = tab.rows("Workers, the least healthy first")
 
@@ -199,9 +199,7 @@ def test_hostile_text_in_the_fleet(client: Client, tab: Tab, kind: str) -> None:
     """It is in the infos of workers, reasons, messages, items of plans and the memory."""
     text, name = TEXTS[kind], "W" * 60
     short = text[:150]
-    add_worker(
-        client, name, zone=short, version=text, code_version=[text], queues=[text], state=text
-    )
+    add_worker(client, name, zone=short, version=text, release=[text], queues=[text], state=text)
     client.schedules.add(name, name, {"text": short}, every="1h")
     client.agents.register(name, role=name, capabilities=[name], interests=short)
     client.topology.set("star", [name, "b"], reason=short)

@@ -287,8 +287,14 @@ def enqueue_until_full(shard: ShardClient) -> None:
         shard.enqueue("job", {"text": "x" * 10_000})
 
 
+def collect_garbage(server: Server) -> None:
+    """Redis 8 counts Lua's garbage as used memory, and there can be more of it than ROOM."""
+    server.ask("EVAL", "collectgarbage()", "0")
+
+
 def test_after_draining_there_is_room_again(server: Server, shard: ShardClient) -> None:
     """With a real limit: fill it with tasks, be refused, run them, and be accepted."""
+    collect_garbage(server)
     used = int(shard.execute("INFO", "memory").split(b"used_memory:")[1].split(b"\r\n")[0])
     server.config(maxmemory=str(used + ROOM))
     with pytest.raises(RedisFull):
@@ -298,6 +304,7 @@ def test_after_draining_there_is_room_again(server: Server, shard: ShardClient) 
         for claim in claims:
             assert shard.finish_one(claim, "failed") == "ok"
             shard.delete(claim.id)
+    collect_garbage(server)
 
     shard.enqueue("job", {"text": "x" * 10_000})
 
