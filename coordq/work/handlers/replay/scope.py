@@ -56,6 +56,7 @@ class DurableCall:
         self.is_after_stop = False
         """Whether it is a clean-up step of a task that has to stop."""
         self.after = ""
+        self._received_before = scope.last_received
         self.turn: OutcomeTurn | None = None
         self.stored: Entry | None = None
         """Its outcome from an earlier run."""
@@ -70,12 +71,14 @@ class DurableCall:
 
     def entry(self, status: str, body: bytes = b"null") -> Entry:
         """Returns an entry for an outcome of this call."""
+        # A slow call is alone at its end, although others have ended while it ran.
+        was_overtaken = self.scope.last_received not in (self._received_before, self.name)
         return Entry(
             self.kind,
             self.id,
             status,
             parent=self.scope.step_id,
-            parallel=not self.scope.is_alone(self),
+            parallel=was_overtaken or not self.scope.is_alone(self),
             after=self.after,
             body=body,
         )

@@ -139,7 +139,11 @@ def test_a_wait_ends_beside_a_loop_of_steps(
     assert handle.result(30) == len(calls)
 
 
-def test_a_loop_does_not_get_swapped_steps(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("later_order", ["cba", "acb"])
+@pytest.mark.parametrize("outlasts_branches", [False, True])
+def test_a_loop_does_not_get_swapped_steps(
+    client: Client, monkeypatch: pytest.MonkeyPatch, later_order: str, *, outlasts_branches: bool
+) -> None:
     """`as_completed` starts coroutines in any order, and a semaphore then enforces that one."""
     monkeypatch.setattr(order, "PATIENCE_S", 0.01)
 
@@ -150,9 +154,14 @@ def test_a_loop_does_not_get_swapped_steps(client: Client, monkeypatch: pytest.M
             async with semaphore:
                 return await ctx.step(name, flaky, name, 0)
 
-        tasks = [asyncio.create_task(fetch(name)) for name in ("cba" if calls else "abc")]
+        async def save(name: str) -> str:
+            if outlasts_branches:
+                await asyncio.wait(tasks)
+            return name
+
+        tasks = [asyncio.create_task(fetch(name)) for name in (later_order if calls else "abc")]
         for fetched in asyncio.as_completed(tasks):
-            await ctx.step("save", str, await fetched)
+            await ctx.step("save", save, await fetched)
         await ctx.sleep(0.001)
 
     assert failure(start(client, handler))[0] == "ambiguous-key"
