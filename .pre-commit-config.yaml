@@ -30,3 +30,9 @@ repos:
         language: system
         files: ^coordq/engine/codes\.py$
         pass_filenames: false
+      - id: docs
+        name: copy the examples and lists into the pages
+        entry: .venv/bin/python scripts/generate_docs.py
+        language: system
+        files: ^(coordq|docs|lua)/
+        pass_filenames: false

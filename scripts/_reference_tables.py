@@ -1,4 +1,4 @@
-"""The lists of the reference, generated from the code. `_stage_docs.py` puts them into pages."""
+"""The lists of the reference, generated from the code. `generate_docs.py` puts them into pages."""
 
 from __future__ import annotations
 

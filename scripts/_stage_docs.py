@@ -2,7 +2,7 @@
 
 It copies docs/, and adds the references of the API and of the commands. A file of the checkout
 that a page links to gets a page below source/, so the same link works in the site and in a
-checkout. A line with nothing but a link to a file in docs/examples becomes that file's text.
+checkout. The link above an example becomes the title of its block.
 """
 
 from __future__ import annotations
@@ -19,20 +19,16 @@ from typing import Final
 import click
 
 import coordq
-from _reference_tables import LISTS
 from coordq.base import features
 from coordq.interfaces.cli.global_options import OPTIONS
 from coordq.interfaces.cli.root import SECTIONS, cli
+from generate_docs import EXAMPLE, code_block, language_of
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 DOCS: Final = ROOT / "docs"
 IMAGES: Final = DOCS / "images"
 STAGE: Final = ROOT / "build" / "docs"
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
-EXAMPLE: Final = re.compile(r"^\[([^]]+)\]\(([^)]*examples/[^)]*)(?<!\.md)\)$", re.MULTILINE)
-GENERATED: Final = re.compile(r"\*The site that `./scripts/docs` builds lists the (.+) here\.\*")
-LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".sh": "sh", ".mjs": "javascript", "": "text"}
-"""By suffix, where they differ from it."""
 NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
 HIDDEN_MEMBERS: Final = {
     "Context": '    options:\n      merge_init_into_class: false\n      filters: ["!^_"]\n'
@@ -67,19 +63,12 @@ def page_of(file: Path) -> Path:
     return page if page.suffix == ".md" else page.with_name(f"{page.name}.md")
 
 
-def language_of(file: Path) -> str:
-    """The language of a file, for highlighting."""
-    return LANGUAGES.get(file.suffix, file.suffix[1:])
-
-
 def with_examples(page: Path) -> str:
-    """The text of a page. Each included example has the text of its link as its title."""
+    """The text of a page, in which each example has the text of its link as its title."""
 
-    def include(link: re.Match[str]) -> str:
-        file = page.parent / link[2]
-        title = "" if file.suffix == ".console" else f' title="{link[1]}"'
-        text = re.sub(r"^#! .*\n", "", file.read_text(), flags=re.MULTILINE)
-        return f"```{language_of(file)}{title}\n{text}```"
+    def include(example: re.Match[str]) -> str:
+        file = page.parent / example["path"]
+        return code_block(file, "" if file.suffix == ".console" else example["title"])
 
     return EXAMPLE.sub(include, page.read_text())
 
@@ -103,7 +92,6 @@ def written_pages() -> dict[Path, str]:
         text = file.read_text()
         if file.suffix == ".md":
             text = LINK.sub(lambda link: relink(file, link[0]), with_examples(file))  # noqa: B023 - used at once
-            text = GENERATED.sub(lambda line: LISTS[line[1].lower()](), text)
         else:
             head = f"---\nsearch:\n  exclude: true\n---\n# `{file.relative_to(ROOT)}`"
             text = f"{head}\n\n````{language_of(file)}\n{text}````\n"

@@ -1,0 +1,77 @@
+#!/usr/bin/env python3
+"""Copies the tested examples and the lists of the reference into the pages in docs/.
+
+A line with nothing but a link to a file in docs/examples is followed by the text of that file. A
+list stands between two comments, of which the first names it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+DOCS: Final = ROOT / "docs"
+EXAMPLE: Final = re.compile(
+    r"^(?P<link>\[(?P<title>[^]]+)\]\((?P<path>[^)]*examples/[^)]*)(?<!\.md)\))$"
+    r"(?:\n```\w+\n(?s:.*?)^```$)?",  # what an earlier run has copied
+    re.MULTILINE,
+)
+LIST: Final = re.compile(
+    r"(?P<begin><!-- scripts/generate_docs\.py writes the (?P<name>[\w ]+) here\. -->\n)"
+    r"(?s:.*?)(?P<end><!-- The generated list ends here\. -->)"
+)
+LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".sh": "sh", ".mjs": "javascript", "": "text"}
+"""By suffix, where they differ from it."""
+
+
+def language_of(file: Path) -> str:
+    """Returns the language of a file, for highlighting."""
+    return LANGUAGES.get(file.suffix, file.suffix[1:])
+
+
+def code_block(file: Path, title: str = "") -> str:
+    """Returns an example as a block of code, without the lines that only its test reads."""
+    text = re.sub(r"^#! .*\n", "", file.read_text(), flags=re.MULTILINE)
+    attributes = f' title="{title}"' if title else ""
+    return f"```{language_of(file)}{attributes}\n{text}```"
+
+
+def up_to_date(page: Path) -> str:
+    """Returns the text of a page with its present examples and lists."""
+
+    def example(found: re.Match[str]) -> str:
+        return f"{found['link']}\n{code_block(page.parent / found['path'])}"
+
+    def generated_list(found: re.Match[str]) -> str:
+        from _reference_tables import LISTS  # it imports most of coordq
+
+        return f"{found['begin']}\n{LISTS[found['name'].lower()]()}\n\n{found['end']}"
+
+    return LIST.sub(generated_list, EXAMPLE.sub(example, page.read_text()))
+
+
+def main() -> None:
+    """Writes the pages, or exits with an error if one is out of date."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="only compare")
+    only_check = parser.parse_args().check
+    sys.path.append(str(ROOT))  # the list of keys is in tests/
+
+    wanted = {page: up_to_date(page) for page in sorted(DOCS.rglob("*.md"))}
+    outdated = [page for page, text in wanted.items() if text != page.read_text()]
+    if only_check and outdated:
+        names = ", ".join(str(page.relative_to(ROOT)) for page in outdated)
+        sys.exit(
+            f"Out of date: {names}. Change examples in docs/examples and lists in the code, "
+            "then run scripts/generate_docs.py."
+        )
+    for page in outdated:
+        page.write_text(wanted[page])
+
+
+if __name__ == "__main__":
+    main()
