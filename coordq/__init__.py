@@ -109,6 +109,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.step_options import StepCaller as StepCaller
     from coordq.work.handlers.replay.waits import Approval as Approval
     from coordq.work.handlers.replay.waits import Winner as Winner
+    from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
+    from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
     from coordq.work.process.logs import task_log_fields as task_log_fields
     from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
@@ -151,6 +153,7 @@ _MODULE_OF = {
     "AsyncSession": "coordq.fleet.bus.sessions.api",
     "AsyncSubscription": "coordq.fleet.bus.subscriptions.async_subscription",
     "AsyncTaskHandle": "coordq.work.tasks.api",
+    "AsyncTypedHandle": "coordq.work.handlers.task_function",
     "AttemptError": "coordq.work.handlers.middleware",
     "Backoff": "coordq.work.tasks.backoff",
     "Batch": "coordq.work.handlers.batch",
@@ -233,6 +236,7 @@ _MODULE_OF = {
     "Topology": "coordq.fleet.topology.model",
     "TrackRecord": "coordq.fleet.agents.track_record",
     "Turn": "coordq.fleet.bus.sessions.model",
+    "TypedHandle": "coordq.work.handlers.task_function",
     "Verdict": "coordq.coordination.verdicts.model",
     "Winner": "coordq.work.handlers.replay.waits",
     "advise_consensus": "coordq.coordination.advice.advice",

@@ -1,0 +1,122 @@
+"""public_api.txt lists what users may rely on, so that a reviewer sees each change to it.
+
+After a change that you intend, run `REWRITE=1 ./scripts/test tests/lint/test_public_api.py`.
+"""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+import os
+import pkgutil
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+import coordq
+import coordq.testing
+from _stage_docs import api_pages, commands
+from coordq import errors
+from coordq.base.settings import SETTINGS
+from coordq.interfaces.cli.global_options import OPTIONS
+from coordq.interfaces.cli.root import cli
+from coordq.work.tasks.events.model import EVENTS
+from tests.pages import DOCS
+
+LIST = Path(__file__).with_name("public_api.txt")
+ROOT = DOCS.parent
+HIDDEN = re.compile(
+    "|".join(re.findall(r'^ +- "!(.*)"$', (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
+)
+"""The members that the reference leaves out."""
+
+
+class Default(str):
+    """A default in a signature. Only simple values are shown, since others have no stable text."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return self
+
+
+def parameters(function: Any) -> str:
+    """Returns the parameters of a function with their defaults, but without hints."""
+
+    def plain(parameter: inspect.Parameter) -> inspect.Parameter:
+        default = parameter.default
+        is_simple = default is None or type(default) in {bool, int, float, str}
+        if default is not parameter.empty and not is_simple:
+            default = Default("...")
+        return parameter.replace(annotation=parameter.empty, default=default)
+
+    found = inspect.signature(function).parameters.values()
+    return str(inspect.Signature([plain(one) for one in found if one.name != "self"]))
+
+
+def describe(name: str, value: Any) -> Iterator[str]:
+    """Yields a line for a name, and one for each member that coordq gives it."""
+    yield name + (parameters(value) if inspect.isfunction(value) else "")
+    if not inspect.isclass(value) or value.__name__.startswith("Async"):
+        return  # tests/client/test_parity.py compares those with the sync classes
+    ours = [base for base in value.__mro__ if base.__module__.startswith("coordq")]
+    members = {one for base in ours for one in [*vars(base), *inspect.get_annotations(base)]}
+    if "TypedDict" in str(getattr(value, "__orig_bases__", "")):
+        members = set(value.__annotations__)
+    for member in members:
+        if not HIDDEN.search(member):
+            found = getattr(value, member, None)
+            is_method = inspect.isfunction(found) or inspect.ismethod(found)
+            yield f"{name}.{member}" + (parameters(found) if is_method else "")
+    if name in {"coordq.Agent", "coordq.Backoff", "coordq.Batch", "coordq.Flow"}:
+        yield name + parameters(value.__init__)
+
+
+def python_names() -> Iterator[str]:
+    """The exported names, what the reference shows, and what the guides import."""
+    for module in (coordq, coordq.testing):
+        for name in module.__all__:
+            yield from describe(f"{module.__name__}.{name}", getattr(module, name))
+    for path in re.findall(r"^::: (coordq\.\w+\..+)$", "".join(api_pages().values()), re.MULTILINE):
+        yield from describe(path.rpartition(".")[2], pkgutil.resolve_name(path))
+    guides = "\n".join(page.read_text() for page in DOCS.rglob("*.md"))
+    imports = r"^from (coordq\.(?:integrations|interfaces)\S*) import ([\w, ]+)"
+    for module_name, names in re.findall(imports, guides, re.MULTILINE):
+        for name in re.findall(r"\w+", names):
+            yield f"{module_name}.{name}"
+
+
+def error_codes(kind: type[errors.CoordqError]) -> Iterator[str]:
+    for code in (kind.code, *errors.CODES.get(kind, {})):
+        yield f"error {kind.__name__} {code}"
+    for child in kind.__subclasses__():
+        if child.__module__ == errors.__name__:
+            yield from error_codes(child)
+
+
+def command_line() -> Iterator[str]:
+    for option in OPTIONS:
+        yield f"command coordq {' '.join(option.opts)}"
+    for path, command in commands(cli):
+        yield f"command {path}"
+        for option in command.params:
+            if isinstance(option, click.Option) and option not in OPTIONS:
+                yield f"command {path} {' '.join([*option.opts, *option.secondary_opts])}"
+
+
+def test_the_list_of_the_public_api_is_up_to_date() -> None:
+    """A line that is removed or changed may break an application, and belongs in the changelog."""
+    settings = (f"setting COORDQ_{name}" for name in SETTINGS)
+    events = (f"event {kind}" for kind in EVENTS)
+    found = sorted(
+        {*python_names(), *error_codes(errors.CoordqError), *command_line(), *settings, *events}
+    )
+    if os.environ.get("REWRITE"):
+        LIST.write_text("\n".join(found) + "\n")
+
+    changes = difflib.unified_diff(LIST.read_text().splitlines(), found, n=0, lineterm="")
+
+    assert "\n".join(changes) == "", __doc__

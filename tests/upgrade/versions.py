@@ -1,0 +1,132 @@
+"""Runs the processes of several versions of coordq on one Redis."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Self
+
+from tests.servers import Server, dying_with_parent
+
+PRESENT: Final = Path(__file__).parents[2]
+"""A version is a folder with the source of coordq. This is the checkout."""
+SOURCE: Final = ("coordq", "lua", "workers")
+MARKER: Final = "pyproject.toml"
+"""coordq looks for lua/ only beside this file."""
+APPLICATION: Final = "tests/upgrade/application.py"
+QUEUES: Final = "default,paused,children"
+
+
+def git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=PRESENT, capture_output=True, check=True).stdout
+
+
+def check_out(commit: str, folder: Path) -> Path:
+    """Returns a folder with the source and the application of a commit."""
+    archive = git("archive", commit, *SOURCE, MARKER, APPLICATION)
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(folder, filter="data")
+    return folder
+
+
+def changed_copy(folder: Path, pattern: str, replacement: str) -> Path:
+    """Returns a copy of the present version, in whose source a regular expression is replaced."""
+    changed = 0
+    for name in SOURCE:
+        shutil.copytree(PRESENT / name, folder / name, ignore=shutil.ignore_patterns("*.pyc"))
+    shutil.copy(PRESENT / MARKER, folder)
+    for file in [*folder.rglob("*.py"), *folder.rglob("*.lua")]:
+        text, count = re.subn(pattern, replacement, file.read_text())
+        file.write_text(text)
+        changed += count
+    assert changed, f"the source no longer has {pattern}, so plant another change"
+    return folder
+
+
+class WorkWentWrong(AssertionError):
+    """The application has found a wrong outcome, or the audit an inconsistency."""
+
+
+class Deployment:
+    """A folder with the application, and the processes that run in it.
+
+    Args:
+        application_of: The version whose application runs. It must be the oldest one in use.
+    """
+
+    def __init__(self, server: Server, home: Path, application_of: Path = PRESENT) -> None:
+        self.server = server
+        self.home = home
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self._log = home / "processes.log"
+        home.mkdir(exist_ok=True)
+        shutil.copy(application_of / APPLICATION, home)
+
+    def begin(self, version: Path) -> None:
+        """Leaves work in every state, and kills the worker in the middle of it."""
+        self.start_fleet(version, "begin")
+        self._run(version, "application.py", "begin")
+        self.kill_fleet()
+
+    def finish(self, version: Path) -> None:
+        """Finishes the work with the fleet that runs, and the client of a version."""
+        self._run(version, "application.py", "finish")
+        self._run(version, "-m", "coordq", "queue", "audit")
+
+    def start_fleet(self, version: Path, phase: str = "finish") -> None:
+        """Starts a supervisor and a worker, beside those that already run."""
+        worker = ["worker", "application.py", "--processes", "1", "--queues", QUEUES]
+        for arguments in (["supervisor"], worker):
+            name = f"{phase}-{len(self._processes)}"
+            command = [sys.executable, "-m", "coordq", *arguments, "--name", name, "--zone", "one"]
+            with self._log.open("ab") as log:
+                process = subprocess.Popen(
+                    dying_with_parent(*command),
+                    cwd=self.home,
+                    env=self._environment(version) | {"PHASE": phase},
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
+            self._processes.append(process)
+
+    def kill_fleet(self) -> None:
+        while self._processes:
+            process = self._processes.pop()
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill_fleet()
+
+    def _environment(self, version: Path) -> dict[str, str]:
+        return os.environ | {
+            "PYTHONPATH": str(version),  # it comes before the installed package
+            "COORDQ_URL": self.server.url,
+            "COORDQ_BLOB_URL": str(self.home / "blobs"),
+        }
+
+    def _run(self, version: Path, *arguments: str) -> None:
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=self.home,
+            env=self._environment(version),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            fleet = self._log.read_text()[-3000:]
+            raise WorkWentWrong(f"{done.stdout}{done.stderr}\nThe fleet has logged:\n{fleet}")
