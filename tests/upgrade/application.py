@@ -91,7 +91,7 @@ async def editor(ctx: Context) -> list[Any]:
         payment = await ctx.step.options(max_attempts=1)("pay", decline_at_first)
     except PermissionError as error:
         payment = str(error)
-    await ctx.wait_approval("publish", proposal=draft)
+    await ctx.wait_approval("publish", proposal="Publish it?")
     await ctx.emit(f"published in {PHASE}")
     return [draft, *reviews, payment, await ctx.step("publish", phase)]
 
@@ -314,7 +314,7 @@ class StepsBeforeApproval(Scenario):
         return self.reach("suspended", handle)
 
     def finish(self, begun: Any) -> None:
-        expect([request.proposal for request in self.tasks.approvals(begun)], ["begin"])
+        expect([request.proposal for request in self.tasks.approvals(begun)], ["Publish it?"])
         self.tasks.approve(begun)
         expect(self.result(begun), ["begin", "begin", "begin", "declined", "finish"])
         output = self.tasks.stream(begun, timeout=WAIT_S)
