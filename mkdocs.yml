@@ -167,6 +167,7 @@ nav:
       - concepts/task-lifecycle.md
       - concepts/leases.md
       - concepts/replay.md
+      - concepts/choosing.md
       - concepts/backpressure.md
       - concepts/coordination.md
       - concepts/guarantees.md
