@@ -194,6 +194,15 @@ def test_every_page_is_in_the_navigation() -> None:
     assert own <= listed <= pages
 
 
+def test_every_page_is_in_the_table_of_contents() -> None:
+    """Somebody who reads in the repository has no navigation, only the index."""
+    docs = ROOT / "docs"
+    listed = set(re.findall(r"\]\(([^)#]+)", (docs / "index.md").read_text()))
+    pages = {str(page.relative_to(docs)) for page in docs.glob("*/*.md")}
+
+    assert pages - listed == set()
+
+
 def test_every_feature_has_a_readme() -> None:
     """A maintainer who opens a folder learns what it does and what must hold."""
     groups = ("work", "fleet", "coordination", "integrations", "interfaces")
