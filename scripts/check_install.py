@@ -6,7 +6,9 @@ It builds the wheel and installs it with pip into empty environments. There, wit
 it runs the README's first example on each given Python, and uses each extra on its own. For the
 other promised pairs of Python and platform it checks that a wheel of the server exists.
 It also runs the tests of the README's examples without extras, and those and the conformance tests
-on the lowest versions that pyproject.toml allows. --short leaves out the extras and the platforms.
+on the lowest versions that pyproject.toml allows. It builds the source archive too, checks both
+files with twine, and runs the demo from each. --short leaves out the extras, the platforms, twine
+and the demo.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ PLATFORMS: Final = {
     "macosx_11_0_arm64": {"sys_platform": "darwin", "platform_machine": "arm64"},
 }
 TEST_TOOLS: Final = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist")
+TWINE: Final = "twine>=6.1,<8"
 README_TESTS: Final = "tests/project/test_readme_examples.py"
 CONNECTION_TESTS: Final = ("tests/engine/test_deadline.py", "tests/engine/test_login.py")
 """Timeouts and TLS are where the versions of redis-py differ most."""
@@ -301,24 +304,40 @@ class Installer:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        source = folder / "source"  # a copy, because a build leaves files behind
-        shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*", "tests", "__pycache__"))
-        run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "-o", folder, source)
-        (self._wheel,) = folder.glob("*.whl")
+        self._wheel = self._build("--wheel")
         run(sys.executable, "-m", "venv", folder / "pip")
         self._pip = (folder / "pip/bin/python", "-m", "pip", "--disable-pip-version-check")
         # The pip that comes with an early Python 3.11 cannot run on newer Pythons.
         run(*self._pip, "install", "--quiet", "pip>=25.1")
 
+    def _build(self, kind: str) -> Path:
+        """Build the `--wheel` or the `--sdist`, and return its file."""
+        place = Path(tempfile.mkdtemp(dir=self._folder))
+        source = place / "source"  # a copy, because a build leaves files behind
+        unused = shutil.ignore_patterns(".*", "tests", "__pycache__", "*.egg-info")
+        shutil.copytree(ROOT, source, ignore=unused)
+        run(sys.executable, "-m", "build", kind, "--no-isolation", "-o", place / "dist", source)
+        (file,) = (place / "dist").iterdir()
+        return file
+
     def _install(
-        self, python: str, extras: str = "", *packages: str, constraints: Path | None = None
+        self,
+        python: str,
+        extras: str = "",
+        *packages: str,
+        constraints: Path | None = None,
+        file: Path | None = None,
     ) -> dict[str, Any]:
-        """Make an environment; returns the options of `run` for a user who has nothing else."""
+        """Make an environment; returns the options of `run` for a user who has nothing else.
+
+        It gets coordq from `file`, by default from the wheel.
+        """
         home = Path(tempfile.mkdtemp(dir=self._folder))
         run(python, "-m", "venv", "--without-pip", home / "venv")
         constraints = constraints or usual_constraints()
         options = ("--only-binary", ":all:", "--no-compile", "-c", str(constraints), *packages)
-        run(*self._pip, "--python", home / "venv", "install", *options, f"{self._wheel}{extras}")
+        requirement = f"{file or self._wheel}{extras}"
+        run(*self._pip, "--python", home / "venv", "install", *options, requirement)
         return {"cwd": home, "env": {"HOME": str(home), "PATH": str(home / "venv/bin")}}
 
     def check_readme(self, python: str) -> None:
@@ -331,6 +350,15 @@ class Installer:
         if "Hello, Ada!" not in output:
             raise CheckFailed(output)
         run("python", "-c", CONSENSUS, **user)
+
+    def check_release_file(self, kind: str) -> None:
+        """Build the `--wheel` or the `--sdist`, check it with twine, and run its demo."""
+        file = self._build(kind)
+        tools = Path(tempfile.mkdtemp(dir=self._folder))
+        run(sys.executable, "-m", "venv", "--without-pip", tools)
+        run(*self._pip, "--python", tools, "install", "--no-compile", TWINE)
+        run(tools / "bin/python", "-m", "twine", "check", "--strict", file)
+        run("coordq", "demo", **self._install(sys.executable, file=file))
 
     def check_without_extras(self) -> None:
         """Run all examples of the README on a plain install."""
@@ -402,7 +430,7 @@ def main() -> int:
     """Run all checks; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pythons", nargs="*", default=["3.11", "3.13"], help="default: 3.11 3.13")
-    parser.add_argument("--short", action="store_true", help="no extras and no other platforms")
+    parser.add_argument("--short", action="store_true", help="only what .ci/run needs")
     options = parser.parse_args()
     extras = sorted(PROJECT["optional-dependencies"])
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
@@ -417,6 +445,9 @@ def main() -> int:
                 checks[name] = partial(installer.check_readme, python)
             else:
                 print(f"skipped  {name}: that Python is not installed")
+        for kind in () if options.short else ("--wheel", "--sdist"):
+            name = f"twine and the demo, with the file from `build {kind}`"
+            checks[name] = partial(installer.check_release_file, kind)
         for extra in () if options.short else extras:
             checks[f"coordq[{extra}] alone"] = partial(installer.check_extra, extra)
             name = f"coordq[{extra}] on its lowest versions"

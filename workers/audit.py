@@ -6,8 +6,9 @@ Run it with `coordq worker workers/audit.py --processes 4`, then
 
 `audit_file` measures one file, `audit_functions` analyzes its complex functions, `audit_summary`
 adds up the results of up to 500 files, and `audit_report` adds up any number of summaries. A
-summary has a few kilobytes, no matter how many files it is made of. `coordq demo` runs these tasks
-as a flow over Python's standard library, and kills a process of the worker.
+summary has a few kilobytes, no matter how many files it is made of. `audit_and_publish` also tells
+the subscribers of the topic `audit.findings`. `coordq demo` runs these tasks as a flow over
+Python's standard library, while it kills and freezes workers.
 
 A file that cannot be decoded or parsed is rejected: a retry would not help. It becomes a dead
 letter with the reason, and the other tasks continue. `audit_text` can count its lines as a
@@ -36,7 +37,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from coordq import Agent, Reject
+from coordq import Agent, Reject, SyncContext
 
 from ._metrics import (
     COMPLEX,
@@ -99,6 +100,27 @@ def audit_text(path: str) -> FileMetrics:
         documentable=0,
         parsed=False,
     )
+
+
+@agent.task(timeout=3600, max_attempts=5, result_ttl=3600)
+def audit_and_publish(ctx: SyncContext, path: str) -> FileMetrics:
+    """Measure one file, and publish a finding about it to the topic `audit.findings`.
+
+    Of a file that is not valid Python, it only counts the lines. It waits while the topic is full.
+    """
+    try:
+        metrics = audit_file(path)
+    except Reject:
+        metrics = audit_text(path)
+    finding = {
+        "task": ctx.task_id,
+        "path": path,
+        "lines": metrics.lines,
+        "complexity": metrics.complexity_max,
+    }
+    # A task that runs again after a crash does not publish the same message twice.
+    ctx.publish("audit.findings", finding, on_full="wait", timeout=None)
+    return metrics
 
 
 @agent.task(timeout=120, max_attempts=3, result_ttl=3600)

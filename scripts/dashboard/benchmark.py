@@ -59,7 +59,7 @@ TENANTS = 10
 ERRORS = 20
 BATCH = 100
 WAIT_S: Final = 300
-FLOW_FILES: Final = 1_700
+FLOW_FILES: Final = 2_480
 """With these, the demo's flow has about 5,000 nodes."""
 
 

@@ -373,4 +373,4 @@ def test_demo_gets_its_options(shell: Shell, tmp_path: Path) -> None:
     result = shell("demo", "--path", str(tmp_path))
 
     assert result.exit_code == 2
-    assert "no Python file" in result.stderr
+    assert "needs at least 2 Python files" in result.stderr

@@ -2,127 +2,112 @@
 
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
-import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from coordq.base.ids import created_ms, new_id
 from coordq.errors import CoordqError, InvalidOption
-from coordq.interfaces.cli.demo import run
+from coordq.interfaces.cli.demo import fleet, run
 from coordq.interfaces.cli.demo.flow import find_sources
+from coordq.interfaces.cli.demo.history import DemoHistory
+from coordq.interfaces.cli.demo.report import DemoCount, DemoReport, count_lines, make_report
 from coordq.interfaces.cli.demo.run import run_demo
-from coordq.interfaces.cli.demo.task_history import TaskHistory
 from coordq.work.tasks.events.model import Event
+from coordq.work.worker.executor.loader import builtin_workers
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-ROOT = Path(run.__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
+FINDING = {"task": "a", "path": "a.py", "lines": 7}
+ONE_RUN = ("running a east-1.17-ab", "succeeded a")
 
 
-def history_of(*stories: list[tuple[str, int]], lost: int = 0) -> tuple[TaskHistory, int]:
-    """A history that was told one story a task: kinds of events, with ms after its own enqueue.
-
-    And when the first was enqueued: the ids may be of different milliseconds on a busy machine.
-    """
-    ids = [new_id() for _ in range(len(stories) + lost)]
-    history = TaskHistory(frozenset(ids))
-    for one, story in zip(ids, stories, strict=False):
-        for version, (kind, ms) in enumerate(story, start=1):
-            at = f"{created_ms(one) + ms}-0"
-            event = Event(at, 0, one, kind, version, 0, "default", "audit_file", "")
-            history.add(event)
-            history.add(event)
-    return history, created_ms(ids[0])
+def events_of(*texts: str) -> list[Event]:
+    """Returns an event for each text, which has its kind, its subject and perhaps a detail."""
+    events = []
+    for number, text in enumerate(texts, start=1):
+        kind, subject, *detail = text.split()
+        events.append(Event(f"{number}-0", 0, subject, kind, number, 0, "", "", "".join(detail)))
+    return events
 
 
-@pytest.mark.quick
-def test_events_that_are_read_twice_count_once() -> None:
-    """At the end, the demo reads all events again."""
-    history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9)])
-
-    report = history.report()
-
-    assert (report["succeeded"], report["restarted"], report["executed_twice"]) == (1, 0, 0)
+def report_of(*texts: str, **changes: Any) -> DemoReport:
+    """Returns the report on one task and one file, with each event read twice."""
+    history = DemoHistory()
+    for event in events_of(*texts) * 2:
+        history.add(event)
+    right: dict[str, Any] = {"findings": [FINDING], "totals": {"files": 1, "lines": 7}}
+    return make_report(history, task_ids=["a"], lines={"a.py": 7}, **right | changes)
 
 
 @pytest.mark.quick
-def test_task_of_a_killed_process() -> None:
-    """It starts twice, but has one outcome."""
-    story = [("ready", 0), ("running", 5), ("crashed", 130), ("running", 150), ("succeeded", 600)]
-    history, zero = history_of(story, [("ready", 0), ("running", 5), ("succeeded", 9)])
+def test_repeats_are_counted_but_allowed() -> None:
+    """Tasks run, and messages arrive, at least once."""
+    report = report_of("running a west-1.9-cd", "lease-expired a", *ONE_RUN, findings=[FINDING] * 2)
 
-    report = history.report(zero + 100)
-
-    assert (report["released"], report["recovered"], report["restarted"]) == (1, 1, 1)
-    assert (report["released_s"], report["recovered_s"]) == (0.03, 0.5)
-    assert (report["lost"], report["executed_twice"]) == (0, 0)
+    assert report.ok
+    assert report.tasks == report.findings == DemoCount(1, lost=0, repeated=1, recovered=1)
+    assert report_of(*ONE_RUN).tasks == DemoCount(1, lost=0, repeated=0, recovered=0)
 
 
 @pytest.mark.quick
-def test_claimed_task_of_a_killed_process() -> None:
-    """It had not started, so its event is another one."""
-    story = [("ready", 0), ("running", 5), ("released", 130), ("running", 150), ("failed", 600)]
-    history, zero = history_of(story)
+@pytest.mark.parametrize(
+    ("events", "changes", "problem"),
+    [
+        (ONE_RUN[:1], {}, "1 task did not succeed"),
+        ((ONE_RUN[0], "failed a"), {}, "1 task did not succeed"),
+        ((*ONE_RUN, "succeeded a"), {}, "1 task ended more than once"),
+        (ONE_RUN, {"findings": []}, "1 finding did not arrive"),
+        (ONE_RUN, {"findings": [FINDING | {"lines": 8}]}, "wrong number of lines"),
+        (ONE_RUN, {"totals": {"files": 1, "lines": 8}}, "The flow did not count"),
+        (ONE_RUN, {"totals": None}, "The flow did not count"),
+        (ONE_RUN, {"missed": "a new leader"}, "waited in vain for a new leader"),
+    ],
+)
+def test_each_fault_fails_the_report(
+    events: tuple[str, ...], changes: dict[str, Any], problem: str
+) -> None:
+    """A demo that cannot fail would prove nothing."""
+    report = report_of(*events, **changes)
 
-    report = history.report(zero + 100)
-
-    assert (report["recovered"], report["dead_letters"]) == (1, 1)
-
-
-@pytest.mark.quick
-def test_two_committed_outcomes_are_found() -> None:
-    """The demo would show this error."""
-    history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9), ("succeeded", 12)])
-
-    assert history.report()["executed_twice"] == 1
-
-
-@pytest.mark.quick
-def test_a_task_that_did_not_end_is_lost() -> None:
-    """The report counts it."""
-    history, _ = history_of([("ready", 0), ("running", 5), ("succeeded", 9)], lost=2)
-
-    report = history.report()
-
-    assert (report["tasks"], report["succeeded"], report["lost"]) == (3, 1, 2)
+    (found,) = report.problems
+    assert problem in found
+    assert not report.ok
 
 
 @pytest.mark.quick
-def test_report_without_ended_tasks() -> None:
-    """There is no latency, and no error."""
-    history, _ = history_of(lost=3)
+def test_one_line_tells_of_all_tasks_of_a_worker() -> None:
+    """That holds even if the first one is finished before the second one is taken back."""
+    history = DemoHistory()
+    events = events_of(
+        *("running a west-1.9-cd", "running b west-1.9-cd", "worker-dead west-1.9-cd"),
+        *("lease-expired a", *ONE_RUN),
+        *("lease-expired b", "running b east-1.17-ab", "succeeded b"),
+    )
 
-    report = history.report()
-
-    assert (report["lost"], report["latency_p50_s"], report["recovered_s"]) == (3, None, None)
-
-
-@pytest.mark.quick
-def test_skipped_tasks_are_not_lost() -> None:
-    """They have no latency."""
-    history, _ = history_of([("waiting", 0), ("skipped", 50)], [("running", 5), ("succeeded", 9)])
-
-    report = history.report()
-
-    assert (report["skipped"], report["succeeded"], report["lost"]) == (1, 1, 0)
-    assert report["latency_p99_s"] == 0.009
+    assert [line for event in events for line in history.add(event)] == [
+        "The leader declares worker west-1 dead.",
+        "The fleet takes back the 2 tasks that west-1 held.",
+        "The fleet has finished the 2 tasks that west-1 held.",
+    ]
 
 
 @pytest.mark.quick
-def test_latency_is_from_enqueue_to_end() -> None:
-    """In seconds."""
-    history, _ = history_of(*([("running", 1), ("succeeded", 1000 + 10 * n)] for n in range(100)))
-
-    report = history.report()
-
-    assert report["latency_p50_s"] == 1.49
-    assert report["latency_p99_s"] == 1.98
+def test_lines_are_counted_as_python_does(tmp_path: Path) -> None:
+    """Otherwise the demo would fail on a user's files."""
+    file = tmp_path / "a.py"
+    for content, lines in {b"": 0, b"\xef\xbb\xbf": 0, b"a\r\nb\rc\x0cd\ne": 4}.items():
+        file.write_bytes(content)
+        assert count_lines([file]) == {str(file): lines}
 
 
 # The tree
@@ -147,9 +132,11 @@ def test_other_folders_are_skipped(tmp_path: Path) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("")
 
+    (tmp_path / "dangling.py").symlink_to("missing")
+
     assert find_sources(tmp_path) == kept
-    assert find_sources(tmp_path, 1) == kept[:1]
-    assert find_sources(kept[0]) == kept[:1]
+    (tmp_path / "z.py").touch()
+    assert find_sources(tmp_path, 2) == kept
 
 
 @pytest.mark.quick
@@ -176,122 +163,154 @@ def tree(tmp_path: Path) -> Path:
     return folder
 
 
-def start(tmp_path: Path, *words: str) -> subprocess.Popen[str]:
-    """Start `coordq demo` with its own temporary folder."""
+@contextmanager
+def started(tmp_path: Path, *words: str) -> Iterator[subprocess.Popen[str]]:
+    """Runs `coordq demo` with its own temporary folder, and checks that it leaves nothing."""
     temporary = tmp_path / "tmp"
     temporary.mkdir()
-    return subprocess.Popen(
+    with subprocess.Popen(
         [sys.executable, "-m", "coordq", "demo", *words],
         cwd=ROOT,
         env=os.environ | {"TMPDIR": str(temporary), "COORDQ_DASHBOARD_PORT": "0"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-    )
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+    wait_until(lambda: not processes_in(temporary), what="all processes to be gone")
+    assert list(temporary.iterdir()) == []
 
 
-def left_behind(tmp_path: Path) -> list[str]:
-    """Remaining files of the demo, and processes whose command lines have its folder."""
-    temporary = tmp_path / "tmp"
-    words = map(command_line, Path("/proc").glob("[0-9]*/cmdline"))
-    return [str(path) for path in temporary.iterdir()] + [
-        line for line in words if str(temporary) in line
-    ]
+def processes_in(temporary: Path) -> dict[int, bytes]:
+    """Returns the command line of each process that has inherited this temporary folder."""
+    found = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if f"TMPDIR={temporary}".encode() in (process / "environ").read_bytes():
+                found[int(process.name)] = (process / "cmdline").read_bytes()
+    return found
 
 
-def command_line(process: Path) -> str:
-    """The command line of a process; empty if it has ended."""
-    try:
-        return process.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-    except OSError:
-        return ""
-
-
-def test_demo_loses_no_task(tmp_path: Path, tree: Path) -> None:
-    """The whole demo with a small project."""
-    process = start(tmp_path, "--path", str(tree), "--processes", "2", "--json")
-
-    out, err = process.communicate(timeout=240)
-
-    report: dict[str, Any] = json.loads(out)
-    delivery = report["delivery"]
-    assert (process.returncode, err) == (0, "")
-    assert (report["ok"], delivery["killed"]) == (True, True)
-    assert report["flow"]["state"] == "succeeded"
-    assert (delivery["tasks"], delivery["dead_letters"]) == (3 * 42 + 2, 2)
-    assert (delivery["succeeded"], delivery["skipped"]) == (40 + 2 + 2, 40 + 42)
-    assert (delivery["lost"], delivery["executed_twice"]) == (0, 0)
-    assert delivery["recovered"] == delivery["released"]
-    assert report["totals"]["functions"] == sum(range(40))
-    assert (report["totals"]["files"], report["totals"]["unparsed"]) == (42, 2)
-    assert report["totals"]["top_files"][0]["complexity_max"] == 2
-    assert ["does not decode" in one for one in report["dead_letters"]] == [True, False]
-    wait_until(lambda: left_behind(tmp_path) == [], what="everything to be gone")
-
-
-@pytest.mark.long
-def test_demo_without_a_terminal(tmp_path: Path, tree: Path) -> None:
-    """It prints lines without colours."""
-    process = start(tmp_path, "--path", str(tree), "--processes", "2")
-
-    out, _ = process.communicate(timeout=240)
-
-    assert process.returncode == 0
-    assert "\x1b" not in out
-    assert "128 of 128 tasks" in out
-    assert "bad_syntax.py:1 does not parse" in out
-    assert "✓ audit_summary" in out
-    assert "delivery: 128 tasks, 44 succeeded, 82 skipped, 2 dead letters" in out
-    assert "0 lost" in out
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_demo_ends_its_processes(tmp_path: Path, number: int) -> None:
-    """Redis, the worker and its child processes."""
-    process = start(tmp_path, "--processes", "2")
+def read_until(process: subprocess.Popen[str], text: str) -> None:
+    """Reads the output up to a line with this text."""
     assert process.stdout is not None
-    while " of " not in process.stdout.readline():
-        assert process.poll() is None
-
-    process.send_signal(number)
-    out, err = process.communicate(timeout=120)
-
-    assert process.returncode == 130
-    assert "interrupted" in out
-    assert "Traceback" not in err
-    wait_until(lambda: left_behind(tmp_path) == [], what="everything to be gone")
+    assert any(text in line for line in process.stdout)
 
 
-def test_lost_tasks_fail_the_demo(
-    tmp_path: Path, tree: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_demo_without_faults(tmp_path: Path, tree: Path) -> None:
+    """The fleet starts, the topic fills up, and invalid files are counted too."""
+    with started(tmp_path, "--path", str(tree), "--no-kill", "--json") as process:
+        out, err = process.communicate(timeout=240)
+
+    report = json.loads(out)
+    assert (process.returncode, err) == (0, "")
+    assert (report["ok"], report["problems"]) == (True, [])
+    assert (report["tasks"]["expected"], report["findings"]["expected"]) == (2 * 42 + 2, 42)
+    assert report["lines"] == 2 * sum(range(40)) + 2 * 40 + 2
+    assert (report["totals"]["functions"], report["totals"]["unparsed"]) == (sum(range(40)), 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", ["2", "42"])
+def test_demo_tells_each_event(tmp_path: Path, tree: Path, limit: str) -> None:
+    """It shows all faults with few files too. `./scripts/test-full demo` runs it with many."""
+    with started(tmp_path, "--path", str(tree), "--limit", limit) as process:
+        out, err = process.communicate(timeout=600)
+
+    in_order = (
+        "is elected leader",
+        "the agents wait for the slow consumer",
+        r"Killed worker (\S+)",
+        r"declares worker \1 dead",
+        r"Killed the leader, (\S+),",
+        r"s  (?!\2)\S+ is elected leader",
+        r"Froze both workers of zone (\S+)",
+        r"zone \3 is cut off",
+        r"Resumed zone \3",
+        r"zone \3 has healed",
+        rf"Findings\t{limit}\t0\t0\t[1-9]",
+        "Nothing was lost",
+    )
+    assert (process.returncode, err) == (0, "")
+    assert re.search(".*".join(in_order), out, re.DOTALL), out
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("number", "moment"), [(signal.SIGINT, "Froze"), (signal.SIGTERM, "Starting")]
+)
+def test_interrupted_demo_ends_its_processes(
+    tmp_path: Path, tree: Path, number: int, moment: str
 ) -> None:
-    """The exit code is 1."""
-    text = """
-    from coordq import Agent
-    agent = Agent("lazy")
+    """That includes those that are frozen, and those that are just being started."""
+    with started(tmp_path, "--path", str(tree)) as process:
+        read_until(process, moment)
+        process.send_signal(number)
+        out, err = process.communicate(timeout=240)
 
-    @agent.task
-    async def something_else() -> None: ...
-    """
-    (tmp_path / "audit.py").write_text(textwrap.dedent(text))
-    monkeypatch.setenv("COORDQ_DASHBOARD_PORT", "0")
-    monkeypatch.setattr(run, "builtin_workers", lambda: tmp_path)
-    monkeypatch.setattr(run, "STALL_S", 1.0)
-
-    code = run_demo(tree, processes=1, kill=False)
-
-    assert code == 1
-    assert "128 lost" in capfd.readouterr().out
+    assert (process.returncode, err) == (130, "")
+    assert "interrupted" in out
 
 
+@pytest.mark.long
+def test_an_error_ends_all_processes(tmp_path: Path, tree: Path) -> None:
+    """Here, somebody else kills the last supervisor while a zone is frozen."""
+    with started(tmp_path, "--path", str(tree)) as process:
+        read_until(process, "Froze")
+        running = processes_in(tmp_path / "tmp")
+        (supervisor,) = (pid for pid, words in running.items() if b"\0supervisor\0" in words)
+        os.kill(supervisor, signal.SIGKILL)
+        _, err = process.communicate(timeout=240)
+
+    assert process.returncode == 1
+    assert re.search(r"supervisor-\d has exited", err)
+
+
+def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
+    """Makes the demo run a copy of the agents in which a text is replaced."""
+    agents = shutil.copytree(builtin_workers(), tmp_path / "agents")
+    source = (agents / "audit.py").read_text()
+    assert old in source
+    (agents / "audit.py").write_text(source.replace(old, new))
+    monkeypatch.setattr(fleet, "builtin_workers", lambda: agents)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        ('"lines": metrics.lines', '"lines": metrics.lines + 1', "wrong number of lines"),
+        ('ctx.publish("audit.findings"', 'ctx.publish("elsewhere"', "in vain for backpressure"),
+    ],
+    ids=["wrong", "missing"],
+)
+def test_a_faulty_agent_fails_the_demo(
+    tmp_path: Path,
+    tree: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    *,
+    old: str,
+    new: str,
+    problem: str,
+) -> None:
+    """The exit code is 1, and the report says why."""
+    plant(tmp_path, monkeypatch, old, new)
+    monkeypatch.setattr(run, "PATIENCE_S", 40.0)
+
+    assert run_demo(tree, kill=False, json=True) == 1
+    assert problem in capfd.readouterr().out
+
+
+@pytest.mark.long
 def test_worker_that_does_not_start(
     tmp_path: Path, tree: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error has the output of the worker."""
-    (tmp_path / "audit.py").write_text("import nothing_of_this_name\n")
-    monkeypatch.setenv("COORDQ_DASHBOARD_PORT", "0")
-    monkeypatch.setattr(run, "builtin_workers", lambda: tmp_path)
+    plant(tmp_path, monkeypatch, "import ast\n", "import nothing_of_this_name\n")
 
     with pytest.raises(CoordqError, match="nothing_of_this_name"):
-        run_demo(tree, processes=1)
+        run_demo(tree, json=True)

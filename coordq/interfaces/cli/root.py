@@ -103,7 +103,9 @@ SECTIONS: Final[Sections] = {
             "fleet.durability", "Show or set whether calls wait for the replicas of Redis."
         ),
         "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
-        "demo": CommandSpec("demo.command", "Run a demo: a worker is killed, and no task is lost."),
+        "demo": CommandSpec(
+            "demo.command", "Run a fleet through crashes, and count what was lost."
+        ),
     },
 }
 

@@ -55,18 +55,18 @@ def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> N
     assert tab.page.url.endswith(f"/tasks/show?id={handle.get().node('first').id}")
 
 
-@pytest.mark.parametrize("files", [60, pytest.param(1660, marks=pytest.mark.long)])
+@pytest.mark.parametrize("files", [60, pytest.param(2480, marks=pytest.mark.long)])
 def test_similar_nodes_share_a_box(client: Client, tab: Tab, files: int) -> None:
-    """The box leads to the table of its nodes. With 1,660 files, the demo has 5,000 nodes."""
+    """The box leads to the table of its nodes. With 2,480 files, the flow has 5,000 nodes."""
     handle = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(files)]))
     tab.open(f"/flows/show?id={handle.id}")
-    expect(tab.page.locator(".box")).to_have_count(5)
+    expect(tab.page.locator(".box")).to_have_count(4)
 
-    tab.follow(tab.content.get_by_role("link", name="audit_file: "))
+    tab.follow(tab.content.get_by_role("link", name="audit_and_publish: "))
     tab.follow(tab.link("Next"))
 
     expect(tab.content).to_contain_text(f"51 to {min(files, 100)} of {files:,} nodes")
-    expect(tab.rows("Nodes").filter(has_not_text="audit_file")).to_have_count(0)
+    expect(tab.rows("Nodes").filter(has_not_text="audit_and_publish")).to_have_count(0)
     tab.follow(tab.link("Show all nodes"))
     tab.page.get_by_label("Node or task contains").fill("REPORT")
     tab.follow(tab.button("Filter"))

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 ROOT = Path(__file__).parents[3]
 COORDQ = (sys.executable, "-m", "coordq")
 DEV = ("dev", str(ROOT / "workers/echo.py"))
-SMALL_DEMO = ("demo", "--limit", "3", "--processes", "1", "--no-kill")
+SMALL_DEMO = ("demo", "--limit", "3", "--no-kill")
 ANY_PORT = "COORDQ_DASHBOARD_PORT=0"
 ADVICE = "pip install 'coordq[web]'"
 
@@ -81,16 +81,16 @@ def test_dev_runs_without_the_extra(tmp_path: Path, url: str, without_extra: str
 
 @pytest.mark.long
 def test_the_demo_can_stay_open(tmp_path: Path) -> None:
-    """Its link leads to the flow, and Ctrl-C after the report is no failure."""
+    """Its link leads to the fleet, and Ctrl-C after the report is no failure."""
     words = ("/usr/bin/env", ANY_PORT, *COORDQ, *SMALL_DEMO, "--keep-open")
     with Command(tmp_path, *words, ready_text="stays open") as demo:
         try:
-            assert "/flows/show?id=" in content(last_link(demo))
+            assert "east-1" in content(last_link(demo).replace("/?", "/workers?"))
         finally:
             demo.signal(signal.SIGINT)
             assert demo.wait() == 0
 
-    assert demo.log().index(last_link(demo)) < demo.log().index(" tasks ")
+    assert demo.log().index(last_link(demo)) < demo.log().index("Starting")
     with pytest.raises(httpx.ConnectError):
         content(last_link(demo))
 
@@ -103,7 +103,7 @@ def test_the_demo_needs_the_extra_only_to_stay_open(tmp_path: Path, without_extr
         assert demo.wait(120) == 0
     with Command(tmp_path, *words, "--keep-open", ready_text=ADVICE) as demo:
         assert demo.wait() == 2
-        assert "delivery" not in demo.log()
+        assert "Starting" not in demo.log()
 
 
 @pytest.mark.parametrize("token", ["", pytest.param("a" * 32, marks=pytest.mark.long)])

@@ -1,8 +1,6 @@
-"""The demo of `coordq demo`.
+"""`coordq demo`: a small fleet measures Python files while its processes are killed and frozen.
 
-It measures every Python file of a folder in one flow, by default those of Python's standard
-library. A worker with several child processes runs it, on an embedded Redis in a temporary folder.
-When half of the files are done, the child process with most claims is killed by SIGKILL. The last
-line says what happened to each task, according to the events in Redis. The exit code is 0 only if
-every task has ended and none has two outcomes.
+Read `run.py` first, which has the steps of the demo in order. `flow.py` has the work, `fleet.py`
+the processes, and `consumer.py` the slow consumer. `history.py` turns the events in Redis into the
+lines that are printed, and `report.py` checks the outcome. The tasks are in workers/audit.py.
 """

@@ -18,17 +18,21 @@ from coordq.interfaces.cli.global_options import GlobalOptions
     type=click.Path(path_type=Path),
 )
 @option(
-    "--processes", "Number of child processes of the worker.", type=click.IntRange(1, 64), default=4
+    "--processes", "Number of child processes of each worker.", type=click.IntRange(1, 8), default=1
 )
-@option("--kill/--no-kill", "Whether a process is killed halfway.", default=True)
+@option("--kill/--no-kill", "Whether processes are killed and frozen.", default=True)
 @option("--limit N", "Measure N files at most.", type=click.IntRange(min=1))
 @option("--keep-open", "Keep the dashboard open after the report, until Ctrl-C.", is_flag=True)
 def demo_command(cli: GlobalOptions, **options: Any) -> None:
-    """Run a demo: a worker is killed, and no task is lost.
+    """Run a fleet through crashes, and count what was lost.
 
-    It measures all Python files in a folder as one flow, and kills a child process of the worker.
+    Four workers in two zones measure the Python files of a folder, and publish their findings to a
+    slow consumer. Meanwhile the demo kills a worker, kills the leader of the two supervisors, and
+    freezes a zone. It takes about a minute. The exit code is 1 if anything is lost or wrong, or if
+    the fleet does not react to a fault.
+
     It uses a private Redis unless --url is given. With `coordq[web]` it prints a link to the
-    dashboard, which shows the flow while it runs.
+    dashboard.
     """
     from coordq.interfaces.cli.demo.run import run_demo
 

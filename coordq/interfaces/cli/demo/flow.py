@@ -1,4 +1,4 @@
-"""The flow of the audit demo: find Python files, measure them, and analyze the complex ones."""
+"""The work of the demo: find Python files, measure them, and analyze the complex ones."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ from coordq.errors import InvalidOption
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.node import Node
 
+PUBLISHER: Final = "audit_and_publish"
+"""The task that measures one file, and publishes a finding about it."""
+FILES_MIN: Final = 2
+"""One finding fills the topic, and another one waits for room."""
 FILES_PER_SUMMARY: Final = 100
 COMPLEX: Final = 25
 """Files with a function of at least this complexity are analyzed in detail."""
@@ -31,15 +35,10 @@ def audit_flow(files: Sequence[Path]) -> Flow:
 
 def _summarize(flow: Flow, files: Sequence[Path]) -> Node:
     """Measure some files and add up their metrics. Files that fail are counted as missing."""
-    audits = [_audit(flow, file) for file in files]
+    audits = [flow.task(PUBLISHER, {"path": str(file)}) for file in files]
     details = [_analyze(flow, audit, file) for audit, file in zip(audits, files, strict=True)]
     arguments = {"files": audits, "functions": details}
     return flow.task("audit_summary", arguments, if_failed="continue")
-
-
-def _audit(flow: Flow, file: Path) -> Node:
-    arguments = {"path": str(file)}
-    return flow.task("audit_file", arguments, fallback=("audit_text", arguments))
 
 
 def _analyze(flow: Flow, audit: Node, file: Path) -> Node:
@@ -51,15 +50,24 @@ def _analyze(flow: Flow, audit: Node, file: Path) -> Node:
 def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
     """Returns the Python files in `path`, by default those of Python's standard library.
 
-    Skips installed packages, caches and hidden folders. Raises InvalidOption if there are no files.
+    Skips installed packages, caches and hidden folders. Raises InvalidOption if there are too few.
     """
     root = path if path is not None else Path(sysconfig.get_path("stdlib"))
-    if not root.exists():
+    if not root.is_dir():
         raise InvalidOption(f"There is no folder {str(root)!r} to audit.", option="path")
-    files = [root.resolve()] if root.is_file() else sorted(_walk(root.resolve()))
-    if not files:
-        raise InvalidOption(f"There is no Python file in {str(root)!r}.", option="path")
-    return files[: limit or None]
+    readable = (file for file in _walk(root.resolve()) if _is_readable(file))
+    files = sorted(readable)[:limit]
+    if len(files) < FILES_MIN:
+        raise InvalidOption(
+            f"The demo needs at least {FILES_MIN} Python files, and got {len(files)} from "
+            f"{str(root)!r}.",
+            option="path",
+        )
+    return files
+
+
+def _is_readable(file: Path) -> bool:
+    return os.access(file, os.R_OK) and file.is_file()
 
 
 def _walk(root: Path) -> Iterator[Path]:

@@ -1,46 +1,202 @@
-"""Runs the audit demo: a worker, a flow, a killed process, and a report."""
+"""The steps of the demo. Each one does something to the fleet, and waits until it has reacted."""
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
-import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import coordq
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.errors import CoordqError, FlowFailed, InvalidSetting
+from coordq.base.wording import pluralize
+from coordq.errors import FlowFailed, InvalidSetting, NotFound
 from coordq.interfaces.cli.background_commands import relay, running_dashboard
-from coordq.interfaces.cli.demo.flow import audit_flow, find_sources
-from coordq.interfaces.cli.demo.screen import Screen, show_report
-from coordq.interfaces.cli.demo.task_history import TaskHistory
+from coordq.interfaces.cli.demo.consumer import TOPIC, SlowConsumer
+from coordq.interfaces.cli.demo.fleet import SUPERVISORS, ZONES, DemoFleet
+from coordq.interfaces.cli.demo.flow import PUBLISHER, audit_flow, find_sources
+from coordq.interfaces.cli.demo.history import DemoHistory
+from coordq.interfaces.cli.demo.report import DemoReport, count_lines, make_report, print_report
+from coordq.interfaces.cli.demo.terminal import POLL_S, DemoTerminal
 from coordq.interfaces.cli.views.table import print_json, print_text
-from coordq.work.flows._sync.api import FlowHandle
-from coordq.work.worker.executor.loader import builtin_workers
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
 
-STALL_S: Final = 30.0
-"""When no task has ended for this time, the remaining ones are lost."""
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-START_S: Final = 120.0
-"""Time limit for the start of the worker."""
-POLL_S: Final = 0.1
-CONCURRENCY: Final = 4
-"""Low, because parsing uses the processor and does not wait."""
+PATIENCE_S: Final = 120.0
+"""The demo fails when it has waited for so long, and no task has ended meanwhile."""
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+class Demo:
+    """One run of the demo."""
+
+    def __init__(
+        self, client: Client, fleet: DemoFleet, files: list[Path], terminal: DemoTerminal
+    ) -> None:
+        self._client = client
+        self._fleet = fleet
+        self._files = files
+        self._terminal = terminal
+        self._say = terminal.say
+        self._consumer = SlowConsumer(client, len(files))
+        self._flow = audit_flow(files).compile()
+        self._publishers = {
+            node.id for node in self._flow.nodes if node.template.spec.name == PUBLISHER
+        }
+        self._history = DemoHistory()
+
+    def run(self, *, processes: int, faults: bool) -> DemoReport:
+        """Goes through all steps, and returns the report."""
+        missed = ""
+        totals = None
+        try:
+            self._start_fleet(processes)
+            self._fill_topic()
+            if faults:
+                other_zone = self._kill_worker()
+                self._kill_leader()
+                self._freeze(other_zone)
+            totals = self._finish()
+        except _NotObserved as error:
+            missed = str(error)
+        return make_report(
+            self._history,
+            task_ids=[node.id for node in self._flow.nodes],
+            findings=self._consumer.findings,
+            totals=totals,
+            lines=count_lines(self._files),
+            missed=missed,
+        )
+
+    # -- steps -------------------------------------------------------------------------------------
+
+    def _start_fleet(self, processes: int) -> None:
+        self._say("Starting two supervisors and four workers.")
+        self._fleet.start(processes)
+        self._wait_for("the fleet to start", self._is_fleet_ready)
+        self._say("The fleet is ready, with two workers in zone east and two in zone west.")
+
+    def _fill_topic(self) -> None:
+        self._client.flows.run(self._flow)
+        self._consumer.read_up_to(0.1)
+        self._say(f"The agents measure {len(self._files):,} files, and publish a finding for each.")
+        self._wait_for("backpressure", self._has_publisher_waited)
+        capacity = pluralize(self._consumer.capacity, "finding")
+        self._say(f"The topic is full at {capacity}, so the agents wait for the slow consumer.")
+
+    def _kill_worker(self) -> str:
+        """Kills the busiest worker, and returns the zone that still has all its workers."""
+        history = self._history
+        self._wait_for("a worker with unfinished tasks", self._are_publishers_blocked)
+        worker = max(
+            history.running.values(),
+            key=lambda name: len(history.tasks_of(name) & self._publishers),
+        )
+        self._fleet.kill(worker)
+        self._say(f"Killed worker {worker} with SIGKILL.")
+        self._consumer.read_up_to(0.4)
+        self._wait_for_verdict("worker-dead", worker)
+        self._wait_for(f"the tasks of {worker}", lambda: not history.tasks_of(worker))
+        return next(zone for zone, workers in ZONES.items() if worker not in workers)
+
+    def _kill_leader(self) -> None:
+        leader = self._history.leader
+        self._fleet.kill(leader)
+        self._say(f"Killed the leader, {leader}, with SIGKILL.")
+        self._wait_for("a new leader", lambda: self._history.leader != leader)
+
+    def _freeze(self, zone: str) -> None:
+        workers = ZONES[zone]
+        # On an overloaded machine, one of them may count as dead already.
+        self._wait_for(f"a healthy zone {zone}", lambda: self._is_healthy(zone))
+        for worker in workers:
+            self._fleet.send(worker, signal.SIGSTOP)
+        self._say(f"Froze both workers of zone {zone} with SIGSTOP.")
+        self._consumer.read_up_to(0.8)
+        self._wait_for_verdict("partition-detected", zone)
+        self._wait_for(f"the tasks of zone {zone}", lambda: not self._history.tasks_of(*workers))
+        for worker in workers:
+            self._fleet.send(worker, signal.SIGCONT)
+        self._say(f"Resumed zone {zone} with SIGCONT.")
+        self._wait_for_verdict("partition-healed", zone)
+
+    def _finish(self) -> dict[str, Any] | None:
+        """Lets the fleet finish its work, and returns the result of the flow if it has one."""
+        self._consumer.catch_up()
+        self._say(f"The consumer speeds up, after {len(self._consumer.findings):,} findings.")
+        tasks = len(self._flow.nodes)
+        self._wait_for("all tasks to end", lambda: len(self._history.outcomes) == tasks)
+        self._wait_for("the last findings", lambda: not self._client.bus.channel(TOPIC).entries)
+        self._say(f"All tasks have ended, and {len(self._consumer.findings):,} findings arrived.")
+        with suppress(FlowFailed):
+            return dict(self._client.flows.result(self._flow.id, timeout=PATIENCE_S)["report"])
+        return None
+
+    # -- observations ------------------------------------------------------------------------------
+
+    def _is_fleet_ready(self) -> bool:
+        serving = [
+            worker
+            for worker in self._client.workers.list()
+            if any(child["state"] == "serving" for child in worker.info["children"])
+        ]
+        has_workers = len(serving) == sum(map(len, ZONES.values()))
+        has_supervisors = len(self._client.fleet.status().supervisors) == len(SUPERVISORS)
+        return has_workers and has_supervisors and bool(self._history.leader)
+
+    def _is_healthy(self, zone: str) -> bool:
+        workers = self._client.fleet.status().workers
+        return all(worker.health.reachable for worker in workers if worker.zone == zone)
+
+    def _has_publisher_waited(self) -> bool:
+        with suppress(NotFound):  # the topic appears with its first message
+            return self._client.bus.channel(TOPIC).full_ms > 0
+        return False
+
+    def _are_publishers_blocked(self) -> bool:
+        """Returns whether some tasks that publish are running, and none of them can finish."""
+        published = len(self._history.succeeded() & self._publishers)
+        unread = published - len(self._consumer.findings)
+        is_stuck = self._consumer.is_paused and unread >= self._consumer.capacity
+        return is_stuck and not self._publishers.isdisjoint(self._history.running)
+
+    def _wait_for_verdict(self, kind: str, subject: str) -> None:
+        verdicts = self._history.verdicts
+        self._wait_for(f"the event {kind} about {subject}", lambda: verdicts.get(subject) == kind)
+
+    def _wait_for(self, what: str, has_happened: Callable[[], bool]) -> None:
+        """Prints events and lets the consumer read, until a condition holds."""
+        deadline = clock.monotonic() + PATIENCE_S
+        while not has_happened():
+            if clock.monotonic() > deadline:
+                raise _NotObserved(what)
+            self._terminal.pause()
+            self._fleet.check()
+            self._consumer.read()
+            ended_before = len(self._history.outcomes)
+            self._read_events()
+            if len(self._history.outcomes) > ended_before:
+                deadline = clock.monotonic() + PATIENCE_S
+
+    def _read_events(self) -> None:
+        for event in self._client.events(after=self._history.position):
+            for line in self._history.add(event):
+                self._say(line)
+
+
+class _NotObserved(Exception):
+    """The fleet did not do what the demo waited for."""
 
 
 def run_demo(
     path: Path | None = None,
     *,
-    processes: int = 4,
+    processes: int = 1,
     kill: bool = True,
     limit: int | None = None,
     keep_open: bool = False,
@@ -50,213 +206,72 @@ def run_demo(
     """Runs the demo and prints its report.
 
     Args:
-        path: A Python file or a folder. By default, Python's standard library.
-        processes: The number of the worker's child processes.
-        kill: Whether a child process is killed halfway.
+        path: A folder with Python files. By default, Python's standard library.
+        processes: The number of child processes of each worker.
+        kill: Whether processes are killed and frozen.
         limit: The maximum number of files.
         keep_open: Serve the dashboard after the report, until Ctrl-C.
         json: Print only the report, as JSON.
         url: The Redis to use. By default, an embedded one in a temporary folder.
 
     Returns:
-        The exit code: 0 if each task ended once, 130 after an early Ctrl-C, and otherwise 1.
+        The exit code: 0 if the report has no problem, 130 after an early Ctrl-C, and otherwise 1.
     """
     files = find_sources(path, limit)
-    screen = Screen(quiet=json)
+    terminal = DemoTerminal(quiet=json)
+    namespace = f"demo-{clock.now_ms()}"
     try:
         with ExitStack() as stack:
             for number in SIGNALS:
-                before = signal.signal(number, signal.default_int_handler)
+                before = signal.signal(number, terminal.interrupt)
                 stack.callback(signal.signal, number, before or signal.SIG_DFL)
-            demo = _DemoRun(stack, screen, files, url, processes)
-            link = demo.serve_dashboard(stack, required=keep_open) if keep_open or not json else ""
-            for number in SIGNALS:  # the cleanup is not interrupted
-                stack.callback(signal.signal, number, signal.SIG_IGN)
-            report = demo.run(kill=kill)
-            screen.close()
+            folder = stack.enter_context(_temporary_folder())
+            url = url or f"embedded://{folder / 'redis'}"
+            client = stack.enter_context(coordq.connect(url, namespace=namespace))
+            link = ""
+            if keep_open or not json:
+                link = stack.enter_context(_dashboard(url, namespace, terminal, required=keep_open))
+            fleet = stack.enter_context(closing(DemoFleet(url, namespace, folder)))
+            report = Demo(client, fleet, files, terminal).run(processes=processes, faults=kill)
             if json:
                 print_json(report)
             else:
-                show_report(report)
+                print_report(report)
             if keep_open:
+                print_text(f"The dashboard stays open until Ctrl-C: {link}", err=True)
                 with suppress(KeyboardInterrupt):
-                    print_text(f"the dashboard stays open until Ctrl-C: {link}", err=True)
                     while True:
-                        time.sleep(POLL_S)
+                        terminal.pause()
     except KeyboardInterrupt:
-        screen.close()
-        screen.say("interrupted; all processes of the demo have ended")
+        terminal.say("The demo was interrupted, and all its processes have ended.")
         return 130
-    return 0 if report["ok"] else 1
+    return 0 if report.ok else 1
 
 
-class _DemoRun:
-    """The processes and connections of one run; `stack` closes them."""
-
-    def __init__(
-        self, stack: ExitStack, screen: Screen, files: list[Path], url: str | None, processes: int
-    ) -> None:
-        self.screen = screen
-        self.files = files
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coordq-demo-")))
-        stack.callback(_wait_gone, folder / "redis" / "start.lock")
-        url = url or f"embedded://{folder / 'redis'}"
-        namespace = f"demo-{os.getpid()}"
-        screen.say(f"starting a worker with {processes} child processes")
-        self.client = stack.enter_context(coordq.connect(url, namespace=namespace))
-        self.url = url
-        self.worker = DemoWorker(url, namespace, folder, processes)
-        stack.callback(self.worker.end)
-        self.history = TaskHistory(frozenset())
-        self.cursor = "0"
-        self.killed_ms = 0
-
-    def serve_dashboard(self, stack: ExitStack, *, required: bool) -> str:
-        """Print and return the link to the flows. Raises InvalidSetting if a required one fails."""
-        environment = settings.environment(COORDQ_URL=self.url)
-        namespace = self.client.namespace
-        process, url_or_reason = stack.enter_context(
-            running_dashboard(environment, "--namespace", namespace)
-        )
-        if process is None:
-            if required:
-                raise InvalidSetting(url_or_reason)
-            self.screen.say(url_or_reason)
-            return ""
-        BackgroundTasks.start_thread(relay, process, self.screen.say)
-        address, slash, query = url_or_reason.rpartition("/")
-        link = f"{address}{slash}flows{query}"
-        self.screen.say(f"watch the flow in the dashboard: {link}")
-        return link
-
-    def run(self, *, kill: bool) -> dict[str, Any]:
-        """Run the flow, kill a process halfway, and return the report."""
-        self.worker.wait_ready(self.client)
-        start = clock.monotonic()
-        compiled = audit_flow(self.files).compile()
-        self.history = TaskHistory(frozenset(node.id for node in compiled.nodes))
-        audits = [node.id for node in compiled.nodes if node.template.spec.name == "audit_file"]
-        flow = self.client.flows.run(compiled)
-        self._watch(frozenset(audits) if kill else frozenset())
-        complete = len(self.history.ends) == len(self.history.ids)
-        totals = self._totals(flow) if complete else None
-        self._read_events("0")  # again from the start, because events of some shards may be missing
-        delivery = self.history.report(self.killed_ms)
-        return {
-            "ok": delivery["lost"] == 0 and delivery["executed_twice"] == 0,
-            "flow": {"id": flow.id, "state": flow.summary().state},
-            "delivery": delivery,
-            "totals": totals,
-            "dead_letters": self._dead_letters(),
-            "graph": self.client.flows.graph(flow.id),
-            "seconds": round(clock.monotonic() - start, 2),
-            "folder": os.path.commonpath([file.parent for file in self.files]),
-            "conditions": f"Python {sys.version.split()[0]}, {self.worker.processes} processes on"
-            f" {os.cpu_count()} processors, {CONCURRENCY} files each",
-        }
-
-    def _watch(self, audits: frozenset[str]) -> None:
-        """Follow the events until all tasks have ended, or none has ended for STALL_S.
-
-        When half of the tasks in `audits` have ended, a child process is killed.
-        """
-        ended = 0
-        since = clock.monotonic()
-        total = len(self.history.ids)
-        while ended < total and clock.monotonic() - since < STALL_S:
-            time.sleep(POLL_S)
-            self._read_events()
-            if len(self.history.ends) != ended:
-                ended = len(self.history.ends)
-                since = clock.monotonic()
-                self.screen.update(ended, total)
-            done = sum(task_id in audits for task_id in self.history.ends)
-            if audits and not self.killed_ms and done >= len(audits) // 2:
-                self.killed_ms = clock.now_ms()
-                pid = self.worker.kill_one(self.client)
-                self.screen.say(f"killed the child process {pid} of the worker")
-
-    def _totals(self, flow: FlowHandle) -> dict[str, Any] | None:
-        """Returns the result of the last task of the flow; None if it failed."""
+@contextmanager
+def _temporary_folder() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="coordq-demo-") as name:
         try:
-            return dict(flow.result(timeout=START_S)["report"])
-        except FlowFailed as error:
-            self.screen.say(str(error))
-            return None
-
-    def _read_events(self, after: str | None = None) -> None:
-        """Read the new events, or all events after `after`."""
-        for event in self.client.events(after=after or self.cursor):
-            self.history.add(event)
-            self.cursor = event.at
-
-    def _dead_letters(self) -> list[str]:
-        """Returns the error messages of the dead letters; each starts with the path of the file."""
-        errors = [
-            self.client.tasks.get(task_id).error or {} for task_id in self.history.ended("failed")
-        ]
-        return sorted(str(error.get("message", "no message")) for error in errors)
+            yield Path(name)
+        finally:
+            # The embedded Redis ends one second after its last connection.
+            deadline = clock.monotonic() + PATIENCE_S
+            while Path(name, "redis", "start.lock").exists() and clock.monotonic() < deadline:
+                time.sleep(POLL_S)
 
 
-def _wait_gone(lock: Path) -> None:
-    """Wait for the embedded Redis to end, one second after its last connection."""
-    deadline = clock.monotonic() + START_S
-    while lock.exists() and clock.monotonic() < deadline:
-        time.sleep(POLL_S)
-
-
-class DemoWorker:
-    """A process of `coordq worker` that runs workers/audit.py."""
-
-    def __init__(self, url: str, namespace: str, folder: Path, processes: int) -> None:
-        self.processes = processes
-        self._output = folder / "worker.log"
-        home = Path(coordq.__path__[0]).resolve().parent
-        command = [sys.executable, "-m", "coordq", "worker", str(builtin_workers() / "audit.py")]
-        command += ["--url", url, "--namespace", namespace, "--queues", "default"]
-        command += ["--processes", str(processes), "--concurrency", str(CONCURRENCY)]
-        with self._output.open("wb") as output:
-            self._process = subprocess.Popen(
-                command,
-                # Not the current folder, whose files could hide libraries.
-                cwd=folder if home.name in {"site-packages", "dist-packages"} else home,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C only reaches the demo, which ends the worker
-            )
-
-    def children(self, client: Client) -> list[dict[str, Any]]:
-        """Returns the info of the child processes that run tasks: pid, running and others."""
-        for view in client.workers.list():
-            if view.info.get("pid") == self._process.pid:
-                return [child for child in view.info["children"] if child["state"] == "serving"]
-        return []
-
-    def wait_ready(self, client: Client) -> None:
-        """Wait until all child processes run. Raises CoordqError if they do not start."""
-        deadline = clock.monotonic() + START_S
-        while len(self.children(client)) < self.processes:
-            if self._process.poll() is not None or clock.monotonic() > deadline:
-                output = self._output.read_text(errors="replace")[-2000:].strip()
-                raise CoordqError(f"The worker did not start. Its output:\n{output or '(none)'}")
-            time.sleep(POLL_S)
-
-    def kill_one(self, client: Client) -> int | None:
-        """Kill the child process with most running tasks. Returns its pid; None without one."""
-        running = {int(child["pid"]): int(child["running"]) for child in self.children(client)}
-        pid = max(running, key=lambda child_pid: running[child_pid], default=None)
-        if pid is not None:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        return pid
-
-    def end(self) -> None:
-        """End the worker and its child processes."""
-        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
-            with suppress(subprocess.TimeoutExpired):
-                self._process.send_signal(number)
-                self._process.wait(5.0)
-                break
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, signal.SIGKILL)  # the remaining processes of its session
+@contextmanager
+def _dashboard(
+    url: str, namespace: str, terminal: DemoTerminal, *, required: bool
+) -> Iterator[str]:
+    """Serves the dashboard, and yields its link. Raises InvalidSetting if a required one fails."""
+    environment = settings.environment(COORDQ_URL=url)
+    with running_dashboard(environment, "--namespace", namespace) as (process, link_or_reason):
+        if process is not None:
+            BackgroundTasks.start_thread(relay, process, terminal.say)
+            terminal.say(f"Watch the fleet in the dashboard: {link_or_reason}")
+        elif required:
+            raise InvalidSetting(link_or_reason)
+        else:
+            terminal.say(link_or_reason)
+        yield link_or_reason

@@ -1,0 +1,60 @@
+"""The slow consumer of the demo, which reads the agents' findings from a bounded topic."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+
+TOPIC: Final = "audit.findings"
+CAPACITY: Final = 50
+SLOW_S: Final = 60.0
+"""At its slow pace, the consumer would need this long for all findings."""
+
+
+class SlowConsumer:
+    """Reads findings at a slow pace, and only up to a share that the demo raises step by step.
+
+    The agents cannot get further ahead than the topic's capacity. So there is still work to do
+    during each fault, however fast or slow the machine is.
+    """
+
+    def __init__(self, client: Client, files: int) -> None:
+        self.capacity = max(1, min(CAPACITY, files // 10))
+        self.findings: list[dict[str, Any]] = []
+        """All that it has received, including repeats."""
+        self._files = files
+        self._allowed = 0
+        self._began = 0.0
+        self._is_slow = True
+        client.bus.set_channel_capacity(TOPIC, max_entries=self.capacity, max_bytes=1_000_000)
+        self._subscription = client.bus.subscribe(TOPIC, group="reviewer")
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether it has read its share."""
+        return len(self.findings) >= self._allowed
+
+    def read_up_to(self, share: float) -> None:
+        """Lets it read slowly until it has this share of all findings, from 0 to 1."""
+        self._began = self._began or clock.monotonic()
+        self._allowed = int(share * self._files)
+
+    def catch_up(self) -> None:
+        """Lets it read all remaining findings as fast as they come."""
+        self._is_slow = False
+
+    def read(self) -> None:
+        """Receives and acknowledges the findings that are due, without waiting for any."""
+        wanted = self.capacity
+        if self._is_slow:
+            due = int((clock.monotonic() - self._began) / SLOW_S * self._files)
+            wanted = min(due, self._allowed) - len(self.findings)
+        if wanted <= 0:
+            return
+        for delivery in self._subscription.receive_many(wanted, timeout=0):
+            self.findings.append(delivery.body)
+            delivery.ack()

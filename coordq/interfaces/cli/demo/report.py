@@ -1,0 +1,129 @@
+"""Checks the outcome of the demo against the files themselves, and prints it."""
+
+from __future__ import annotations
+
+import codecs
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.demo.history import DemoHistory
+from coordq.interfaces.cli.views.table import Column, Columns, print_table, print_text
+
+
+@dataclass(frozen=True, slots=True)
+class DemoCount(JSONFields):
+    """What became of the tasks, or of the findings."""
+
+    expected: int
+    lost: int
+    repeated: int
+    """Tasks that started more than once, or findings that arrived more than once."""
+    recovered: int
+    """Tasks that succeeded after they were taken from a worker, or the findings of such tasks."""
+
+
+@dataclass(frozen=True, slots=True)
+class DemoReport(JSONFields):
+    """The outcome of the demo."""
+
+    JSON_PROPERTIES = ("ok",)
+
+    tasks: DemoCount
+    findings: DemoCount
+    lines: int
+    """The lines of all files, as the demo has counted them itself."""
+    totals: dict[str, Any] | None
+    """The result of the flow's last task, or None if it has none."""
+    problems: list[str]
+
+    @property
+    def ok(self) -> bool:
+        """Whether everything happened as it should."""
+        return not self.problems
+
+
+def count_lines(files: Sequence[Path]) -> dict[str, int]:
+    """Returns the number of lines of each file. It shares no code with the agents."""
+    return {
+        str(file): len(file.read_bytes().removeprefix(codecs.BOM_UTF8).splitlines())
+        for file in files
+    }
+
+
+def make_report(
+    history: DemoHistory,
+    *,
+    task_ids: Collection[str],
+    findings: Sequence[dict[str, Any]],
+    totals: dict[str, Any] | None,
+    lines: dict[str, int],
+    missed: str = "",
+) -> DemoReport:
+    """Compares what the fleet did with what it should have done.
+
+    Args:
+        history: The events of the run.
+        task_ids: All tasks of the flow.
+        findings: What the consumer has received.
+        totals: The result of the flow's last task.
+        lines: The result of `count_lines`.
+        missed: What the demo waited for in vain, if anything.
+    """
+    recovered = history.recovered()
+    outcomes = [history.outcomes.get(task, []) for task in task_ids]
+    tasks = DemoCount(
+        expected=len(task_ids),
+        lost=sum("succeeded" not in ends and "skipped" not in ends for ends in outcomes),
+        repeated=sum(starts > 1 for starts in history.starts.values()),
+        recovered=len(recovered),
+    )
+    received = Counter(finding["path"] for finding in findings)
+    messages = DemoCount(
+        expected=len(lines),
+        lost=len(lines.keys() - received.keys()),
+        repeated=sum(times > 1 for times in received.values()),
+        recovered=len(recovered & {finding["task"] for finding in findings}),
+    )
+    ended_twice = sum(len(ends) > 1 for ends in outcomes)
+    wrong = sum(finding["lines"] != lines.get(finding["path"]) for finding in findings)
+    all_lines = sum(lines.values())
+
+    problems = []
+    if missed:
+        problems.append(f"The demo waited in vain for {missed}.")
+    if tasks.lost:
+        problems.append(f"{pluralize(tasks.lost, 'task')} did not succeed.")
+    if ended_twice:
+        problems.append(f"{pluralize(ended_twice, 'task')} ended more than once.")
+    if messages.lost:
+        problems.append(f"{pluralize(messages.lost, 'finding')} did not arrive.")
+    if wrong:
+        problems.append(f"{pluralize(wrong, 'finding')} had a wrong number of lines.")
+    if totals is None or (totals["files"], totals["lines"]) != (len(lines), all_lines):
+        problems.append(f"The flow did not count {len(lines):,} files with {all_lines:,} lines.")
+    return DemoReport(tasks, messages, all_lines, totals, problems)
+
+
+def print_report(report: DemoReport) -> None:
+    """Prints the table, and the result of the checks."""
+    counts = {"Tasks": report.tasks, "Findings": report.findings}
+    columns: Columns[str] = (
+        Column("What", lambda what: what),
+        Column("Expected", lambda what: counts[what].expected, right=True),
+        Column("Lost", lambda what: counts[what].lost, right=True),
+        Column("Repeated", lambda what: counts[what].repeated, right=True),
+        Column("Recovered", lambda what: counts[what].recovered, right=True),
+    )
+    print_text("")
+    print_table(columns, counts)
+    print_text("")
+    for problem in report.problems:
+        print_text(f"Failed: {problem}")
+    if report.ok:
+        files = f"{report.findings.expected:,} files with {report.lines:,} lines"
+        print_text(f"Nothing was lost. The results match an independent count of {files}.")
