@@ -15,6 +15,7 @@ PROGRAMS: Final = {
     "calm": "chaos.drills.calm",
     "drill": "chaos.drills.drill",
     "failover": "chaos.drills.failover",
+    "failover-loss": "chaos.drills.failover_loss",
     "partition": "chaos.drills.partition",
     "scaling": "chaos.drills.scaling",
     "screenshots": "dashboard.screenshots",
@@ -26,6 +27,7 @@ PROGRAMS: Final = {
     "bench-neighbours": "benchmarks.calls.neighbours",
     "swarm": "benchmarks.swarm",
     "compare-peers": "benchmarks.comparisons.compare_peers",
+    "compare-durable": "benchmarks.comparisons.compare_durable",
     "compare-rq": "benchmarks.comparisons.compare_rq",
     "evaluate-routes": "benchmarks.routes.evaluate_routes",
 }

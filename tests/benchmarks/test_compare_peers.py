@@ -20,3 +20,15 @@ def test_each_figure_is_printed() -> None:
     done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
 
     assert len(re.findall(r"\| +[\d,.]+ \|$", done.stdout, re.MULTILINE)) == 5, done.stderr
+
+
+def test_each_figure_of_durable_runs_is_printed() -> None:
+    """Again only for coordq. The output says how its steps were stored."""
+    run = Path(__file__).parents[2] / "scripts" / "run.py"
+    options = ["--only=coordq", "--scale=0.05", "--rounds=1"]
+    words = [sys.executable, str(run), "compare-durable", *options]
+
+    done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
+
+    assert len(re.findall(r"\| +[\d,.]+ \|$", done.stdout, re.MULTILINE)) == 4, done.stderr
+    assert "appendfsync always" in done.stdout

@@ -28,17 +28,17 @@ ROUND_TRIPS: Final = 1000
 STAMP_EVERY: Final = 100
 
 
-def install(peer: Peer) -> Path:
-    """Returns the folder of the peer's environment. Raises OSError, CalledProcessError."""
-    if not peer.runtime:
+def install(runtime: str, requirements: str) -> Path:
+    """Returns the folder of a peer's environment. Raises OSError, CalledProcessError."""
+    if not runtime:
         return Path(sys.prefix)
-    packages = peer.packages.split()
+    packages = requirements.split()
     folder = CACHE / re.sub(r"[^\w.]+", "-", packages[0])
     if not (folder / "installed").exists():
         commands = [["npm", "install", "--silent", "--prefix", str(folder), *packages]]
-        if peer.runtime != "npm":
+        if runtime != "npm":
             pip = [str(folder / "bin/pip"), "install", "--quiet", *packages]
-            commands = [[peer.runtime, "-m", "venv", str(folder)], pip]
+            commands = [[runtime, "-m", "venv", str(folder)], pip]
         for command in commands:
             subprocess.run(command, check=True, stdout=sys.stderr)
         (folder / "installed").touch()
@@ -126,7 +126,7 @@ def main() -> int:
     homes = {}
     for name in options.only:
         try:
-            homes[name] = install(PEERS[name])
+            homes[name] = install(PEERS[name].runtime, PEERS[name].packages)
         except (OSError, subprocess.CalledProcessError) as error:
             print(f"{name} is left out, because it cannot be installed: {error}", file=sys.stderr)
     figures = defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))

@@ -35,10 +35,14 @@ def find_postgres() -> Path | None:
 
 
 class PostgresServer:
-    """Runs within a `with` block, and listens only on a socket in its private folder."""
+    """Runs within a `with` block, and listens only on a socket in its private folder.
 
-    def __init__(self, programs: Path) -> None:
+    Without `fsync` it does not wait for the disk, which makes tests faster.
+    """
+
+    def __init__(self, programs: Path, *, fsync: bool = False) -> None:
         self._programs = programs
+        self._fsync = "on" if fsync else "off"
         # TMPDIR may be private to root, or too long for a socket.
         self._folder = Path(tempfile.mkdtemp(prefix="coordq-postgres-", dir="/tmp"))
         self._options: dict[str, Any] = {"cwd": self._folder, "env": _ENVIRONMENT}
@@ -63,7 +67,8 @@ class PostgresServer:
     def start(self) -> None:
         """Starts the server, and waits until it accepts connections."""
         log = self._folder / "log"
-        command = [str(self._programs / "postgres"), "-D", "data", "-F", "-h", ""]
+        command = [str(self._programs / "postgres"), "-D", "data", "-h", ""]
+        command += ["-c", f"fsync={self._fsync}"]
         command += ["-k", str(self._folder), "-c", "dynamic_shared_memory_type=mmap"]
         with log.open("wb") as output:
             self._process = subprocess.Popen(command, stderr=output, **self._options)

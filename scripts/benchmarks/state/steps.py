@@ -1,19 +1,15 @@
-"""Benchmarks steps beside those of DBOS, and the time from `ctx.emit` to a reader.
+"""Benchmarks steps, and the time from `ctx.emit` to a reader.
 
-coordq runs on its embedded server, which writes to disk, with a worker in another process. DBOS
-runs on SQLite, and is measured only if it is installed: `pip install dbos`. The two differ in what
-a loss of power can undo: the embedded server syncs its file once a second, SQLite at each commit.
+It uses the embedded server, which syncs its file once a second, and a worker in another process.
+`scripts/run.py compare-durable` measures steps beside those of DBOS and Temporal.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -76,20 +72,6 @@ async def talk(ctx: Context, amount: int) -> None:
         await ctx.emit(clock.monotonic())
 
 
-def _dbos_steps(folder: str) -> list[float]:
-    """The milliseconds of each step of a sync workflow, which is the faster kind."""
-    dbos = import_module("dbos").DBOS
-    url = f"sqlite:///{folder}/dbos.sqlite"
-    dbos(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
-    step = dbos.step()(answer)
-    workflow = dbos.workflow(name="steps")(lambda: time_each(step, STEPS))
-    dbos.launch()
-    try:
-        return list(workflow())
-    finally:
-        dbos.destroy(destroy_registry=True)
-
-
 def steps() -> Figures:
     """Measures a step of 1 kB early and late in a task, and the latency of output."""
     with TemporaryDirectory() as folder, closing(RunTimesFile(1)) as unused:
@@ -103,19 +85,10 @@ def steps() -> Figures:
                 (clock.monotonic() - item.chunk) * 1000 for item in items if item.kind == "chunk"
             ]
         tenth = STEPS // 10
-        figures = {
+        return {
             "steps: one of 1 kB, async handler, p50, ms": median(took),
             "steps: one of 1 kB, sync handler, p50, ms": median(blocking),
             "steps: last 100 : first 100 of 1,000": median(took[-tenth:]) / median(took[:tenth]),
             "output: emit to reader, p50, ms": median(late),
             "output: emit to reader, p99, ms": quantile(late, 99),
         }
-        if find_spec("dbos") is None:
-            print("DBOS is not measured: pip install dbos", file=sys.stderr)
-            return figures
-        of_dbos = median(_dbos_steps(folder))
-    return figures | {
-        "steps: DBOS on SQLite, p50, ms": of_dbos,
-        "steps: async handler : DBOS": median(took) / of_dbos,
-        "steps: sync handler : DBOS": median(blocking) / of_dbos,
-    }
