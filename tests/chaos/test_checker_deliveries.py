@@ -106,13 +106,34 @@ def handled_before_a_critical_one(builder: HistoryBuilder) -> None:
 
 
 def handled_before_a_critical_one_of_the_same_moment(builder: HistoryBuilder) -> None:
-    """A worker that shut down may have received the critical message and given it back."""
+    """Both may have been on their way at the same time."""
     overtaking(builder, later_ms=OVERTAKE_MS // 2)
 
 
 def handled_before_a_redelivery(builder: HistoryBuilder) -> None:
     """The first delivery came in time."""
     overtaking(builder, later_ms=OVERTAKE_MS, attempt=2)
+
+
+def returned(builder: HistoryBuilder, group: str, ms: int) -> None:
+    """A worker gives the critical message back."""
+    builder.history.bus.read(["delivery-returned", group, ONE, str(ms)])
+
+
+def handled_before_one_that_was_given_back(builder: HistoryBuilder) -> None:
+    """The first delivery came in time, to a worker that was shutting down."""
+    returned(builder, UNORDERED, builder.ms + OVERTAKE_MS)
+    handled_before_a_critical_one(builder)
+
+
+def handled_before_one_that_another_group_gave_back(builder: HistoryBuilder) -> None:
+    returned(builder, ORDERED, builder.ms + OVERTAKE_MS)
+    handled_before_a_critical_one(builder)
+
+
+def handled_before_one_that_was_given_back_later(builder: HistoryBuilder) -> None:
+    handled_before_a_critical_one(builder)
+    returned(builder, UNORDERED, builder.ms)
 
 
 def handled_in_another_process_before_a_critical_one(builder: HistoryBuilder) -> None:
@@ -251,6 +272,7 @@ ALLOWED = [
     redelivered_after_the_first_was_told_to_stop,
     handled_before_a_critical_one_of_the_same_moment,
     handled_before_a_redelivery,
+    handled_before_one_that_was_given_back,
     handled_in_another_process_before_a_critical_one,
     a_critical_message_to_itself_first,
     received_completely,
@@ -264,6 +286,8 @@ ALLOWED = [
 FORBIDDEN: list[tuple[BuildHistory, str]] = [
     (delivered_to_two_at_once, "concurrent"),
     (handled_before_a_critical_one, "priority"),
+    (handled_before_one_that_another_group_gave_back, "priority"),
+    (handled_before_one_that_was_given_back_later, "priority"),
     (a_critical_message_to_itself_last, "priority"),
     (one_broadcast_missed, "message"),
     (missed_by_a_process_that_lived_on, "message"),

@@ -16,6 +16,7 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from chaos.checks.lost_deliveries import lost_delivery
@@ -87,7 +88,7 @@ def _priority(history: History) -> Iterator[Violation]:
     others: list[tuple[tuple[str, str, int], int, int]] = []
     for run in bus.runs:
         message = bus.messages.get(run.id)
-        if message is None or run.attempt > 1 or not _has_single_line(run.group):
+        if message is None or not _has_single_line(run.group) or _is_redelivery(history, run):
             continue
         if message.priority == CRITICAL:
             critical.append((run, message))
@@ -101,6 +102,12 @@ def _priority(history: History) -> Iterator[Violation]:
         if later_ms < run.began_ms:
             evidence = f"{run.group} received it after what was published {OVERTAKE_MS} ms later"
             yield Violation("priority", run.id, evidence, lost_delivery(history, run))
+
+
+def _is_redelivery(history: History, run: ListenerRun) -> bool:
+    """Whether the group had the message before. One that was given back keeps its attempt."""
+    returned_ms = history.bus.returned_ms.get((run.group, run.id), inf)
+    return run.attempt > 1 or returned_ms <= run.began_ms
 
 
 def _has_single_line(group: str) -> bool:

@@ -105,6 +105,8 @@ class BusHistory:
     turns: dict[str, AcknowledgedMessage] = field(default_factory=dict)
     """Acknowledged turns, by message id."""
     runs: list[ListenerRun] = field(default_factory=list)
+    returned_ms: dict[tuple[str, str], int] = field(default_factory=dict)
+    """When a worker first gave a message back without using up an attempt, by group and id."""
     rejected: int = 0
     """How many messages a full channel rejected at first."""
     _running: dict[tuple[str, str], ListenerRun] = field(default_factory=dict)
@@ -138,3 +140,6 @@ class BusHistory:
                 run = self._running.pop((process, number))
                 run.outcome = intern(outcome)
                 run.ended_ms = int(ms)
+            case ["delivery-returned", group, message_id, ms]:
+                key = intern(group), message_id
+                self.returned_ms[key] = min(int(ms), self.returned_ms.get(key, int(ms)))

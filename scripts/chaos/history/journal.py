@@ -46,6 +46,7 @@ A listener
     voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>
     delivery-ended <process> <run> <group> <id> <attempt> <outcome> <ms>
+    delivery-returned <group> <id> <ms>
 An event tailer
     event <at> <kind> <subject> <version> <fence> <queue> <name> <detail>
     gap <last entry read> <oldest entry>

@@ -12,7 +12,7 @@ from pathlib import Path
 from chaos.workload.agent_runs import add_agent_runs, add_reviewers
 from chaos.workload.containers import add_container_tasks
 from chaos.workload.handlers import Recorder, recording_agent
-from chaos.workload.listeners import catalog_agent, listening_agents
+from chaos.workload.listeners import catalog_agent, listening_agents, record_returned_messages
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
 from chaos.workload.polls import add_polls, poll_agents
 from chaos.workload.sagas import add_sagas
@@ -23,6 +23,7 @@ from coordq.work.handlers.context import Context
 def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     """Returns all agents by name; their handlers keep their journals in `folder`."""
     recorder = Recorder(folder)
+    record_returned_messages(recorder)
     agent = recording_agent(recorder)
     add_orders(agent, recorder, version)
     add_cancelled_orders(agent, recorder)

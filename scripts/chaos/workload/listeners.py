@@ -18,6 +18,9 @@ from chaos.history.journal import monotonic_ms
 from chaos.workload.handlers import Recorder
 from chaos.workload.tasks import BACKOFF
 from coordq import Agent
+from coordq.engine.codes import LANE, SETTLEMENT
+from coordq.fleet.bus.calls.receive import ReceivedEntry
+from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.work.handlers.context import Context
 
 PARTICIPANTS: Final = ("ada", "bob")
@@ -48,8 +51,8 @@ PRODUCER_MAILBOX: Final = "@producer-"
 VISIBILITY_S: Final = 2.0
 """So short that a worker which is stopped loses its messages."""
 OVERTAKE_MS: Final = 500
-"""A critical message certainly overtakes what was published so much later. Earlier messages may
-come first: a worker that shuts down gives back what it had just received."""
+"""A critical message certainly overtakes what was published so much later, unless a worker has
+given it back."""
 DELIVERIES: Final = 8
 MANY_DELIVERIES: Final = 100
 """In a session no turn may become a dead letter: a full Redis rejects answers, and that costs
@@ -79,6 +82,24 @@ def listening_agents(recorder: Recorder) -> tuple[Agent, ...]:
         _handle_in_thread(recorder, ctx, _mailbox_of(ctx, bob), body)
 
     return agents
+
+
+def record_returned_messages(recorder: Recorder) -> None:
+    """Makes this process record the critical messages that it gives back, as when it shuts down.
+
+    No listener sees that, and the next delivery has the same attempt. Without the record, the
+    checker would take it for a first delivery that came late.
+    """
+    settle = ShardConsumer.settle
+
+    def recording(self: ShardConsumer, action: str, received: ReceivedEntry, **more: Any) -> None:
+        is_returned = action in {SETTLEMENT.RETURN, SETTLEMENT.DEFER}
+        if is_returned and received.place.startswith(LANE.CRITICAL):
+            message_id = received.message().id
+            recorder.journal.write("delivery-returned", received.group, message_id, monotonic_ms())
+        settle(self, action, received, **more)
+
+    ShardConsumer.settle = recording  # type: ignore[method-assign]
 
 
 def catalog_agent(recorder: Recorder, version: int) -> Agent:
