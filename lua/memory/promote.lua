@@ -10,7 +10,7 @@ ARGV[4]  body        JSON
 ARGV[5]  embedder    its name, or ''
 ARGV[6]  vector      or ''
 
-Returns  1 if it was changed, else 0
+Returns  1 if it was changed, else 0, also when the memory's share of maxmemory has no room for it
 ]]
 --- @include lib/epoch
 --- @include memory/lib/memory
@@ -20,6 +20,9 @@ local root = memory.root
 local id = ARG.id
 local state = memory.read(id)
 if not state or state.tier ~= 'cold' or state.version ~= tonumber(ARG.version) then return 0 end
+-- Weaker entries leave only after all promotions, which must not take the room of tasks meanwhile.
+local is_in_redis = state.bytes > 0
+if not is_in_redis and not memory.fits(#ARG.body + #ARG.vector, 1) then return 0 end
 -- stylua: ignore
 redis.call(
   'HSET', root .. 'entry:' .. id,

@@ -33,7 +33,8 @@ def tiers(server: Server) -> Iterator[Tiers]:
 def share(server: Server, maxmemory: int = MAXMEMORY) -> float:
     """The part of maxmemory that the keys of the memory use, as Redis measures it."""
     keys = server.ask("KEYS", "*memory:*")
-    return float(sum(server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys) / maxmemory)
+    sizes = [server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys]
+    return float(sum(size or 0 for size in sizes) / maxmemory)  # a lock may have expired since
 
 
 @pytest.mark.parametrize(("size", "ttl"), [(1, None), (2000, 600)])
@@ -74,6 +75,26 @@ def test_with_a_store_the_warm_tier_shrinks(
     assert tiers.mover().is_due()
     tiers.maintain()
     assert not tiers.mover().is_due()
+
+
+def test_promotions_stay_within_the_share(
+    server: Server, tiers: Tiers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Entries that a search has used must not fill Redis before weaker ones have left."""
+    server.config(maxmemory=str(2 * MAXMEMORY))
+    monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
+    for n in range(50):
+        tiers.memory.add(f"old {n} {'x' * 50_000}")
+    for n in range(30):
+        tiers.memory.add(f"new {n} {'x' * 50_000}")
+    tiers.memory.search("old", limit=50)
+    warm = tiers.memory.stats().warm
+
+    mover = tiers.mover()
+    mover.maintain()
+
+    assert mover.counts["promote"] > 0
+    assert (warm + mover.counts["promote"]) * 50_000 < 2 * MAXMEMORY / 4
 
 
 def test_the_states_of_cold_entries_count(

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -55,8 +54,10 @@ class TierMover:
     def maintain(self) -> None:
         """Promotes cold entries that were used, and demotes weak ones. The leader calls it."""
         sized = entries_in_redis(self._engine)
-        with suppress(RedisFull):  # moving makes room
+        try:
             sized = self._review(sized)
+        except RedisFull:  # demoting makes room, and must know what was promoted before the error
+            sized = entries_in_redis(self._engine)
         self._demote(sized)
 
     def is_overdue(self, added: AddedEntry) -> bool:
