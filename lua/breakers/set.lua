@@ -4,7 +4,8 @@ breakers/set: sets the thresholds of a breaker; shard 0 only.
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   what is called
-ARGV[2]  text      thresholds, see breakers/lib/breaker; "" for the defaults
+ARGV[2]  text      thresholds, see breakers/lib/breaker, with "-" for those that stay as they are;
+                   "" for the defaults
 
 Returns  1 when something was changed, else 0
 
@@ -12,7 +13,12 @@ The counters of its window are deleted, because the window may have another leng
 ]]
 --- @include breakers/lib/breaker
 local breaker = load_breaker(ARG.subject)
-local text = ARG.text ~= '' and ARG.text or nil
+local next_stored = string.gmatch(breaker.set or THRESHOLDS, '%S+')
+local merged = string.gsub(ARG.text, '%S+', function(given)
+  local stored = next_stored()
+  return given == '-' and stored or given
+end)
+local text = merged ~= '' and merged or nil
 if breaker.set == text then
   if breaker.known then breaker.touch() end
   return 0

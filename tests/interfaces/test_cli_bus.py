@@ -124,6 +124,20 @@ def test_capacity_is_set_and_reset(shell: Shell, client: Client) -> None:
     assert shell.line("bus", "capacity", "orders.*", "--max-entries", "0").endswith("the default")
 
 
+def test_one_limit_of_a_capacity_keeps_the_other(shell: Shell) -> None:
+    """It is the channel's own, or that of the pattern which has applied to it."""
+    shell("bus", "capacity", "**", "--max-bytes", "1G")
+    shell("bus", "capacity", "orders.created", "--max-entries", "50000")
+    shell("bus", "capacity", "@ada", "--max-entries", "3", "--max-bytes", "1K")
+    shell("bus", "capacity", "@ada", "--max-bytes", "2K")
+
+    assert [tuple(row.values()) for row in shell.json("bus", "capacity")] == [
+        ("**", 10_000, 2**30),
+        ("@ada", 3, 2048),
+        ("orders.created", 50_000, 2**30),
+    ]
+
+
 def test_capacities_are_listed(shell: Shell, client: Client) -> None:
     """Channels with the default capacity are not in the list."""
     assert shell.json("bus", "capacity") == []

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import Collection
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""
 
+_log = logging.getLogger("coordq")
+
 
 class AsyncAgentsAPI(AsyncAPIBase):
     """The registry of agents, of which this client keeps a copy that each call updates.
@@ -89,6 +92,9 @@ class AsyncAgentsAPI(AsyncAPIBase):
     ) -> AgentView:
         """Registers an agent that no worker hosts, or replaces its profile.
 
+        Like `coordq.Agent`, the call describes the whole agent. A warning is logged if it leaves
+        out a field that the agent had. To change single fields, use `update`.
+
         Args:
             ttl: Seconds for which it is online after each `heartbeat`. Defaults to 30.
             load: How busy it is, from 0 (idle) to 1.
@@ -105,6 +111,8 @@ class AsyncAgentsAPI(AsyncAPIBase):
         checked_profile = make_profile(name, ttl=ttl, **profile)
         check_load("load", load)
         _check_version(expected_version)
+        await update_directory(self._engine, self.directory, afresh=True)
+        earlier = self.directory.entry(name)
         with cache_invalidation.AGENTS.changing():
             result = await self._engine.run(
                 calls.register_agent(
@@ -113,6 +121,13 @@ class AsyncAgentsAPI(AsyncAPIBase):
             )
         if result.status != "ok":
             raise _refusal(name, result, expected_version)
+        earlier_fields = parse_json_object(earlier.description) if earlier else {}
+        if dropped := sorted(earlier_fields.keys() - profile.keys() - {"ttl_ms"}):
+            _log.warning(
+                "agent %s has lost its %s, because register() replaces the whole profile",
+                name,
+                ", ".join(dropped),
+            )
         return await self.get(name)
 
     async def heartbeat(self, name: str, *, load: float | None = None) -> float:

@@ -117,7 +117,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         return await read_states(self._engine, subjects)
 
     async def set(self, subject: str, **thresholds: Any) -> BreakerView:
-        """Gives a breaker its own thresholds. What is left out has the default.
+        """Changes the given thresholds of a breaker, and keeps the others. `unset` resets all.
 
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
         calls and the share `failure_rate` (0.5) have failed. After `recovery` (30 s) it tries
@@ -131,12 +131,9 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     async def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
         """Gives a breaker its own thresholds, or with None the default ones."""
+        thresholds = None if options is None else make_thresholds(**options)
         with cache_invalidation.BREAKERS.changing():
-            await self._engine.run(
-                calls.set_thresholds(
-                    subject, None if options is None else make_thresholds(**options)
-                )
-            )
+            await self._engine.run(calls.set_thresholds(subject, thresholds, only=options))
         (view,) = await self._engine.run(calls.get_breakers(subject))
         return view
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -167,9 +168,11 @@ def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[boo
     return Call("breakers/override", 0, args, lambda reply: reply == 1)
 
 
-def set_thresholds(subject: str, thresholds: Thresholds | None) -> Call[bool]:
-    """Sets the thresholds of a breaker; None resets them to the defaults."""
-    text = "" if thresholds is None else thresholds.to_text()
+def set_thresholds(
+    subject: str, thresholds: Thresholds | None, *, only: Collection[str] | None = None
+) -> Call[bool]:
+    """Sets all thresholds of a breaker, or `only` some; None resets them to the defaults."""
+    text = "" if thresholds is None else thresholds.to_text(only)
     return Call("breakers/set", 0, (check_subject(subject), text), lambda reply: reply == 1)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
@@ -51,17 +52,23 @@ class Thresholds(JSONFields):
                     name, f"{name}={value!r}: give {whole} from {minimum:g} to {maximum:,g}."
                 )
 
-    def to_text(self) -> str:
-        """Returns the text that Redis stores, see lua/breakers/lib/breaker.lua."""
-        numbers = (
-            self.failures,
-            self.failure_rate,
-            self.min_calls,
-            round(self.window * 1000),
-            round(self.recovery * 1000),
-            self.probes,
+    def to_text(self, only: Collection[str] | None = None) -> str:
+        """Returns the text that Redis stores, see lua/breakers/lib/breaker.lua.
+
+        The thresholds that `only` leaves out are "-", which tells `breakers/set` to keep them.
+        """
+        numbers = {
+            "failures": self.failures,
+            "failure_rate": self.failure_rate,
+            "min_calls": self.min_calls,
+            "window": round(self.window * 1000),
+            "recovery": round(self.recovery * 1000),
+            "probes": self.probes,
+        }
+        return " ".join(
+            f"{number:.15g}" if only is None or name in only else "-"
+            for name, number in numbers.items()
         )
-        return " ".join(f"{number:.15g}" for number in numbers)
 
     def describe(self) -> str:
         """Returns a description: `5 failures and 50% of 5 calls in 1m; 30s open, 3 probes`."""

@@ -43,7 +43,9 @@ class AsyncRoutingAPI(AsyncAPIBase):
         return cls(client.engine, client.agents.directory)
 
     async def configure(self, **options: Any) -> None:
-        """Changes how texts are routed, and clears the cache. What is left out has the default.
+        """Changes how this client routes texts, and clears the cache.
+
+        An option that you leave out stays as it is, and None resets one.
 
         Args:
             **options: Those of `coordq.SemanticRouter`: `routes`, `embedder`, `threshold` and

@@ -31,6 +31,8 @@ class RegistryRouter:
         self.directory = directory
         self._lock = Lock()  # never held while an embedder is at work
         self._refreshing = Lock()
+        self._configuring = Lock()
+        self._options: dict[str, Any] = {}
         self._updated_s = float("-inf")
         self._read_s = float("-inf")
         """When the agents of the current routes were read."""
@@ -40,17 +42,23 @@ class RegistryRouter:
         self._declared: Mapping[str, Route] = {}
         self.current = SemanticRouter()
 
-    def configure(
+    def configure(self, **changes: Any) -> None:
+        """Changes some options, and keeps the others. Changes nothing if one is invalid."""
+        with self._configuring:
+            options = self._options | changes
+            self._replace_router(**options)
+            self._options = options
+
+    def _replace_router(
         self,
         *,
         routes: Routes | None = None,
-        agents: bool = True,
+        agents: bool | None = None,
         embedder: Embedding = None,
         threshold: float | None = None,
         fallback: str | None = None,
         cache: RouteCacheOptions | None = None,
     ) -> None:
-        """Replaces router and declared routes. Changes nothing if an option is invalid."""
         declared = checked(routes or {})
         router = SemanticRouter(
             declared, embedder=embedder, threshold=threshold, fallback=fallback, caching=cache
@@ -58,7 +66,7 @@ class RegistryRouter:
         with self._lock:
             self.current = router
             self._declared = declared
-            self._includes_agents = agents
+            self._includes_agents = agents is None or agents
             self._updated_s = float("-inf")
             self._indexed_state = None
 

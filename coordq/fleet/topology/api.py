@@ -13,7 +13,7 @@ from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidOption, NotFound
+from coordq.errors import InvalidOption, NotFound, UnrecognizedData
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.supervisor import cache_invalidation
@@ -68,7 +68,8 @@ class AsyncTopologyAPI(AsyncAPIBase):
             reason: Why, for the event and the history.
             **options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
                 `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
-                `in_flight` and `adapt`. See coordq.Topology.
+                `in_flight` and `adapt`. See coordq.Topology. `non_members` and `in_flight` stay as
+                they are if you leave them out.
 
         Raises:
             InvalidInput: The topology is not valid (`invalid-topology`, `invalid-name`). The error
@@ -179,7 +180,17 @@ class AsyncTopologyAPI(AsyncAPIBase):
             members = await self.available_agents()
             if not members:
                 raise invalid_topology("size", "No agent is online: name the members.")
-        return make_topology(kind, members or (), **options)
+        return make_topology(kind, members or (), **await self._lasting_options() | options)
+
+    async def _lasting_options(self) -> dict[str, Any]:
+        """Returns the options of the present topology that do not depend on its kind."""
+        try:
+            topology = (await self.get()).topology
+        except UnrecognizedData:  # setting a new one is the repair
+            return {}
+        if topology is None:
+            return {}
+        return {"non_members": topology.non_members, "in_flight": topology.in_flight}
 
 
 def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:

@@ -45,25 +45,30 @@ async def agent_register(
     ctx: ToolContext,
     *,
     agent: Annotated[str, "A name that no other agent uses, such as ada-backend."] = "",
-    capabilities: Annotated[Sequence[str], "What you can do, such as python or review."] = (),
-    role: str = "",
-    tasks: Annotated[Sequence[str], "If given, you claim only tasks of these names."] = (),
-    interests: Annotated[str, "A sentence by which others can find you."] = "",
+    capabilities: Annotated[
+        Sequence[str] | None, "What you can do, such as python or review."
+    ] = None,
+    role: str | None = None,
+    tasks: Annotated[Sequence[str] | None, "If given, you claim only tasks of these names."] = None,
+    interests: Annotated[str | None, "A sentence by which others can find you."] = None,
     resume: Annotated[bool, "Only if you have registered this name yourself before."] = False,
 ) -> Answer:
-    """Join the fleet, in order to claim tasks and receive messages. Repeat it to change this."""
+    """Join the fleet, in order to claim tasks and receive messages. Repeat it to change a field."""
     name = ctx.agent_name(agent)
     if not name or ":" in name:  # a claim would refuse the colon
         raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
     async with ctx.registering(check_agent_name(name), resume=resume):
-        await ctx.client.agents.register(
-            name,
-            ttl=ctx.lease_s,
-            capabilities=capabilities,
-            role=role,
-            tasks=tasks,
-            interests=interests,
-        )
+        fields = {
+            "capabilities": capabilities,
+            "role": role,
+            "tasks": tasks,
+            "interests": interests,
+        }
+        given: Answer = {field: value for field, value in fields.items() if value is not None}
+        # An agent that only repeats its name must not begin to claim tasks of any kind.
+        earlier = await _earlier_profile(ctx, name)
+        kept = {field: earlier[field] for field in earlier.keys() - given.keys()}
+        await ctx.client.agents.register(name, ttl=ctx.lease_s, **(kept | given))
     async with ctx.client.bus.subscribe(f"@{name}"):  # creates the mailbox
         pass
     if ctx.session:
@@ -71,7 +76,21 @@ async def agent_register(
             ctx.session.agent = name
         ctx.session.keep_online(ctx.client, name)
     unfinished = await unfinished_claims(ctx, name)
-    return {"agent": name, **_whereabouts(ctx), **without_empty(unfinished=unfinished)}
+    return {"agent": name, **_whereabouts(ctx), **without_empty(kept=kept, unfinished=unfinished)}
+
+
+async def _earlier_profile(ctx: ToolContext, name: str) -> Answer:
+    """Returns the fields of `agent_register` that an agent has already."""
+    try:
+        view = await ctx.client.agents.get(name)
+    except AgentNotFound:
+        return {}
+    return without_empty(
+        capabilities=sorted(view.capabilities),
+        role=view.role,
+        tasks=sorted(view.tasks),
+        interests=view.interests,
+    )
 
 
 def _whereabouts(ctx: ToolContext) -> Answer:

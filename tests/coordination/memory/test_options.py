@@ -97,3 +97,13 @@ def test_the_weakest_entries_are_the_surplus(
     weakest = surplus(sized, entry.used_ms, max_entries, max_bytes)
 
     assert [entry.importance for entry in weakest] == dropped
+
+
+def test_changing_a_rule_keeps_what_is_left_out(client: Client) -> None:
+    """Otherwise a new importance would make it record the failures of all tasks."""
+    client.memory.set_rule("deploys", ["succeeded"], task="deploy_*", tags=["ops"], payloads=True)
+
+    rule = client.memory.set_rule("deploys", importance=0.9, payloads=False)
+
+    assert (rule.events, rule.task, rule.tags) == (("succeeded",), "deploy_*", ("ops",))
+    assert (rule.importance, rule.payloads) == (0.9, False)

@@ -417,3 +417,16 @@ def test_bad_input_is_refused(
         call(plan)
 
     assert (raised.value.code, client.tasks.list()) == (code, [])
+
+
+def test_a_milestone_keeps_its_date_when_its_items_change(client: Client) -> None:
+    """Without the date, it could never be late."""
+    with client.plans.open("dates", me="ada") as plan:
+        plan.add("a")
+        plan.add("b")
+        plan.set_milestone("beta", needs=["a"], by=1000)
+
+        plan.set_milestone("beta", needs=["a", "b"])
+        assert plan.milestones()[0].at_risk
+        plan.set_milestone("beta", needs=["a", "b"], by=None)
+        assert not plan.milestones()[0].at_risk

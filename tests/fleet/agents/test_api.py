@@ -193,3 +193,15 @@ def test_invalid_overrides_and_stand_ins_are_refused(client: Client) -> None:
         client.agents.set_stand_in("bob", "ann")
 
     assert client.agents.get("ann").version == 1
+
+
+def test_a_registration_that_drops_a_field_is_logged(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The agent would no longer get its work. Clearing a field on purpose is not logged."""
+    client.agents.register("ada", role="reviewer", capabilities=["python"], interests="types")
+    client.agents.register("ada", role="reviewer", capabilities=["python"], interests="")
+    assert "has lost" not in caplog.text
+
+    client.agents.register("ada", ttl=60)
+    assert "agent ada has lost its capabilities, role, because" in caplog.text

@@ -273,3 +273,15 @@ def test_async_calls_are_made_while_redis_hangs(
                 server.resume()
 
     asyncio.run(main())
+
+
+def test_setting_one_threshold_keeps_the_others(client: Client) -> None:
+    """Only `unset` goes back to the defaults."""
+    client.breakers.set("db", failures=2, failure_rate=0.25, window="2m")
+
+    kept = client.breakers.set("db", recovery=5).thresholds
+
+    assert (kept.failures, kept.failure_rate, kept.window, kept.recovery) == (2, 0.25, 120, 5)
+    assert kept.probes == 3
+    client.breakers.unset("db")
+    assert client.breakers.set("db", recovery=5).thresholds.failures == 5

@@ -117,6 +117,17 @@ def test_routes_can_be_declared(fleet: Client) -> None:
     ]
 
 
+def test_configuring_one_option_keeps_the_others(fleet: Client) -> None:
+    """The guide sets the fallback first, and the threshold later."""
+    fleet.routing.configure(routes={"choir": ["songs to sing"]}, fallback="support")
+    fleet.routing.configure(threshold=0.3)
+
+    assert fleet.routing.route("songs to sing").route == "choir"
+    assert fleet.routing.route("fly to the moon").route == "support"
+    fleet.routing.configure(fallback=None)
+    assert fleet.routing.route("fly to the moon").route is None
+
+
 def test_invalid_input_changes_nothing(fleet: Client) -> None:
     """The routes, the embedder and the cache are kept."""
     fleet.routing.configure(routes={"choir": ["songs to sing"]})

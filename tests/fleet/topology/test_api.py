@@ -109,3 +109,13 @@ def test_the_async_client_has_the_same_methods(redis_url: str, namespace: str) -
             assert await topology.available_agents() == []
 
     asyncio.run(main())
+
+
+def test_a_new_shape_keeps_the_options_that_are_left_out(client: Client) -> None:
+    """Otherwise adding a member would lock out all agents that are not members."""
+    client.topology.set("star", ["a", "b"], non_members="allow", in_flight="return")
+
+    grown = client.topology.set("ring", ["a", "b", "c"], in_flight="deliver").topology
+
+    assert grown is not None
+    assert (grown.non_members, grown.in_flight) == ("allow", "deliver")

@@ -71,6 +71,19 @@ async def test_a_task_with_a_module_path_is_found_by_its_uuid(
         assert (await call("task_cancel", id=str(handle.uuid)))["state"] == "cancelled"
 
 
+async def test_registering_again_keeps_the_fields_that_are_left_out(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """Without its capabilities, a restarted agent would claim tasks of any kind."""
+    async with server.connect() as call:
+        await call("agent_register", agent="again", role="coder", capabilities=["python"])
+        answer = await call("agent_register", agent="again", role="", resume=True)
+
+    agent = client.agents.get("again")
+    assert (agent.role, set(agent.capabilities)) == ("", {"python"})
+    assert answer["kept"] == {"capabilities": ["python"]}
+
+
 async def test_memory_is_stored_found_and_forgotten(
     server: MCPServerProcess, client: Client
 ) -> None:
@@ -186,7 +199,7 @@ async def test_the_log_names_who_wrote_and_keeps_contents_out(server: MCPServerP
     """An operator must be able to tell which client has cancelled a task."""
     async with server.connect("bob") as bob, server.connect("viewer") as viewer:
         task = (await bob("task_enqueue", name="pay", args={"card": "4-2-4-2"}, queue="log"))["id"]
-        await bob("agent_register")
+        await bob("agent_register", capabilities=[])
         token = (await bob("task_claim", queues=["log"]))["token"]
         await bob("plan_edit", plan="log", items={"pay": {"title": "Use 4-2-4-2"}})
         assert (await bob("task_claim", plan="log"))["claimed"]

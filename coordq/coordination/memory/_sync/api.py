@@ -49,6 +49,7 @@ from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history.model import (
     FLEET_EVENT_TAG,
+    NEW_RULE,
     SNAPSHOT_NAMESPACE,
     TASK_EVENT_TAG,
     Assignment,
@@ -672,20 +673,21 @@ class MemoryAPI(APIBase):
     def set_rule(
         self,
         name: str,
-        events: Collection[str] = ("failed",),
+        events: Collection[str] | None = None,
         *,
-        task: str = "*",
-        queue: str = "*",
-        importance: float = 0.3,
-        tags: Iterable[str] = (),
-        scope: str = "global",
-        payloads: bool = False,
+        task: str | None = None,
+        queue: str | None = None,
+        importance: float | None = None,
+        tags: Iterable[str] | None = None,
+        scope: str | None = None,
+        payloads: bool | None = None,
     ) -> MemoryRule:
         """Sets a rule by which the leader keeps new events as episodic entries.
 
         Each event is kept once, by the first rule in the order of names that matches. Its entry has
-        the tags `task-event` or `fleet-event`, and the event's kind. A rule of the same name is
-        replaced.
+        the tags `task-event` or `fleet-event`, and the event's kind. If the rule exists, what you
+        leave out stays as it is. A new rule keeps the failures of all tasks in all queues, with the
+        importance 0.3, in the scope "global", and without payloads.
 
         Args:
             name: The name of the rule.
@@ -693,30 +695,33 @@ class MemoryAPI(APIBase):
                 crashed, lease-expired, approved, rejected, requeued, stale-outcome,
                 partition-detected and partition-healed. With refined, a task that has ended after
                 several attempts gets a `refinement_trace`.
-            task: The name of the tasks, in which * stands for any text. Defaults to "*".
-            queue: The name of their queue, likewise. Defaults to "*".
-            importance: As for `add`. Defaults to 0.3.
+            task: The name of the tasks, in which * stands for any text.
+            queue: The name of their queue, likewise.
+            importance: As for `add`.
             tags: As for `add`.
             scope: As for `add`; "agent" is the one that ran the task; events without one are
                 skipped. The entries of a tenant's tasks always get the scope of that tenant.
-                Defaults to "global".
             payloads: Also keeps the first 500 characters of arguments and result, which may be
                 secret.
 
         Raises:
             Refused: There are 100 rules already.
         """
-        rule = make_rule(
-            name,
-            events=events,
-            task=task,
-            queue=queue,
-            importance=importance,
-            tags=tags,
-            scope=scope,
-            namespace=self._memory_namespace,
-            payloads=payloads,
-        )
+        given = {
+            "events": events,
+            "task": task,
+            "queue": queue,
+            "importance": importance,
+            "tags": tags,
+            "scope": scope,
+            "payloads": payloads,
+        }
+        earlier = next((rule for rule in self.rules() if rule.name == name), NEW_RULE)
+        options = {
+            option: getattr(earlier, option) if value is None else value
+            for option, value in given.items()
+        }
+        rule = make_rule(name, namespace=self._memory_namespace, **options)
         return self._engine.run(recorder_settings.set_rule(rule))
 
     def rules(self) -> list[MemoryRule]:

@@ -65,6 +65,20 @@ class MemoryRule(JSONFields):
         )
 
 
+NEW_RULE: Final = MemoryRule(
+    name="",
+    events=("failed",),
+    task="*",
+    queue="*",
+    importance=0.3,
+    tags=(),
+    scope="global",
+    namespace="default",
+    payloads=False,
+)
+"""The values that a new rule gets for the options that are left out."""
+
+
 def make_rule(name: str, **options: Any) -> MemoryRule:
     """Makes a rule from all of its fields. Raises the InvalidInput errors."""
     check_name("rule", name)

@@ -450,12 +450,18 @@ class Plan(PlanView, APIBase):
         return had_run
 
     def set_milestone(
-        self, name: str, /, *, needs: Iterable[str | PlanItem], by: datetime | float | None = None
+        self,
+        name: str,
+        /,
+        *,
+        needs: Iterable[str | PlanItem],
+        by: datetime | float | EllipsisType | None = ...,
     ) -> None:
-        """Adds or replaces a milestone, as a local edit. It is reached when `needs` are done.
+        """Adds or changes a milestone, as a local edit. It is reached when `needs` are done.
 
         Args:
-            by: Its target date, an aware datetime or seconds since 1970.
+            by: Its target date, an aware datetime or seconds since 1970. None removes the date.
+                If you leave it out, the milestone keeps the one that it has.
 
         Raises:
             InvalidInput: A value is not valid (`invalid-plan-edit`).
@@ -471,11 +477,16 @@ class Plan(PlanView, APIBase):
                 f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.",
                 code="invalid-plan-edit",
             )
-        try:
-            by_ms = 0 if by is None else to_unix_ms(by)
-        except InvalidOption as error:
-            raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
-        self.map(MILESTONES_MAP)[name] = {"needs": sorted(ids), "by": by_ms}
+        milestones = self.map(MILESTONES_MAP)
+        if isinstance(by, EllipsisType):
+            earlier = milestones.get(name)
+            by_ms = earlier.get("by", 0) if isinstance(earlier, dict) else 0
+        else:
+            try:
+                by_ms = 0 if by is None else to_unix_ms(by)
+            except InvalidOption as error:
+                raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
+        milestones[name] = {"needs": sorted(ids), "by": by_ms}
 
     def remove_milestone(self, name: str) -> None:
         """Removes a milestone, as a local edit.

@@ -116,7 +116,7 @@ class BreakersAPI(APIBase):
         return read_states(self._engine, subjects)
 
     def set(self, subject: str, **thresholds: Any) -> BreakerView:
-        """Gives a breaker its own thresholds. What is left out has the default.
+        """Changes the given thresholds of a breaker, and keeps the others. `unset` resets all.
 
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
         calls and the share `failure_rate` (0.5) have failed. After `recovery` (30 s) it tries
@@ -130,12 +130,9 @@ class BreakersAPI(APIBase):
 
     def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
         """Gives a breaker its own thresholds, or with None the default ones."""
+        thresholds = None if options is None else make_thresholds(**options)
         with cache_invalidation.BREAKERS.changing():
-            self._engine.run(
-                calls.set_thresholds(
-                    subject, None if options is None else make_thresholds(**options)
-                )
-            )
+            self._engine.run(calls.set_thresholds(subject, thresholds, only=options))
         (view,) = self._engine.run(calls.get_breakers(subject))
         return view
 

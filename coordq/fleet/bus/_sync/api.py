@@ -563,25 +563,33 @@ class BusAPI(APIBase):
             )
         return channels[0]
 
-    def set_channel_capacity(self, channel: str, *, max_entries: int, max_bytes: int) -> None:
-        """Limits how much a channel holds that is not acknowledged.
+    def set_channel_capacity(
+        self, channel: str, *, max_entries: int | None = None, max_bytes: int | None = None
+    ) -> ChannelCapacity:
+        """Limits how much a channel holds that is not acknowledged, and returns both limits.
 
-        Without a setting, the limits are 10,000 messages and 32 MiB.
+        Without a setting, the limits are 10,000 messages and 32 MiB. A limit that you leave out
+        keeps the value that has applied to the channel so far.
 
         Args:
             channel: A topic, a mailbox, or a pattern; `**` is the default of all others.
-            max_entries: 0 removes the setting.
+            max_entries: The number of messages. 0 removes the setting, with both limits.
+            max_bytes: Their size together.
 
         Raises:
             InvalidInput: A topic or pattern is not valid (`invalid-topic`).
             InvalidOption: An argument is not valid.
         """
-        for shard in range(self._shards):
+        capacity = self._engine.run(
+            queries.set_channel_capacity(0, channel, entries=max_entries, max_bytes=max_bytes)
+        )
+        for shard in range(1, self._shards):
             self._engine.run(
                 queries.set_channel_capacity(
-                    shard, channel, entries=max_entries, max_bytes=max_bytes
+                    shard, channel, entries=capacity.max_entries, max_bytes=capacity.max_bytes
                 )
             )
+        return capacity
 
     def channel_capacities(self) -> list[ChannelCapacity]:
         """Returns all that was set with `set_channel_capacity`, by channel or pattern."""

@@ -12,7 +12,7 @@ from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names, pluralize
 from coordq.engine.call import Call, paged
 from coordq.engine.codes import MEMBERSHIP
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, InvalidOption
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
 from coordq.fleet.bus.channel import check_channel
 from coordq.work.handlers.topics import check_pattern
@@ -342,10 +342,13 @@ class ChannelCapacity(NamedTuple):
         return self._asdict()
 
 
-def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: int) -> Call[int]:
+def set_channel_capacity(
+    shard: int, channel: str, *, entries: int | None, max_bytes: int | None
+) -> Call[ChannelCapacity]:
     """Sets the capacity of a channel, or of all channels that match a pattern, on one shard.
 
-    Raises InvalidInput (invalid-topic), InvalidOption.
+    None keeps the number that has applied so far. Raises InvalidInput (invalid-topic),
+    InvalidOption.
 
     Args:
         entries: 0 restores the default. The exact name has precedence over the longest pattern;
@@ -355,9 +358,16 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
         check_pattern(channel)
     else:
         check_channel(channel)
-    whole("max_entries", entries, most=ENTRIES_MAX)
-    whole("max_bytes", max_bytes, most=BYTES_MAX)
-    return Call("bus/set_channel_capacity", shard, (channel, entries, max_bytes), int)
+    if entries is None and max_bytes is None:
+        raise InvalidOption("Give max_entries, max_bytes or both.", option="max_entries")
+    arguments = (
+        channel,
+        "" if entries is None else whole("max_entries", entries, most=ENTRIES_MAX),
+        "" if max_bytes is None else whole("max_bytes", max_bytes, most=BYTES_MAX),
+    )
+    return Call(
+        "bus/set_channel_capacity", shard, arguments, lambda reply: ChannelCapacity(channel, *reply)
+    )
 
 
 def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:

@@ -42,7 +42,9 @@ class RoutingAPI(APIBase):
         return cls(client.engine, client.agents.directory)
 
     def configure(self, **options: Any) -> None:
-        """Changes how texts are routed, and clears the cache. What is left out has the default.
+        """Changes how this client routes texts, and clears the cache.
+
+        An option that you leave out stays as it is, and None resets one.
 
         Args:
             **options: Those of `coordq.SemanticRouter`: `routes`, `embedder`, `threshold` and

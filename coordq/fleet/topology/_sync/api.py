@@ -12,7 +12,7 @@ from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidOption, NotFound
+from coordq.errors import InvalidOption, NotFound, UnrecognizedData
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.supervisor import cache_invalidation
@@ -68,7 +68,8 @@ class TopologyAPI(APIBase):
             reason: Why, for the event and the history.
             **options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
                 `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
-                `in_flight` and `adapt`. See coordq.Topology.
+                `in_flight` and `adapt`. See coordq.Topology. `non_members` and `in_flight` stay as
+                they are if you leave them out.
 
         Raises:
             InvalidInput: The topology is not valid (`invalid-topology`, `invalid-name`). The error
@@ -179,7 +180,17 @@ class TopologyAPI(APIBase):
             members = self.available_agents()
             if not members:
                 raise invalid_topology("size", "No agent is online: name the members.")
-        return make_topology(kind, members or (), **options)
+        return make_topology(kind, members or (), **self._lasting_options() | options)
+
+    def _lasting_options(self) -> dict[str, Any]:
+        """Returns the options of the present topology that do not depend on its kind."""
+        try:
+            topology = (self.get()).topology
+        except UnrecognizedData:  # setting a new one is the repair
+            return {}
+        if topology is None:
+            return {}
+        return {"non_members": topology.non_members, "in_flight": topology.in_flight}
 
 
 def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:

@@ -97,7 +97,7 @@ def _read(file: Path) -> Topology:
 @option("--acyclic", "graph: refuse cycles.", is_flag=True)
 @option(
     "--non-members",
-    "Whether agents outside the topology can talk. Default: refuse.",
+    "Whether agents outside the topology can talk. Default: as before, at first refuse.",
     choices=("refuse", "allow"),
 )
 @_expected_option

@@ -52,7 +52,7 @@ _GROUP_COLUMNS: Final[Columns[GroupView]] = (
     Column("Group", lambda view: view.name, truncate=True),
     Column("Patterns", lambda view: " ".join(view.group.patterns) or "its mailbox", truncate=True),
     Column("Lag", lambda view: view.lag, right=True),
-    Column("Oldest", lambda view: _length(view.oldest_age_ms), right=True),
+    Column("Oldest", lambda view: _format_age(view.oldest_age_ms), right=True),
     Column("Unacked", lambda view: view.in_flight, right=True),
     Column("Delivered", lambda view: view.counters["taken"], right=True, drop=2),
     Column("Redelivered", lambda view: view.counters["again"], right=True, drop=3),
@@ -88,7 +88,7 @@ def _ago(ms: int) -> str:
     return f"{format_age(ms)} ago" if ms else "never"
 
 
-def _length(ms: int | None) -> str:
+def _format_age(ms: int | None) -> str:
     return "-" if ms is None else format_duration(max(1000, round(ms, -3)))
 
 
@@ -132,29 +132,31 @@ def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
 @click.command("capacity", cls=CLICommand)
 @click.argument("channel", required=False)
 @option("--max-entries N", "Number of messages. 0: use the default.", type=click.IntRange(min=0))
-@option("--max-bytes", "Size of all messages.", type=SIZE, default="32M")
+@option("--max-bytes", "Size of all messages.", type=SIZE)
 def bus_capacity(
-    cli: GlobalOptions, *, channel: str | None, max_entries: int | None, max_bytes: int
+    cli: GlobalOptions, *, channel: str | None, max_entries: int | None, max_bytes: int | None
 ) -> None:
     """Set how many messages can wait in a channel.
 
     CHANNEL can be a pattern such as 'orders.*', or '**' for all. Messages with low priority are
-    accepted up to 80 % of the capacity, normal ones up to 100 %, critical ones up to 110 %. Without
-    arguments, list all capacities that are set.
+    accepted up to 80 % of the capacity, normal ones up to 100 %, critical ones up to 110 %. A limit
+    that you leave out stays as it is. Without arguments, list all capacities that are set.
     """
-    if channel is not None and max_entries is not None:
-        cli.client.bus.set_channel_capacity(channel, max_entries=max_entries, max_bytes=max_bytes)
-        capacity = f"{pluralize(max_entries, 'message')} and {format_size(max_bytes)}"
-        cli.print(
-            {"channel": channel, "max_entries": max_entries, "max_bytes": max_bytes},
-            f"capacity of {channel}: {capacity if max_entries else 'the default'}",
+    has_limit = max_entries is not None or max_bytes is not None
+    if channel is not None and has_limit:
+        capacity = cli.client.bus.set_channel_capacity(
+            channel, max_entries=max_entries, max_bytes=max_bytes
         )
-    elif channel is None and max_entries is None:
+        text = f"{pluralize(capacity.max_entries, 'message')} and {format_size(capacity.max_bytes)}"
+        cli.print(
+            capacity, f"capacity of {channel}: {text if capacity.max_entries else 'the default'}"
+        )
+    elif channel is None and not has_limit:
         capacities = cli.client.bus.channel_capacities()
         empty = "All channels have the default capacity."
         cli.print_table(capacities, _CAPACITY_COLUMNS, empty=empty)
     else:
-        missing = "a CHANNEL" if channel is None else "--max-entries"
+        missing = "a CHANNEL" if channel is None else "--max-entries or --max-bytes"
         raise click.UsageError(
             f"Give {missing}, too; `coordq bus capacity` alone lists all capacities."
         )
