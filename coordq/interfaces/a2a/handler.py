@@ -276,10 +276,13 @@ class AgentRequestHandler(RequestHandler):
         """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
         task_id = as_id(task_id)
         if is_id(task_id) and shard_of(task_id) == owner.shard:
-            task = await owner.policy.get_task(task_id)
-            headers = task.spec.headers
-            if (headers.get(model.AGENT), headers.get(model.CALLER)) == (owner.agent, owner.caller):
-                return task
+            # The history does not know a task's A2A caller, so it must not explain a missing one.
+            task = await owner.policy.find_task(task_id)
+            if task is not None:
+                headers = task.spec.headers
+                owner_of_task = headers.get(model.AGENT), headers.get(model.CALLER)
+                if owner_of_task == (owner.agent, owner.caller):
+                    return task
         raise task_not_found(task_id[:ID_MAX])
 
     async def _show(self, task: Task) -> a2a.Task:

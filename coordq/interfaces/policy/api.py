@@ -254,12 +254,36 @@ class CallerPolicy:
         Call it before waiting for a task or streaming its output.
         """
         task_id = as_id(task_id)
-        if is_id(task_id) and shard_of(task_id) < self.client.engine.shards:
-            with suppress(TaskNotFound):  # both cases must have the same message
+        if task := await self.find_task(task_id):
+            return task
+        raise await self.missing_task_error(task_id)
+
+    async def find_task(self, task_id: str) -> Task | None:
+        """As `get_task`, but returns None for a task that is missing or hidden."""
+        if self.can_exist(task_id):
+            with suppress(TaskNotFound):
                 task = await self.client.tasks.get(task_id, load_blobs=False)
                 if self.may_see(task):
                     return task
-        raise task_not_found(task_id[:200])
+        return None
+
+    async def missing_task_error(self, task_id: str) -> TaskNotFound:
+        """Says how an expired task has ended. A hidden task looks like one that never existed."""
+        if self.can_exist(task_id):
+            with suppress(TaskNotFound):
+                summary = await self.client.history.get(task_id)
+                if self.may_see(summary.as_task()):
+                    return TaskNotFound(
+                        f"Task {task_id} ({summary.name}) has ended as {summary.state}, and its "
+                        "arguments and result have expired.",
+                        id=task_id,
+                        state=summary.state.value,
+                    )
+        return task_not_found(task_id[:200])
+
+    def can_exist(self, text: str) -> bool:
+        """Returns whether a text is a possible id of a task or flow in this namespace."""
+        return is_id(text) and shard_of(text) < self.client.engine.shards
 
     async def cancel(self, task_id: str, reason: str = "") -> Cancellation:
         """Cancels a task that the caller may see."""

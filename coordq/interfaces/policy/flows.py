@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.base.ids import as_id, is_id, shard_of
-from coordq.errors import FlowNotFound, PayloadTooLarge, TaskNotFound
+from coordq.base.ids import as_id
+from coordq.errors import FlowNotFound, PayloadTooLarge
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flow_tasks import FlowEntry, expanded_sizes, find_entries
 from coordq.interfaces.policy.nesting import check_nesting
@@ -173,15 +173,14 @@ async def get_task_or_flow(policy: CallerPolicy, subject_id: str) -> Task | Flow
     """Returns a task or a flow. Raises TaskNotFound unless the caller may see one with this id."""
     caller = policy.caller
     subject_id = as_id(subject_id)
-    try:
-        return await policy.get_task(subject_id)
-    except TaskNotFound:
-        if is_id(subject_id) and shard_of(subject_id) < policy.client.engine.shards:
-            with suppress(FlowNotFound):
-                flow = await policy.client.flows.get(subject_id, nodes=caller.is_restricted)
-                if not caller.is_restricted or _may_see(caller, flow):
-                    return flow
-        raise
+    if task := await policy.find_task(subject_id):
+        return task
+    if policy.can_exist(subject_id):
+        with suppress(FlowNotFound):
+            flow = await policy.client.flows.get(subject_id, nodes=caller.is_restricted)
+            if not caller.is_restricted or _may_see(caller, flow):
+                return flow
+    raise await policy.missing_task_error(subject_id)
 
 
 def visible_result(caller: Caller, flow: FlowView, result: Any) -> Any:
