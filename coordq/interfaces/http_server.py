@@ -28,6 +28,8 @@ MAX_BODY_BYTES: Final = 2 << 20
 SHUTDOWN_S: Final = 5
 """How long open requests and streams may continue after SIGTERM."""
 HEALTH_PATH: Final = "/healthz"
+PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
+"""The headers in which proxies and tunnels name the client that they speak for."""
 
 MakeError = Callable[[int, str, str, Mapping[str, str] | None], Response]
 """Makes an answer in a server's protocol from a status, a code, a message and headers."""
@@ -60,7 +62,7 @@ class AccessMiddleware:
     for /healthz, since probes have neither a token nor the right host name.
 
     A GET without a token also passes, with None as its caller, if it matches the shell pattern
-    `public_paths`.
+    `public_paths`. With `refuse_proxies`, requests that a proxy has forwarded are refused.
     """
 
     def __init__(
@@ -70,8 +72,10 @@ class AccessMiddleware:
         make_error: MakeError | None = None,
         *,
         public_paths: str = "",
+        refuse_proxies: bool = False,
     ) -> None:
         self._public_paths = public_paths
+        self._refuse_proxies = refuse_proxies
         self._app = app
         self._prefix = rules.path_prefix
         self._make_error = make_error or error_response
@@ -126,6 +130,12 @@ class AccessMiddleware:
             return _Refusal(421, "foreign-host", text)
         if origin is not None and origin.partition("://")[2] != host:
             return _Refusal(403, "foreign-origin", f"Web pages from {origin} may not call coordq.")
+        if self._refuse_proxies and any(header in headers for header in PROXY_HEADERS):
+            text = (
+                "This server has no tokens, so it does not answer requests that come through a "
+                "proxy. Start it with --token-file, or set COORDQ_TOKEN."
+            )
+            return _Refusal(403, "permission-denied", text)
         if not may_enter:
             text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
             return _Refusal(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
@@ -239,9 +249,16 @@ async def serve(
     make_error: MakeError = error_response,
     *,
     public_paths: str = "",
+    has_login: bool = False,
 ) -> None:
-    """Serves `app` behind the access checks, until SIGINT or SIGTERM."""
-    guarded = AccessMiddleware(app, rules, make_error, public_paths=public_paths)
+    """Serves `app` behind the access checks, until SIGINT or SIGTERM.
+
+    With `has_login`, the application checks tokens itself.
+    """
+    is_open = not rules.tokens and not has_login  # only programs on this machine may call it
+    guarded = AccessMiddleware(
+        app, rules, make_error, public_paths=public_paths, refuse_proxies=is_open
+    )
 
     async def stoppable(scope: Scope, receive: Receive, send: Send) -> None:
         try:

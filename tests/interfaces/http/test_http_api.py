@@ -7,6 +7,7 @@ import runpy
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 import coordq
@@ -20,6 +21,7 @@ from tests.interfaces.http.api_setup import (
     mounted,
     problem,
     read_events,
+    serving,
 )
 from tests.pages import DOCS
 
@@ -227,3 +229,13 @@ async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatc
 
     async with app.router.lifespan_context(app), client_for(app) as http:
         assert (await http.get("https://example.com/queue/openapi.json")).is_success
+
+
+def test_a_server_without_tokens_refuses_what_a_proxy_forwards(url: str) -> None:
+    """By default nginx sends the server's own address as Host, so that check would pass."""
+    with serving(url, "api") as address, httpx.Client(base_url=address, trust_env=False) as http:
+        local = http.get("/openapi.json", timeout=60)
+        forwarded = http.get("/openapi.json", headers={"X-Forwarded-For": "192.0.2.1"}, timeout=60)
+
+    assert local.status_code == 200
+    assert problem(forwarded) == (403, "permission-denied")

@@ -48,7 +48,9 @@ def dashboard_command(
 
     async def main() -> int:
         without_tokens = replace(rules, tokens={})  # the login checks them
-        await serve(app, listener, without_tokens, lambda: cli.print({"url": link}, link))
+        await serve(
+            app, listener, without_tokens, lambda: cli.print({"url": link}, link), has_login=True
+        )
         return 0
 
     logs.configure("", form="text", level="info", everything=False, role="dashboard")
