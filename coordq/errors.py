@@ -464,7 +464,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "The server deletes keys when full. Set maxmemory-policy to noeviction."
         ),
         "server-too-old": (
-            "The server is older than Redis 6.2. Upgrade it, or use the embedded server."
+            "The server is older than Redis 7.0. Upgrade it, or use the embedded server."
         ),
     },
     Refused: {

@@ -102,6 +102,7 @@ def _plain_environment() -> None:
     """A developer's own COORDQ_ settings do not leak into tests."""
     for name in [name for name in os.environ if name.startswith("COORDQ_")]:
         del os.environ[name]
+    os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # the embedded server would log a warning
     os.environ["COORDQ_MEMORY_EMBEDDER"] = "none"  # a test that wants a model asks for it
 
 

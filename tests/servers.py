@@ -20,7 +20,7 @@ from typing import Any, Self
 
 import redis
 
-from coordq.engine.embedded.redis_binary import OLDEST_ON_PATH, bundled_binary, on_path, version_of
+from coordq.engine.embedded.redis_binary import OLDEST, bundled_binary, on_path, version_of
 from tests.waiting import wait_until
 
 HOST = "127.0.0.1"
@@ -44,7 +44,7 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 def binary_on_path(name: str = "redis-server") -> Path | None:
     """The system's first `redis-server` or `valkey-server` that is 7.0 or newer."""
-    return next((path for path in on_path(name) if version_of(path) >= OLDEST_ON_PATH), None)
+    return next((path for path in on_path(name) if version_of(path) >= OLDEST), None)
 
 
 def any_binary() -> Path | None:

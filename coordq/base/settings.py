@@ -63,6 +63,11 @@ def drop_service_addresses() -> None:
             del os.environ[name]
 
 
+def is_in_kubernetes() -> bool:
+    """Returns whether this process runs in a pod."""
+    return "KUBERNETES_SERVICE_HOST" in os.environ
+
+
 def shell_directory() -> str:
     """Returns PWD, in which a shell keeps the working directory with its links; or ""."""
     return os.environ.get("PWD", "")

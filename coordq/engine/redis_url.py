@@ -17,6 +17,7 @@ fails while another thread imports the package.
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 import sys
@@ -163,10 +164,20 @@ def _chosen_url(url: object) -> str:
             url="",
         )
     if url is None:
-        return settings.get("URL") or DEFAULT_URL
+        return settings.get("URL") or _default_url()
     if not isinstance(url, str):
         raise _invalid(str(url), f"give text, not {type(url).__name__}")
     return url
+
+
+@cache  # so that it warns once
+def _default_url() -> str:
+    if settings.is_in_kubernetes():
+        logging.getLogger("coordq").warning(
+            "COORDQ_URL is not set, so this pod uses a private Redis: other pods do not see its "
+            "tasks, and they are lost with it. Set COORDQ_URL, to embedded:// if you want that"
+        )
+    return DEFAULT_URL
 
 
 def _invalid(url: str, why: str) -> InvalidInput:

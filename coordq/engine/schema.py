@@ -18,7 +18,7 @@ from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
 SCHEMA: Final = 3
-OLDEST_SERVER: Final = (6, 2)
+OLDEST_SERVER: Final = (7, 0)
 
 
 def read_info(reply: bytes | None) -> dict[str, str]:
@@ -79,7 +79,7 @@ def check(info: bytes | None, address: RedisURL) -> None:
     numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
     if version and numbers < OLDEST_SERVER:
         raise UnsafeServer(
-            f"The Redis at {address.shown} is {version}; coordq needs 6.2 or newer. Upgrade it, "
+            f"The Redis at {address.shown} is {version}; coordq needs 7.0 or newer. Upgrade it, "
             "or leave COORDQ_URL unset to use the embedded one.",
             code="server-too-old",
             version=version,

@@ -251,25 +251,14 @@ def test_a_program_that_is_no_redis_is_named_in_the_error(
 def test_a_redis_that_is_too_old_is_refused_with_its_version(
     data_dir: Path, fake_server: Callable[..., Path]
 ) -> None:
-    """Scripts need 6.2; an older server would fail later, in the middle of work."""
-    fake_server("exit 1", version="6.0.16")
+    """No older server than 7.0 is tested, so it might fail later, in the middle of work."""
+    fake_server("exit 1", version="6.2.14")
     with raises_code(
-        "embedded-server-failed", match=r"no redis-server 6\.2\.0 .*is 6\.0\.16"
+        "embedded-server-failed", match=r"no redis-server 7\.0\.0 .*is 6\.2\.14"
     ) as refused:
         attach(data_dir)
     assert isinstance(refused.value, RedisUnreachable)
     assert refused.value.exit_code == 4
-
-
-def test_data_of_a_newer_redis_is_not_touched_by_an_older_one(
-    data_dir: Path, fake_server: Callable[..., Path]
-) -> None:
-    """Redis 6.2 would not read the files of a Redis 7: it would start empty."""
-    data_dir.mkdir(0o700)
-    (data_dir / "appendonlydir").mkdir()
-    fake_server("exit 1", version="6.2.14")
-    with raises_code("embedded-server-failed", match=r"no redis-server 7\.0\.0 or newer"):
-        attach(data_dir)
 
 
 def test_the_version_that_wrote_the_data_is_remembered(

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 import traceback
 from pathlib import Path
 from urllib.parse import quote
@@ -273,3 +276,17 @@ def test_an_encoded_password_arrives_as_it_is(password: str) -> None:
     address = parse(f"redis://:{quote(password, safe='')}@db/0")
 
     assert parse_url(address.url)["password"] == password
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("url", "warnings"), [(None, 1), ("embedded://", 0)])
+def test_a_pod_without_a_url_gets_one_warning(url: str | None, warnings: int) -> None:
+    """Its tasks would go to a Redis that no worker sees, and that ends with the pod."""
+    program = f"from coordq.engine.redis_url import parse; parse({url!r}); parse({url!r})"
+    environment = os.environ | {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}
+
+    ended = subprocess.run(
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
+    )
+
+    assert ended.stderr.count("COORDQ_URL is not set") == warnings

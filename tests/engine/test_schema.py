@@ -43,7 +43,7 @@ def open_error(url: str, **options: Any) -> CoordqError:
     return caught.value
 
 
-@pytest.mark.parametrize("version", ["2.8.0", "5.0.14", "6.0.20", "6.1.9", "junk"])
+@pytest.mark.parametrize("version", ["2.8.0", "5.0.14", "6.0.20", "6.2.14", "junk"])
 def test_a_server_that_is_too_old_is_refused(version: str) -> None:
     """Its version and the one that is needed are named."""
     info = bulk(f"# Server\r\nredis_version:{version}\r\n".encode())
@@ -52,10 +52,10 @@ def test_a_server_that_is_too_old_is_refused(version: str) -> None:
 
     assert is_error(error, "server-too-old")
     assert version in str(error)
-    assert "6.2" in str(error)
+    assert "7.0" in str(error)
 
 
-@pytest.mark.parametrize("version", ["6.2.0", "7.0.15", "8.2.1", "255.255.255", "10.0"])
+@pytest.mark.parametrize("version", ["7.0.0", "7.0.15", "8.2.1", "255.255.255", "10.0"])
 def test_a_server_that_is_new_enough_is_accepted(version: str) -> None:
     """Versions are compared as numbers, not as text."""
     info = bulk(f"redis_version:{version}\r\n".encode())

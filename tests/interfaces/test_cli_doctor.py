@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coordq import Client
+from coordq.engine.redis_url import parse
 from coordq.interfaces.cli.doctor import server_checks
 from tests.fixtures.commands import Shell
 from tests.replicas import SentinelGroup
@@ -120,3 +121,19 @@ def test_unrecognized_data_is_a_finding(shell: Shell, client: Client, redis_serv
 
     assert found["claims"]["grade"] == "bad"
     assert found["scripts"]["grade"] == "ok"
+
+
+@pytest.mark.parametrize(
+    ("url", "grades"),
+    [
+        ("redis://redis.example.com", ["warn"]),
+        ("redis+sentinel://10.0.0.1,10.0.0.2/main", ["warn"]),
+        ("redis://:secret@redis.example.com", []),
+        ("redis+cluster://:secret@10.0.0.1", []),
+        ("redis://127.0.0.1", []),
+        ("unix:///run/redis.sock", []),
+    ],
+)
+def test_a_server_on_the_network_needs_a_password(url: str, grades: list[str]) -> None:
+    """Whoever can write to Redis can run any task."""
+    assert [found.grade for found in server_checks.check_login(parse(url))] == grades

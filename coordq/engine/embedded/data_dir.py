@@ -35,7 +35,6 @@ LAST_LOSS: Final = "last-loss"
 VERSION: Final = "version"
 
 MULTI_PART: Final = "appendonlydir"
-_MULTI_PART_SINCE: Final[Version] = (7, 0, 0)
 _LONGEST_SOCKET: Final = 103  # What fits everywhere: Linux takes 107 bytes, macOS 103.
 _LOG_LIMIT: Final = 1 << 20
 _TAIL_LINES: Final = 4
@@ -186,16 +185,11 @@ def server_pid(directory: Path) -> int:
 
 
 def oldest_usable(directory: Path) -> Version:
-    """Returns the oldest Redis that understands the data here.
-
-    Redis 6.2 would not complain about the files of a Redis 7: it would start empty.
-    """
+    """Returns the oldest Redis that understands the data here."""
     written = OLDEST
     with contextlib.suppress(OSError, ValueError):
         major, minor, *_ = map(int, (directory / VERSION).read_text().split("."))
         written = (major, minor, 0)  # Patch releases never change the format.
-    if (directory / MULTI_PART).exists():
-        return max(written, _MULTI_PART_SINCE)
     return max(written, OLDEST)
 
 

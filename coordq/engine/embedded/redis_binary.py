@@ -24,9 +24,8 @@ from coordq.errors import RedisUnreachable
 
 Version = tuple[int, int, int]
 
-OLDEST: Final[Version] = (6, 2, 0)
-OLDEST_ON_PATH: Final[Version] = (7, 0, 0)
-"""The wheel's server is better than an older one. Every Valkey is newer: its first was 7.2."""
+OLDEST: Final[Version] = (7, 0, 0)
+"""Every Valkey is newer: its first was 7.2."""
 NAMES: Final = ("redis-server", "valkey-server")
 SETTING: Final = "REDIS_BINARY"
 
@@ -53,8 +52,7 @@ def find_binary(*, at_least: Version = OLDEST) -> RedisBinary:
         except _Unusable as error:
             rejected.append(f"{path} {error}")
             continue
-        is_old_system_server = source == "path" and version < OLDEST_ON_PATH
-        if version >= at_least and not is_old_system_server:
+        if version >= at_least:
             return RedisBinary(path, version, source)
         rejected.append(f"{path} is {format_version(version)}")
     raise server_failed(_nothing_found(at_least, rejected), rejected=tuple(rejected))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import monotonic, now_ms
@@ -24,6 +25,7 @@ from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.engine.redis_url import RedisURL
     from coordq.work.tasks.queues.calls import NamespaceStats
 
 PINGS: Final = 20
@@ -118,6 +120,34 @@ def _check_servers(client: Client) -> Iterator[DoctorFinding]:
 
     for shard in _one_shard_per_server(client):
         yield from check_info(read_info(client.engine.execute_if_allowed(shard, "INFO")))
+
+
+def _check_login(client: Client) -> Iterator[DoctorFinding]:
+    yield from check_login(client.engine.address)
+
+
+def check_login(address: RedisURL) -> Iterator[DoctorFinding]:
+    """Warns if a server on another machine has let us in without a password or certificate."""
+    hosts = [host for host, _ in address.hosts] or [address.options.get("host", "localhost")]
+    has_login = address.options.keys() & {
+        "password",
+        "credential_provider",
+        "ssl_certfile",
+        "ssl_context",
+    }
+    if not has_login and not all(map(_is_loopback, hosts)):
+        message = (
+            "Redis accepts connections from the network without a password, so whoever reaches it "
+            "can run your tasks. Require a password, and add it to the URL"
+        )
+        yield finding("login", "warn", message)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def check_info(info: dict[str, str]) -> Iterator[DoctorFinding]:
@@ -299,6 +329,7 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
 CHECKS: Final = {
     "latency": _check_latency,
     "servers": _check_servers,
+    "login": _check_login,
     "durability": durability_checks.check_durability,
     "clock": _check_clock,
     "schema": _check_schema,
