@@ -15,6 +15,7 @@ An empty group stands for all. The answers are stored under the `id` of the comm
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -32,6 +33,12 @@ KNOWN_MAX: Final = 200
 """So many ids are remembered: a command whose reply was lost is sent again."""
 GONE_S: Final = 10.0
 """After being killed a process has exited within this time."""
+FILE_EDITED: Final = (
+    "the fleet file has changed, but a restart keeps the settings that the fleet was started with. "
+    "To apply the new ones, run `coordq fleet down` and `coordq fleet up`"
+)
+
+_log = logging.getLogger("coordq.spawner")
 
 Message = dict[str, Any]
 ReportProgress = Callable[[str], Awaitable[None]]
@@ -47,7 +54,9 @@ class CommandHandler:
         redis: RedisGateway,
         changes: ChangeNotifier,
         end: Callable[[str], None],
+        is_file_edited: Callable[[], bool],
     ) -> None:
+        self._is_file_edited = is_file_edited
         self._groups = groups
         self._redis = redis
         self._changes = changes
@@ -223,6 +232,9 @@ class CommandHandler:
     async def _restart(self, name: str, report: ReportProgress, *, rolling: bool) -> str:
         groups = [group for group in self._chosen(name) if group.wanted]
         self._check_free(groups)
+        if self._is_file_edited():
+            _log.warning("%s", FILE_EDITED)
+            await report(f"warning: {FILE_EDITED}")
         for group in self._chosen(name):
             for process in group.finishing:
                 process.drain()  # or it could be resumed with the old code

@@ -20,7 +20,8 @@ from coordq.work.process.main_process import awaited_pids
 async def store_declarations(spec: LaunchSpec) -> dict[str, Any]:
     """Runs that process, for `spec.start_s` at most.
 
-    Returns the `agents` and `queues` that a worker would report. Raises CoordqError if it fails.
+    Returns the `agents` and `queues` that a worker would report, and the names of the
+    `passive_listeners`, whose messages start no worker. Raises CoordqError if it fails.
     """
     python = current_python(spec.command[0])
     _, *targets = spec.command_tail  # it begins with "--"

@@ -1,6 +1,6 @@
 """The process of `declaration_loader.py`: imports targets, stores what they declare, and exits.
 
-It prints their agents and queues as JSON.
+It prints their agents and queues as JSON, and the listeners that cannot start a worker.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
 from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.topics import includes_events
 from coordq.work.process import exit_deadline
 from coordq.work.schedules.declared import declared_schedules
 from coordq.work.worker.executor.agent_summary import describe_agents, task_queues
@@ -56,6 +57,16 @@ async def _subscribe(engine: AsyncEngine, agents: Sequence[Agent]) -> None:
             await engine.run(register_listeners(shard, "spawner", version, "leave"))
 
 
+def _passive_listeners(agents: Sequence[Agent]) -> list[str]:
+    """Returns the listeners whose messages the demand for workers does not count."""
+    return [
+        f"{agent.name}.{listener.function_name}"
+        for agent in agents
+        for listener in agent.listeners.values()
+        if listener.fanout or any(map(includes_events, listener.patterns))
+    ]
+
+
 def _main(parent_pid: str, queue_names: str, *targets: str) -> int:
     exit_deadline.set_on_parent_exit(int(parent_pid), 1.0)
     # Read these before imports can change them.
@@ -73,7 +84,8 @@ def _main(parent_pid: str, queue_names: str, *targets: str) -> int:
         _log.critical("%s", " ".join(error.message.split()))
         return 1
     with result:
-        json.dump({"agents": describe_agents(agents), "queues": queues}, result)
+        facts = {"agents": describe_agents(agents), "queues": queues}
+        json.dump(facts | {"passive_listeners": _passive_listeners(agents)}, result)
     return 0
 
 

@@ -11,15 +11,17 @@ import os
 import re
 import secrets
 import socket
+from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final
 
-from coordq.base import clock, features
+from coordq.base import clock, features, settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.spawner.commands import CommandHandler
-from coordq.fleet.spawner.fleet_file import FleetFile
+from coordq.fleet.spawner.fleet_file import FleetFile, read_file
 from coordq.fleet.spawner.fleet_file_fields import NAME_MAX
 from coordq.fleet.spawner.launch_spec import FleetSettings, LaunchSpec, launch_specs
 from coordq.fleet.spawner.leader_fallback import LeaderFallback
@@ -46,7 +48,10 @@ _log = logging.getLogger("coordq.spawner")
 class Spawner:
     """The spawner of one fleet, from its first worker to its exit code."""
 
-    def __init__(self, shared: FleetSettings, specs: list[LaunchSpec]) -> None:
+    def __init__(
+        self, shared: FleetSettings, specs: list[LaunchSpec], *, is_file_edited: Callable[[], bool]
+    ) -> None:
+        self._is_file_edited = is_file_edited
         self._shared = shared
         self._specs = specs
         self._started_ms = clock.now_ms()
@@ -90,7 +95,11 @@ class Spawner:
             guard = MajorityGuard(engine, self._shared.consensus, name=name)
             self._loops.start(guard.run())
         self._commands = CommandHandler(
-            self._groups, redis=self._redis, changes=self._changes, end=self._end
+            self._groups,
+            redis=self._redis,
+            changes=self._changes,
+            end=self._end,
+            is_file_edited=self._is_file_edited,
         )
         self._shutdown.watch_signals()
         self._loops.start(self._redis.keep_registered())
@@ -247,7 +256,7 @@ def host_name() -> str:
     return name.lstrip(".-")[:NAME_MAX] or "fleet"
 
 
-def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
+def run_fleet(fleet: FleetFile, shared: FleetSettings, *, file_name: str) -> int:
     """Runs a fleet until it is told to end. Returns the process's exit code.
 
     0: it ended in good order. 1: a group gave up, or processes had to be killed. Raises Conflict if
@@ -260,7 +269,17 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
     logs.configure(
         shared.fleet, form=shared.log_format, level=shared.log_level, everything=False, role="fleet"
     )
-    return run_main(Spawner(shared, launch_specs(fleet, shared)).run())
+    is_file_edited = partial(_differs, fleet, shared.folder / file_name)
+    spawner = Spawner(shared, launch_specs(fleet, shared), is_file_edited=is_file_edited)
+    return run_main(spawner.run())
+
+
+def _differs(fleet: FleetFile, path: Path) -> bool:
+    """Returns whether the file no longer has these settings. Its comments do not count."""
+    try:
+        return read_file(path, settings.environment()) != fleet
+    except InvalidInput:
+        return True
 
 
 def check_targets(fleet: FleetFile, shared: FleetSettings) -> None:

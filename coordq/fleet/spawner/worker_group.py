@@ -338,13 +338,21 @@ class WorkerGroup:
             self._is_declaring = False
             return False
         try:
-            self._note_code(await store_declarations(self.spec))
+            facts = await store_declarations(self.spec)
+            self._note_code(facts)
         except CoordqError:
             self.agents = None
             raise
         finally:
             self._is_declaring = False
             self._changes.notify()
+        if listeners := facts.get("passive_listeners"):
+            _log.warning(
+                "%s has no worker, and fan-out messages and coordq's events do not start one. "
+                "Set min = 1 if these listeners must always run: %s",
+                self.name,
+                ", ".join(listeners),
+            )
         return True
 
     # -- status --------------------------------------------------------------------------------

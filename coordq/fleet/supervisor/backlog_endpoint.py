@@ -9,9 +9,11 @@ and the messages for the workers that serve them. Every supervisor answers, whet
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Any
 
+from coordq.base import features
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.demand.model import Demand
 from coordq.fleet.demand.reader import read_demand
@@ -30,11 +32,32 @@ class BacklogEndpoint:
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
         queues = await read_queues(self._engine, wanted or None)
         demand = await read_demand(self._engine, queues, served=wanted or None)
+        queues, demand = await self._with_rq_jobs(queues, demand, wanted)
         return {
             **_figures(queues, demand),
             "messages": demand.waiting_messages + demand.held_messages,
             "queues": {one.name: _figures([one], demand.of_queue(one.name)) for one in queues},
         }
+
+    async def _with_rq_jobs(
+        self, queues: list[Queue], demand: Demand, wanted: Collection[str]
+    ) -> tuple[list[Queue], Demand]:
+        """Adds the jobs that wait in RQ's lists. They become tasks only when a worker is free."""
+        with features.loading:
+            from coordq.integrations.rq.views.listing import add_backlog_to_queues
+
+        ready_tasks = {queue.name: queue.ready for queue in queues}
+        queues = [
+            queue
+            for queue in await add_backlog_to_queues(self._engine, queues)
+            if not wanted or queue.name in wanted
+        ]
+        startable = {}
+        for queue in queues:
+            jobs = 0 if queue.paused else queue.ready - ready_tasks.get(queue.name, 0)
+            startable[queue.name] = demand.startable.get(queue.name, 0) + jobs
+        running = {queue.name: queue.running for queue in queues}
+        return queues, replace(demand, running=running, startable=startable)
 
 
 def _figures(queues: Sequence[Queue], demand: Demand) -> dict[str, Any]:

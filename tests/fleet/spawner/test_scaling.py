@@ -111,6 +111,20 @@ def test_scaling_in_keeps_the_worker_that_handles_a_message(
     wait_until(lambda: counted("messages_ended") == {second: 1})
 
 
+@pytest.mark.long
+def test_listeners_that_wake_no_group_are_named(new_spawner: NewSpawner, tmp_path: Path) -> None:
+    """They would not run until something else starts a worker."""
+    file = tmp_path / "billing.py"
+    file.write_text(
+        LISTENER.format(answer="450")
+        + '@agent.on("prices.changed", fanout=True)\ndef clear_cache(): ...\n'
+        + '@agent.on("task.failed")\ndef alert(body): ...\n'
+    )
+    spawner = new_spawner(AT_ZERO.format(file=file, cooldown="0s"))
+
+    spawner.wait_for("must always run: billing.clear_cache, billing.alert\n")
+
+
 def test_a_question_wakes_a_group_that_has_never_run(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

@@ -65,6 +65,18 @@ def test_rolling_restart_runs_every_task_once(
     assert spawner.group()["restarts"] == 0, "none of it counts as a crash"
 
 
+def test_a_restart_says_that_it_ignores_an_edited_file(new_spawner: NewSpawner) -> None:
+    """An operator would think that the new settings apply. A new comment is no edit."""
+    spawner = new_spawner(GROUP + "workers = 0")
+    text = spawner.file.read_text()
+
+    spawner.file.write_text(text + "\n# a comment")
+    assert spawner.order(do="restart")[1] == []
+    spawner.file.write_text(text + "\nconcurrency = 2")
+    (warning,) = spawner.order(do="restart")[1]
+    assert "the fleet file has changed" in warning
+
+
 def test_rolling_restart_stops_if_the_new_worker_does_not_serve(
     new_spawner: NewSpawner, client: Client
 ) -> None:

@@ -57,7 +57,13 @@ def play(redis_url: str, namespace: str) -> Play:
             changes = ChangeNotifier()
             group = WorkerGroup(SPEC, redis=redis, changes=changes, form="text")
             group._is_declaring = False
-            commands = CommandHandler({"web": group}, redis=redis, changes=changes, end=pytest.fail)
+            commands = CommandHandler(
+                {"web": group},
+                redis=redis,
+                changes=changes,
+                end=pytest.fail,
+                is_file_edited=lambda: False,
+            )
             try:
                 await scenario(group, commands)
             finally:

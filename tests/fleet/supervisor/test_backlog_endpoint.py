@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
 from typing import Any
 from urllib.request import urlopen
 
 import pytest
 
-from coordq import Client
+from coordq import Client, connect_async
 from coordq.engine.async_engine import open_async_engine
 from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.work.process.health_server import HealthServer
@@ -49,6 +50,22 @@ def test_load_counts_startable_and_running_tasks(url: str) -> None:
     assert set(seen["queues"]) == {"mail", "news", "later"}
     assert seen["queues"]["later"]["load"] == 0
     assert seen["oldest_ready_s"] > 0
+
+
+async def test_the_waiting_jobs_of_rq_count(new_server: Callable[..., Server]) -> None:
+    """They are no tasks yet, so an autoscaler would stop the last worker that can run them."""
+    server = new_server()  # RQ's keys belong to no namespace
+    for name in ("mail", "held"):
+        server.ask("SADD", "rq:queues", f"rq:queue:{name}")
+        server.ask("RPUSH", f"rq:queue:{name}", "a", "b", "c")
+
+    async with await connect_async(server.url) as client:
+        await client.queues.pause("rq:held")
+        seen = await BacklogEndpoint(client.engine).page({})
+        other = await BacklogEndpoint(client.engine).page({"queue": ["news"]})
+
+    assert (seen["load"], seen["ready"], seen["queues"]["rq:mail"]["startable"]) == (3, 6, 3)
+    assert other["load"] == 0
 
 
 def test_queues_can_be_selected(url: str) -> None:

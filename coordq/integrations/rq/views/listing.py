@@ -28,7 +28,7 @@ from coordq.work.tasks.listing.calls import Scan
 from coordq.work.tasks.listing.model import Filters, ScanRow, Selection, TaskPage, select
 from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
-from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
 
 _IN_RQ: Final = -1
@@ -161,7 +161,12 @@ def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
 
 async def add_backlog(engine: AsyncEngine, stats: NamespaceStats) -> NamespaceStats:
     """Counts RQ's queued and scheduled jobs in the queues of their tasks."""
-    queues = {queue.name: queue for queue in stats.queues}
+    return replace(stats, queues=await add_backlog_to_queues(engine, stats.queues))
+
+
+async def add_backlog_to_queues(engine: AsyncEngine, known: Iterable[Queue]) -> tuple[Queue, ...]:
+    """Returns the queues with RQ's jobs counted in, and those that have only such jobs."""
+    queues = {queue.name: queue for queue in known}
     for rq_queue in await _queue_names(engine):
         name = queue_of_tasks(rq_queue)
         key = keys.queue(rq_queue)
@@ -170,7 +175,7 @@ async def add_backlog(engine: AsyncEngine, stats: NamespaceStats) -> NamespaceSt
         oldest_ms = await _age_of_first_job_ms(engine, key) if ready else -1
         backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
         queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
-    return replace(stats, queues=tuple(queues[name] for name in sorted(queues)))
+    return tuple(queues[name] for name in sorted(queues))
 
 
 async def _age_of_first_job_ms(engine: AsyncEngine, queue_key: str) -> int:

@@ -56,7 +56,7 @@ def up_command(cli: GlobalOptions, *, file: Path, check: bool, **options: Any) -
     if check:
         _print_groups(cli, fleet, fleet_settings)
         return
-    raise click.exceptions.Exit(run_fleet(fleet, fleet_settings))
+    raise click.exceptions.Exit(run_fleet(fleet, fleet_settings, file_name=file.name))
 
 
 def _settings(

@@ -27,7 +27,7 @@ from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.calls import Scan
 from coordq.work.tasks.listing.model import Filters, ScanRow, Selection, TaskPage, select
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
-from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
 
 _IN_RQ: Final = -1
@@ -158,7 +158,12 @@ def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
 
 def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
     """Counts RQ's queued and scheduled jobs in the queues of their tasks."""
-    queues = {queue.name: queue for queue in stats.queues}
+    return replace(stats, queues=add_backlog_to_queues(engine, stats.queues))
+
+
+def add_backlog_to_queues(engine: Engine, known: Iterable[Queue]) -> tuple[Queue, ...]:
+    """Returns the queues with RQ's jobs counted in, and those that have only such jobs."""
+    queues = {queue.name: queue for queue in known}
     for rq_queue in _queue_names(engine):
         name = queue_of_tasks(rq_queue)
         key = keys.queue(rq_queue)
@@ -167,7 +172,7 @@ def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
         oldest_ms = _age_of_first_job_ms(engine, key) if ready else -1
         backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
         queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
-    return replace(stats, queues=tuple(queues[name] for name in sorted(queues)))
+    return tuple(queues[name] for name in sorted(queues))
 
 
 def _age_of_first_job_ms(engine: Engine, queue_key: str) -> int:
