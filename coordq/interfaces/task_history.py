@@ -22,14 +22,16 @@ def find_summary(client: Client, task_id: str) -> TaskSummary | None:
         return None
 
 
-def read_past(
+def read_summary_and_errors(
     client: Client, task: Task, mask: TaskMask
 ) -> tuple[TaskSummary | None, list[AttemptFailure]]:
     """Returns the summary of a task that still has its record, and the errors of its attempts."""
     summary = find_summary(client, task.id) if task.state.ended else None
     errors = summary.errors if summary else client.history.errors(task.id)
     masked = [replace(error, message=mask.value(error.message)) for error in errors]
-    return summary and replace(summary, errors=tuple(masked)), masked
+    if summary is None:
+        return None, masked
+    return replace(summary, errors=tuple(masked)), masked
 
 
 def history_start_ms(client: Client, state: str | None) -> int | None:

@@ -37,11 +37,11 @@ async def read_demand(
     queues = [queue for queue in queues if served is None or queue.name in served]
     lists = await _ready_lists(engine, queues)
     if agents is None:
-        handled, doubtful = await _split_by_catalog(engine, lists)
+        handled, needing_a_worker = await _split_by_catalog(engine, lists)
     else:
-        handled, doubtful = [one for one in lists if _has_handler(one.route, agents)], set()
+        handled, needing_a_worker = [one for one in lists if _has_handler(one.route, agents)], set()
     counted = await StartableTasks(engine).count(await _by_tenant(engine, handled))
-    for queue_name in doubtful:
+    for queue_name in needing_a_worker:
         counted[queue_name] = max(1, counted[queue_name])
     waiting_messages, held_messages = await _count_messages(engine, served, agents)
     return Demand(
@@ -100,15 +100,15 @@ async def _split_by_catalog(
     names = await scan_pairs(engine, 0, "HSCAN", keys.catalog(keys.root(engine.namespace, 0)))
     routes = {ready_list.route for ready_list in lists}
     known = {route for route in routes if await _is_in_catalog(engine, route, names)}
-    doubtful = {ready_list.queue for ready_list in lists if ready_list.route not in known}
-    if doubtful:
+    needing_a_worker = {ready_list.queue for ready_list in lists if ready_list.route not in known}
+    if needing_a_worker:
         for worker in await read_workers(engine):
             if worker.info.get("agents"):  # it has loaded its code
-                doubtful.difference_update(worker.info.get("queues", ()))
+                needing_a_worker.difference_update(worker.info.get("queues", ()))
     # Before any worker has declared a task, there is no reason to doubt that all have a handler.
-    trusted = set() if names else doubtful
+    trusted = set() if names else needing_a_worker
     handled = [one for one in lists if one.route in known or one.queue in trusted]
-    return handled, doubtful - trusted
+    return handled, needing_a_worker - trusted
 
 
 async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]) -> bool:

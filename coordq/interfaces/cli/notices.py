@@ -89,19 +89,24 @@ def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> 
         print_text(f"coordq: {text} arrives as text{unless}; {key}:={text} is a number.", err=True)
 
 
+def refuse_id_of_flow(client: Client, task_id: str, command: str) -> None:
+    """Raises TaskNotFound, which names the right command, if the id is that of a flow."""
+    with suppress(FlowNotFound):
+        name = client.flows.get(task_id, nodes=False).name
+        raise TaskNotFound(
+            f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
+            id=task_id,
+            flow=name,
+        )
+
+
 @contextmanager
 def explaining_missing_task(client: Client, task_id: str, command: str) -> Iterator[None]:
     """Says so if the block finds no task because the id is a flow's, or the task has expired."""
     try:
         yield
     except TaskNotFound as error:
-        with suppress(FlowNotFound):
-            name = client.flows.get(task_id, nodes=False).name
-            raise TaskNotFound(
-                f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
-                id=task_id,
-                flow=name,
-            ) from error
+        refuse_id_of_flow(client, task_id, command)
         if summary := find_summary(client, task_id):
             raise TaskNotFound(
                 f"Task {summary.id} ({summary.name}) has ended as {summary.state}, and its "

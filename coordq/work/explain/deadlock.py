@@ -45,8 +45,8 @@ class Deadlock(JSONFields):
     """The same in words, with the limits and keys between them."""
 
 
-class Deadlocks:
-    """The waiters of a graph that can never end.
+class DeadlockFinder:
+    """Finds the waiters of a graph that can never end.
 
     Args:
         waiters: By id. Whatever is not among them is taken to end at some time.

@@ -24,7 +24,7 @@ from coordq.engine.codes import LENGTH
 from coordq.engine.scan import scan_set
 from coordq.engine.schema import read_time
 from coordq.errors import FlowNotFound, UnrecognizedData
-from coordq.work.explain.deadlock import Deadlock, Deadlocks, Need, Waiter
+from coordq.work.explain.deadlock import Deadlock, DeadlockFinder, Need, Waiter
 from coordq.work.explain.sentences import read_wait
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.flows.status.view import FlowView
@@ -63,7 +63,7 @@ async def find_deadlocks(engine: AsyncEngine) -> list[Deadlock]:
     return (await _search(engine, first_ids)).find_all()
 
 
-async def _search(engine: AsyncEngine, ids: Sequence[str]) -> Deadlocks:
+async def _search(engine: AsyncEngine, ids: Sequence[str]) -> DeadlockFinder:
     """Looks for deadlocks, and takes up to a few seconds to make sure of those that it finds.
 
     The graph is no snapshot, and a wait stays recorded for a while after its timeout. So a deadlock
@@ -99,7 +99,7 @@ class _GraphReader:
     def _root(self, shard: int) -> str:
         return keys.root(self._engine.namespace, shard)
 
-    async def read(self, ids: Sequence[str]) -> Deadlocks:
+    async def read(self, ids: Sequence[str]) -> DeadlockFinder:
         """Reads these tasks, those that they wait for, and so on."""
         waiters: dict[str, Waiter] = {}
         seen: set[str] = set()
@@ -114,7 +114,7 @@ class _GraphReader:
                 waiters |= found
                 for needs in {waiter.needs for waiter in found.values()}:
                     stack += (other for need in needs for other in need.ids if other not in seen)
-        return Deadlocks(waiters)
+        return DeadlockFinder(waiters)
 
     def _is_known_id(self, text: str) -> bool:
         return is_id(text) and shard_of(text) < self._engine.shards

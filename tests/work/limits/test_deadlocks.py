@@ -13,7 +13,7 @@ import coordq
 from coordq import Agent, Client, Context, Flow, allow_blocking_waits
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
-from coordq.work.explain.deadlock import Deadlocks, Need, Waiter
+from coordq.work.explain.deadlock import DeadlockFinder, Need, Waiter
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
@@ -219,7 +219,7 @@ def test_a_wait_that_has_timed_out_is_no_deadlock(fleet: Client) -> None:
 
 def test_only_waiters_whose_blockers_never_end_are_stuck() -> None:
     """`either` needs one of two tasks, and `both` needs both."""
-    deadlocks = Deadlocks(
+    deadlocks = DeadlockFinder(
         {
             "a": Waiter("a", (Need(("b",)),)),
             "b": Waiter("b", (Need(("free", "a")),)),
@@ -238,7 +238,7 @@ def test_a_long_cycle_is_shortened_in_words() -> None:
     """Its ends have the limit, and the task that was asked about."""
     ring = {str(n): Waiter(str(n), (Need((str((n + 1) % 50),)),)) for n in range(50)}
 
-    (deadlock,) = Deadlocks(ring).find_all()
+    (deadlock,) = DeadlockFinder(ring).find_all()
 
     assert len(deadlock.ids) == 50
     assert "for 3, which waits through others for 47, which waits for 48," in deadlock.description

@@ -86,7 +86,8 @@ def history_stats(cli: GlobalOptions, *, name: str | None, period: Period, sort:
         _print_one_name(found[0], period)
     else:
         rows = [(one.name, one.total, one.regression) for one in found]
-        empty = f"No task{f' named {name}' if name else ''} has run in the last {period}."
+        subject = f"task named {name}" if name else "task"
+        empty = f"No {subject} has run in the last {period}."
         print_table(_stats_columns("Task"), rows, empty=empty)
 
 

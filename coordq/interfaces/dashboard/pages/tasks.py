@@ -21,7 +21,7 @@ from coordq.interfaces.dashboard.pages.filters import (
     until_now,
 )
 from coordq.interfaces.masking import TaskMask
-from coordq.interfaces.task_history import find_summary, history_start_ms, read_past
+from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
 from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.model import TaskState
 
@@ -92,7 +92,7 @@ def _task(visit: Visit) -> Context:
     # Of a failed task with steps, the reason tells whether a plain retry would help.
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
     needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
-    summary, errors = read_past(client, task, mask)
+    summary, errors = read_summary_and_errors(client, task, mask)
     return {
         "task": mask.task(),
         "summary": summary,

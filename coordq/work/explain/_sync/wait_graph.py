@@ -23,7 +23,7 @@ from coordq.engine.schema import read_time
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, UnrecognizedData
-from coordq.work.explain.deadlock import Deadlock, Deadlocks, Need, Waiter
+from coordq.work.explain.deadlock import Deadlock, DeadlockFinder, Need, Waiter
 from coordq.work.explain.sentences import read_wait
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.flows.status.view import FlowView
@@ -62,7 +62,7 @@ def find_deadlocks(engine: Engine) -> list[Deadlock]:
     return (_search(engine, first_ids)).find_all()
 
 
-def _search(engine: Engine, ids: Sequence[str]) -> Deadlocks:
+def _search(engine: Engine, ids: Sequence[str]) -> DeadlockFinder:
     """Looks for deadlocks, and takes up to a few seconds to make sure of those that it finds.
 
     The graph is no snapshot, and a wait stays recorded for a while after its timeout. So a deadlock
@@ -98,7 +98,7 @@ class _GraphReader:
     def _root(self, shard: int) -> str:
         return keys.root(self._engine.namespace, shard)
 
-    def read(self, ids: Sequence[str]) -> Deadlocks:
+    def read(self, ids: Sequence[str]) -> DeadlockFinder:
         """Reads these tasks, those that they wait for, and so on."""
         waiters: dict[str, Waiter] = {}
         seen: set[str] = set()
@@ -113,7 +113,7 @@ class _GraphReader:
                 waiters |= found
                 for needs in {waiter.needs for waiter in found.values()}:
                     stack += (other for need in needs for other in need.ids if other not in seen)
-        return Deadlocks(waiters)
+        return DeadlockFinder(waiters)
 
     def _is_known_id(self, text: str) -> bool:
         return is_id(text) and shard_of(text) < self._engine.shards

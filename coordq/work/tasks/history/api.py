@@ -70,7 +70,7 @@ class AsyncHistoryAPI(AsyncAPIBase):
 
         The task need not have ended. The list is empty for a task that is not known.
         """
-        return list((await self._engine.run(calls.get_past(task_id))).errors)
+        return list((await self._engine.run(calls.look_up_task(task_id))).errors)
 
     async def stats(self, period: Period = "hour") -> list[TaskNameStats]:
         """Returns the runs, errors, durations and cost of each task name, sorted by name.
@@ -155,4 +155,4 @@ class AsyncHistoryAPI(AsyncAPIBase):
 
 async def find_summary(engine: AsyncEngine, task_id: Id) -> TaskSummary | None:
     """Returns how a task has ended; None if the history does not have it."""
-    return (await engine.run(calls.get_past(task_id))).summary
+    return (await engine.run(calls.look_up_task(task_id))).summary

@@ -19,28 +19,28 @@ from coordq.work.tasks.history.model import (
 )
 
 
-class TaskPast(NamedTuple):
-    """What is known about the runs of a task."""
+class HistoryLookup(NamedTuple):
+    """What the history has about one task."""
 
     summary: TaskSummary | None = None
     """None if it has not ended, or the history does not reach back to it."""
     errors: tuple[AttemptFailure, ...] = ()
 
 
-def get_past(task_id: Id) -> Call[TaskPast]:
+def look_up_task(task_id: Id) -> Call[HistoryLookup]:
     """Searches the history for a task. Raises TaskNotFound if the id is not valid."""
     checked_id = check_task_id(task_id)
 
-    def read(reply: Any) -> TaskPast:
+    def read(reply: Any) -> HistoryLookup:
         _cursor, line, earlier_runs = reply
         try:
             if line:
                 summary = read_summary(checked_id, line)
-                return TaskPast(summary, summary.errors)
-            return TaskPast(None, read_earlier_errors(earlier_runs or b""))
+                return HistoryLookup(summary, summary.errors)
+            return HistoryLookup(None, read_earlier_errors(earlier_runs or b""))
         except READ_ERRORS as error:
             log_unreadable("the history of task", checked_id, error)
-            return TaskPast()
+            return HistoryLookup()
 
     return paged("history/get", shard_of(checked_id), (checked_id,), read)
 

@@ -15,7 +15,12 @@ from coordq.base.terminal import printable
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import explaining_missing_task, explaining_wait, why_task_waits
+from coordq.interfaces.cli.notices import (
+    explaining_missing_task,
+    explaining_wait,
+    refuse_id_of_flow,
+    why_task_waits,
+)
 from coordq.interfaces.cli.param_types import DURATION, ID, PAST_TIME
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.cli.views.table import (
@@ -36,7 +41,7 @@ from coordq.interfaces.cli.views.tasks import (
     task_fields,
 )
 from coordq.interfaces.cli.views.verdict import result_lines
-from coordq.interfaces.task_history import find_summary, history_start_ms, read_past
+from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
 from coordq.interfaces.text_format import format_time, value_text
 
 if TYPE_CHECKING:
@@ -83,8 +88,7 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
     from coordq.interfaces.rq_jobs import list_tasks
 
     print_page(cli, partial(list_tasks, cli.client), read_filters(cli, options))
-    since_ms = history_start_ms(cli.client, options["state"])
-    if since_ms and not cli.json:
+    if not cli.json and (since_ms := history_start_ms(cli.client, options["state"])):
         print_text(f"The history of ended tasks reaches back to {format_time(since_ms)}.", err=True)
 
 
@@ -136,12 +140,12 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     from coordq.interfaces.rq_jobs import find_rq_job
 
     try:
-        with explaining_missing_task(cli.client, task_id, "show"):
-            task = cli.client.tasks.get(task_id, load_blobs=False)
+        task = cli.client.tasks.get(task_id, load_blobs=False)
     except TaskNotFound as error:
         if summary := find_summary(cli.client, task_id):
             _print_expired(cli, summary)
         else:
+            refuse_id_of_flow(cli.client, task_id, "show")
             show_job(cli, find_rq_job(cli.client, task_id, error))
     else:
         _print_task(cli, task)
@@ -159,7 +163,7 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" else []
-    summary, errors = read_past(cli.client, task, mask)
+    summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
         more |= {"approvals": asked, "errors": errors}

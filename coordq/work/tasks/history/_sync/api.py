@@ -69,7 +69,7 @@ class HistoryAPI(APIBase):
 
         The task need not have ended. The list is empty for a task that is not known.
         """
-        return list((self._engine.run(calls.get_past(task_id))).errors)
+        return list((self._engine.run(calls.look_up_task(task_id))).errors)
 
     def stats(self, period: Period = "hour") -> list[TaskNameStats]:
         """Returns the runs, errors, durations and cost of each task name, sorted by name.
@@ -154,4 +154,4 @@ class HistoryAPI(APIBase):
 
 def find_summary(engine: Engine, task_id: Id) -> TaskSummary | None:
     """Returns how a task has ended; None if the history does not have it."""
-    return (engine.run(calls.get_past(task_id))).summary
+    return (engine.run(calls.look_up_task(task_id))).summary
