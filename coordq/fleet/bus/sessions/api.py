@@ -104,6 +104,7 @@ class AsyncSession(AsyncAPIBase):
             InvalidInput: The message is not valid (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
+        arguments.check_turn_fields(envelope)
         return await self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
 
     async def _say(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base.content_hash import digest
@@ -20,6 +20,23 @@ from coordq.fleet.bus.sessions.model import Turn
 
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
 """Names, or names with roles."""
+TURN_FIELDS: Final = (
+    "priority",
+    "correlation_id",
+    "causation_id",
+    "trace",
+    "schema",
+    "expires",
+    "compress",
+)
+"""The fields of a message that the speaker of a turn may set."""
+
+
+def check_turn_fields(envelope: Mapping[str, Any]) -> None:
+    """Raises InvalidInput (invalid-message) for a field that a turn does not have."""
+    for name in envelope:
+        if name not in TURN_FIELDS and name != "other_readings":  # the command line adds that one
+            raise invalid_message(f"A turn has no {name!r}; it has: {', '.join(TURN_FIELDS)}.")
 
 
 @dataclass(slots=True)

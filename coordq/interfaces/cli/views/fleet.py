@@ -60,9 +60,11 @@ def _leader(status: FleetStatus) -> Cell:
 
 def _reachable(status: FleetStatus) -> Cell:
     reachable = format_number(status.quorum.reachable)
-    return (
-        Cell(f"{reachable}: a minority", "bold red") if status.quorum.minority else Cell(reachable)
-    )
+    if not status.quorum.minority:
+        return Cell(reachable)
+    if status.read_only is None:
+        return Cell(f"{reachable}: most of the known workers are missing", "yellow")
+    return Cell(f"{reachable}: a minority", "bold red")
 
 
 def _mode(status: FleetStatus) -> Cell:

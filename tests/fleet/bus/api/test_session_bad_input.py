@@ -93,3 +93,13 @@ def test_an_invalid_rule_is_named_as_the_caller_wrote_it(client: Client, option:
 
     with pytest.raises(InvalidOption, match=f"^{option}=-1"):
         client.sessions.open("a", **given)
+
+
+@pytest.mark.parametrize("field", ["colour", "nonce", "reply", "sender"])
+def test_a_turn_has_only_the_fields_of_a_message(client: Client, field: str) -> None:
+    """An unknown field was a TypeError, and a private one could drop the turn as a repeat."""
+    session = open_session(client)["ada"]
+    envelope: dict[str, Any] = {field: "x"}
+
+    with raises_code("invalid-message"):
+        session.say("hello", **envelope)

@@ -103,6 +103,7 @@ class Session(APIBase):
             InvalidInput: The message is not valid (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
+        arguments.check_turn_fields(envelope)
         return self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
 
     def _say(
