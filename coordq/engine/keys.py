@@ -333,6 +333,11 @@ def filling_keys(root: str) -> str:
     return f"{root}filling-keys"
 
 
+def limits(root: str) -> str:
+    """The definitions of the limits: HASH, by name."""
+    return f"{root}limits"
+
+
 def ordered_limits(root: str) -> str:
     """The names of the limits that are ordered: SET."""
     return f"{root}ordered-limits"

@@ -5,8 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit
 ARGV[2]  text      its definition, see limits/lib/limit_state; "" deletes it
+ARGV[3]  expected  the definition that the caller has read, "" for none, or "*" for any
 
 Returns  1 when there was one of that name before, else 0
+         -1 when somebody else has changed it since: nothing was changed
 
 A limit that becomes ordered stays in SET limits-to-order until a client has given places to its
 older tasks with limits/order_tasks. So a client that repeats the call knows whether that is left.
@@ -14,6 +16,9 @@ older tasks with limits/order_tasks. So a client that repeats the call knows whe
 --- @include lib/layout
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'limits')
+local stored = redis.call('HGET', KEYS[1] .. 'limits', ARG.name) or ''
+local is_repeat = stored == ARG.text
+if ARG.expected ~= '*' and stored ~= ARG.expected and not is_repeat then return -1 end
 local policy = string.match(ARG.text, '^%d+ %d+ %d+ %a %d+ (%l) ')
 if policy == LIMIT_POLICY.ORDERED then
   local becomes_ordered = redis.call('SADD', KEYS[1] .. 'ordered-limits', ARG.name) == 1

@@ -14,6 +14,7 @@ from coordq.work.limits.model import LIMITS_SHARD, UNIQUE_KEY_LIMIT, Limit, read
 
 ORDER_PAGE: Final = 50
 """How many tasks `order_tasks` and `find_order_refusal` take."""
+_ANY_LIMIT: Final = b"*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,14 +97,21 @@ def _add(first: LimitView, second: LimitView) -> LimitView:
     )
 
 
-def set_limit(shard: int, limit: Limit, *, shards: int = 1) -> Call[bool]:
-    """Sets a limit on one of `shards` shards. The reply is whether it replaced one."""
-    return Call("limits/set", shard, (limit.name, limit.to_redis(shards)), lambda reply: reply == 1)
+def set_limit(
+    shard: int, limit: Limit, *, shards: int = 1, expected: bytes = _ANY_LIMIT
+) -> Call[bool]:
+    """Sets a limit on one of `shards` shards. The reply is False if it was not as expected.
+
+    Args:
+        expected: The stored text that the new one was made from; empty if there was none.
+    """
+    arguments = (limit.name, limit.to_redis(shards), expected)
+    return Call("limits/set", shard, arguments, lambda reply: reply != -1)
 
 
 def delete_limit(shard: int, name: str) -> Call[bool]:
     """Deletes a limit on one shard. The reply is whether there was one."""
-    return Call("limits/set", shard, (name, ""), lambda reply: reply == 1)
+    return Call("limits/set", shard, (name, "", _ANY_LIMIT), lambda reply: reply == 1)
 
 
 def release_waiting(shard: int, name: str) -> Call[None]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Final
 from urllib.parse import quote
@@ -230,7 +231,9 @@ def _check_order(limit: Limit) -> None:
         return
     if limit.concurrency > 1:
         raise _invalid(
-            "concurrency", "An ordered limit runs one task at a time: leave out concurrency=."
+            "concurrency",
+            "An ordered limit runs one task at a time: leave out concurrency=, or pass "
+            "ordered=False.",
         )
     if limit.on_conflict != "queue":
         raise _invalid(
@@ -276,18 +279,35 @@ def _check_limit(limit: Limit) -> None:
         )
 
 
-def make_limit(name: object, **settings: Any) -> Limit:
-    """Makes a limit; for the settings see `Limit`. Rate and quota may be text.
+def merge_settings(old: Limit | None, changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings of a limit with `changes`, and without those that no longer apply."""
+    kept = old.non_default_settings() if old else {}
+    removed = {name for name, value in changes.items() if not value}
+    obsolete: list[str] = []
+    if "rate" in removed:
+        obsolete += ["burst", "window"]
+    if "concurrency" in removed or changes.get("ordered"):
+        obsolete += ["concurrency", "on_conflict"]
+    if changes.get("window") == "sliding":
+        obsolete += ["burst"]
+    return {name: value for name, value in kept.items() if name not in obsolete} | dict(changes)
+
+
+def make_limit(name: object, **given: Any) -> Limit:
+    """Makes a limit; for the settings see `Limit`. Rate and quota may be text. None is not set.
 
     Raises InvalidInput (invalid-limit, invalid-name).
     """
     known = [field.name for field in fields(Limit)][1:]
-    for field in settings:
+    for field in given:
         if field not in known:
             hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
+            if field == "budget":
+                hint = ': use quota="2000/day" for a period. A budget is an option of one task.'
             raise _invalid(field, f"A limit has no setting {field!r}{hint}")
+    settings = {field: value for field, value in given.items() if value is not None}
     for field in ("rate", "quota"):
-        if settings.get(field) is not None:
+        if field in settings:
             settings[field] = read_rate(field, settings[field])
     slot = encode_limit_name(name)
     if slot.partition(":")[0] == UNIQUE_KEY_LIMIT:

@@ -144,7 +144,7 @@ def test_a_claim_orders_what_an_interrupted_call_left(client: Client, shard: Sha
     assert run_all(shard) == ids
 
 
-@pytest.mark.parametrize("settings", [None, {"concurrency": 5}])
+@pytest.mark.parametrize("settings", [None, {"concurrency": 5, "ordered": False}])
 def test_tasks_start_when_their_limit_is_no_longer_ordered(
     client: Client, shard: ShardClient, settings: Any
 ) -> None:
@@ -223,10 +223,10 @@ def test_keys_from_arguments_order_tasks_that_came_before_any_worker(client: Cli
     assert started == list(range(21))
 
 
-def test_a_worker_warns_of_a_key_whose_limit_is_not_set(
+def test_a_worker_warns_of_limits_that_are_not_set(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nothing else would tell that these tasks are not ordered."""
+    """Nothing else would tell that these tasks are neither limited nor ordered."""
     agent = Agent("a")
 
     @agent.task
@@ -241,9 +241,10 @@ def test_a_worker_warns_of_a_key_whose_limit_is_not_set(
     with InProcessWorker(client, agent):
         for key in ("chat:7", "chat:8"):
             client.tasks.enqueue("job", limits=["model:large", "maps", key]).result(timeout=60)
-        wait_until(warnings)
-    (warning,) = warnings()
-    assert "'chat:7'" in warning
+        wait_until(lambda: len(warnings()) >= 2)
+    with_key, without_key = sorted(warnings())
+    assert "'chat:7'" in with_key
+    assert "'maps'" in without_key
 
 
 # -- refusals ----------------------------------------------------------------------------------

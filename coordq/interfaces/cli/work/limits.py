@@ -51,18 +51,23 @@ limit_command = CLIGroup(
 )
 @option("--quota N/TIME", "Units to spend in a period: 50000/day.")
 @option(
-    "--ordered",
+    "--ordered/--no-ordered",
     "Run the tasks of each key one at a time, in the order of enqueueing.",
-    is_flag=True,
+    default=None,
 )
 def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
-    """Add a limit, or replace all its settings.
+    """Add a limit, or change some of its settings.
 
     NAME is a limit that tasks name with --limit, or queue:QUEUE, task:NAME or tenant:TENANT, which
     apply to all tasks of that queue, name or tenant. Without the part after the colon, the limit
     applies to each of them separately.
+
+    Settings that you leave out stay as they are. To remove one, use --rate none, --quota none or
+    --concurrency 0.
     """
-    view = cli.client.limits.set(name, **given_options(options))
+    given = given_options(options)
+    changes = {setting: None if value == "none" else value for setting, value in given.items()}
+    view = cli.client.limits.set(name, **changes)
     cli.print(view, f"limit {name} allows {_allows(view)}")
 
 

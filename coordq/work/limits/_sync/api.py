@@ -7,7 +7,8 @@ A *slot* is the stored name of a limit or of one of its keys: `openai` or `opena
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from coordq.base.durations import Duration, as_seconds
@@ -19,7 +20,17 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidInput, NotFound
 from coordq.work.limits import calls
 from coordq.work.limits.calls import LimitView
-from coordq.work.limits.model import LIMITS_SHARD, PERIOD_MAX_S, encode_limit_name, make_limit
+from coordq.work.limits.model import (
+    LIMITS_SHARD,
+    PERIOD_MAX_S,
+    Limit,
+    encode_limit_name,
+    make_limit,
+    merge_settings,
+    read_limit,
+)
+
+_log = logging.getLogger("coordq.limits")
 
 
 class LimitsAPI(APIBase):
@@ -31,7 +42,10 @@ class LimitsAPI(APIBase):
     """
 
     def set(self, name: str, /, **options: Any) -> LimitView:
-        """Creates a limit, or replaces all its settings. Tasks that it lets go now start.
+        """Creates a limit, or changes the given settings of one. Tasks that it lets go now start.
+
+        Settings that you leave out stay as they are, and None removes one. A limit for one key
+        takes the place of the general one, and a warning is logged if that loses a setting.
 
         Keyword Args:
             rate (str | tuple): How many tasks may start, such as "100/min" or (100, 60).
@@ -53,15 +67,34 @@ class LimitsAPI(APIBase):
                 an unfinished task that cannot be ordered (`cannot-order`).
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        limit = make_limit(name, **options)
-        if limit.ordered and not self._is_ordered(limit.name):
-            self._check_tasks_can_be_ordered(limit.name)
-        for shard in range(self._shards):
+        limit = self._change(name, options)
+        for shard in range(LIMITS_SHARD + 1, self._shards):
             self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
         if limit.ordered:
             self._finish_ordering(limit.name)
         self._wake(limit.name)
         return self.get(name)
+
+    def _change(self, name: str, changes: Mapping[str, Any]) -> Limit:
+        """Changes a limit on its shard. It starts over if somebody else changes it meanwhile."""
+        slot = encode_limit_name(name)
+        general_name, _, _ = slot.partition(":")
+        key = keys.limits(keys.root(self._engine.namespace, LIMITS_SHARD))
+        while True:
+            text, general_text = self._engine.execute(
+                LIMITS_SHARD, "HMGET", key, slot, general_name
+            )
+            old = read_limit(slot, text)
+            general = read_limit(general_name, general_text)
+            limit = make_limit(name, **merge_settings(old, changes))
+            in_force = old or general
+            if limit.ordered and not (in_force and in_force.ordered):
+                self._check_tasks_can_be_ordered(slot)
+            call = calls.set_limit(LIMITS_SHARD, limit, shards=self._shards, expected=text or b"")
+            if self._engine.run(call):
+                if general and not old:
+                    _warn_of_lost_settings(name, general, changes)
+                return limit
 
     def _is_ordered(self, slot: str) -> bool:
         views = self._engine.run(calls.get_limits(LIMITS_SHARD, slot))
@@ -161,6 +194,20 @@ class LimitsAPI(APIBase):
         for shard in range(self._shards):
             self._engine.run(calls.pause_limit(shard, slot, 0))
         self._wake(slot)
+
+
+def _warn_of_lost_settings(name: str, general: Limit, given: Mapping[str, Any]) -> None:
+    """Warns if the new limit for a key does not mention a setting of the general one."""
+    restrictions = ("rate", "concurrency", "quota", "ordered")
+    lost = [one for one in restrictions if getattr(general, one) and one not in given]
+    if lost:
+        _log.warning(
+            "The limit %r takes the place of %r for that key, and lacks its %s. Set that too if it "
+            "should still apply.",
+            name,
+            general.name,
+            " and ".join(f"`{one}`" for one in lost),
+        )
 
 
 def _pause_ms(seconds: Any) -> int | None:

@@ -1,7 +1,7 @@
-"""Warns when a task runs with a key of a limit that nobody has set.
+"""Warns when a task runs with a limit that nobody has set.
 
-Such a limit restricts nothing. Whoever gives it a key usually relies on it for an order or a lock,
-and would otherwise learn of the mistake only from damaged data.
+Such a limit restricts nothing. Whoever names it relies on it for a rate, an order or a lock, and
+would otherwise learn of the mistake only from a bill or from damaged data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 class UnsetLimitCheck:
-    """Looks each limit up once, beside the first task that has a key of it."""
+    """Looks each limit up once, beside the first task that names it."""
 
     def __init__(self, engine: AsyncEngine, tasks: BackgroundTasks) -> None:
         self._engine = engine
@@ -33,8 +33,8 @@ class UnsetLimitCheck:
     def check(self, spec: TaskSpec) -> None:
         """Starts the check for those limits of a task that are new to this process."""
         for slot in spec.limits:
-            name, _, key = slot.partition(":")
-            if key and name not in self._checked_names and len(self._checked_names) < NAMES_MAX:
+            name, _, _ = slot.partition(":")
+            if name not in self._checked_names and len(self._checked_names) < NAMES_MAX:
                 self._checked_names.add(name)
                 self._tasks.start(self._warn_if_unset(spec.name, slot))
 
