@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
@@ -32,8 +33,8 @@ def connect(
 
     Args:
         url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
-            redis+cluster://h1,h2 or fake://. By default COORDQ_URL, or the project's embedded
-            server.
+            redis+cluster://h1,h2 or fake://. By default the one in Django's setting `COORDQ`,
+            with its namespace and consensus; else COORDQ_URL, or the project's embedded server.
         namespace: The part of the Redis to use. By default `?ns=` in the URL, COORDQ_NAMESPACE or
             "main".
         redis_timeout: Seconds after which a call to Redis raises RedisUnreachable, with all its
@@ -60,6 +61,7 @@ def connect(
         from coordq._sync.client import Client
         from coordq.engine.sync_engine import open_engine
 
+    url, namespace, consensus = _with_django_settings(url, namespace, consensus)
     consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
     tracing.start_from_environment()
     engine = open_engine(
@@ -105,6 +107,7 @@ def connect_async(
 
     Arguments and errors are those of `coordq.connect`.
     """
+    url, namespace, consensus = _with_django_settings(url, namespace, consensus)
     consensus = configured_consensus_url(consensus)
     tracing.start_from_environment()
 
@@ -122,3 +125,19 @@ def connect_async(
         return AsyncClient(engine, consensus=consensus, gossip=gossip)
 
     return PendingConnection(open_client)
+
+
+def _with_django_settings(
+    url: str | None, namespace: str | None, consensus: str | None
+) -> tuple[str | None, str | None, str | None]:
+    """Lets a call without a URL in a Django project reach the Redis that its workers use."""
+    if url is not None or "django.conf" not in sys.modules:
+        return url, namespace, consensus
+    with features.loading:
+        from coordq.work.handlers.default_client import django_defaults
+    defaults = django_defaults()
+    return (
+        defaults.get("url"),
+        defaults.get("namespace") if namespace is None else namespace,
+        defaults.get("consensus") if consensus is None else consensus,
+    )

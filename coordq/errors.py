@@ -474,6 +474,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "flow-ended": (
             "A flow that has ended takes no more tasks. Submit a new one. Facts: id, state."
         ),
+        "forked-transaction": (
+            "A task cannot wait for a transaction of Django that its process inherited in a fork."
+        ),
         "log-full": "A log holds a million batches. Trim it.",
         "manual-transaction": (
             "A task cannot wait for a commit while Django's autocommit is off. Use `atomic()`."

@@ -49,6 +49,7 @@ EXPECTED = {
     "flow-ended": ("Refused", 5),
     "flow-failed": ("FlowFailed", 1),
     "flow-not-found": ("FlowNotFound", 3),
+    "forked-transaction": ("Refused", 5),
     "gossip-unreachable": ("GossipUnreachable", 4),
     "group-not-found": ("NotFound", 3),
     "hop-limit-exceeded": ("CoordqError", 1),

@@ -7,6 +7,9 @@ from django.core import checks
 
 from coordq.integrations.django.conf import check_settings, prepare_eager_mode
 
+# It has to see a fork, also if the tasks are imported only after that.
+from coordq.work.handlers import sending  # noqa: F401
+
 
 class CoordqConfig(AppConfig):
     """The app has no models, and neither connects nor imports tasks when Django starts."""

@@ -21,6 +21,7 @@ from coordq.base import inline
 from coordq.engine.deadline import limit_calls
 from coordq.errors import RedisUnreachable, Refused
 from coordq.work.handlers.default_client import get_client
+from coordq.work.handlers.sending import mark_of_fork
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 
 if TYPE_CHECKING:
@@ -53,8 +54,8 @@ class PendingTask:
     def __init__(
         self, task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue, *, commits: int
     ) -> None:
-        self._tasks = get_client().tasks
-        self._request = self._tasks._prepare(task.name, task.arguments, task.options)
+        tasks = get_client().tasks
+        self._request, self._send = tasks._prepare(task.name, task.arguments, task.options)
         self._callers_api = callers_api
         """The caller's `client.tasks`, which may be async. The commit always is sync."""
         self._after_enqueue = after_enqueue
@@ -101,7 +102,7 @@ class PendingTask:
             return
         try:
             with limit_calls(AFTER_OUTAGE_S) if commit.is_redis_down else nullcontext():
-                self._result = self._tasks._enqueue(self._request)
+                self._result = self._send()
         except Exception as error:  # noqa: BLE001 - the handle raises it
             # If it were raised, Django would drop all later callbacks, and the request would fail
             # although its rows are saved.
@@ -154,13 +155,31 @@ class _Callback:
             self._task.on_commit(self._commit)
 
 
+class _EarlierSavepoints:
+    """The ids of all savepoints that a connection has made so far, also with `savepoint()`.
+
+    After a rollback to a savepoint, Django drops the callbacks that have its id among theirs.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self._count = connection.savepoint_state
+        self._of_atomic_blocks = set(connection.savepoint_ids)
+
+    def __contains__(self, savepoint_id: object) -> bool:
+        if savepoint_id in self._of_atomic_blocks:
+            return True
+        _, _, number = str(savepoint_id).rpartition("_x")  # Django names them s<thread>_x<number>
+        return number.isdigit() and int(number) <= self._count
+
+
 def send_on_commit(
     task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue
 ) -> PendingHandle | None:
     """Holds a task back if this thread has open transactions. Returns None if it has none.
 
     Raises:
-        Refused: A database is not in autocommit mode (`manual-transaction`).
+        Refused: A database is not in autocommit mode (`manual-transaction`), or its transaction
+            belongs to the process that has forked this one (`forked-transaction`).
         InvalidInput: The arguments or options of the task are not valid.
     """
     if not settings.configured:
@@ -170,9 +189,12 @@ def send_on_commit(
         return None
     for connection in busy:
         _refuse_manual_transaction(connection, task)
+        _refuse_inherited_transaction(connection, task)
     pending = PendingTask(task, callers_api, after_enqueue, commits=len(busy))
     for connection in busy:
-        connection.on_commit(_Callback(pending, _commit_of(connection)))
+        callback = _Callback(pending, _commit_of(connection))
+        # This is `on_commit`, except that Django would only know the savepoints of atomic blocks.
+        connection.run_on_commit.append((_EarlierSavepoints(connection), callback, False))
     return PendingHandle(pending)
 
 
@@ -205,6 +227,26 @@ def _refuse_manual_transaction(connection: Any, task: OutgoingTask) -> None:
         f"{connection.alias!r}. Use transaction.atomic() instead, or set "
         "COORDQ['ENQUEUE_ON_COMMIT'] to False and enqueue after you have committed.",
         code="manual-transaction",
+    )
+
+
+def _refuse_inherited_transaction(connection: Any, task: OutgoingTask) -> None:
+    if any(entry[1] is mark_of_fork for entry in connection.run_on_commit):
+        raise Refused(
+            f"Task {task.name!r} would never be enqueued: this process was forked inside a "
+            "transaction, which only its parent commits. Start the process after the transaction, "
+            "or enqueue at once with task.enqueue(coordq.get_client(), ...).",
+            code="forked-transaction",
+        )
+
+
+def has_open_transaction() -> bool:
+    """Returns whether this thread is inside a transaction of the application."""
+    if not settings.configured:
+        return False
+    return any(
+        _is_in_transaction(connection) and not _is_only_in_test_case(connection)
+        for connection in connections.all(initialized_only=True)
     )
 
 

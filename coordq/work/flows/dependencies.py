@@ -5,11 +5,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from coordq.base.ids import Id, as_id, is_id, shard_of
+from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import with_ids
@@ -20,12 +20,11 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, id_conflict_error
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items
 
-OPTION: Final = "depends_on"
 _INCOMPATIBLE: Final = {
     "unique": "a task that waits is not ready, and holds no unique key",
     "at": "it starts when they have ended: use delay, which counts from then",
@@ -36,12 +35,19 @@ async def enqueue_after(
     engine: AsyncEngine, builder: TaskBuilder, items: Iterable[Item], options: Mapping[str, Any]
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
-    parents = _ids(options[OPTION])
+    parents = dependency_ids(options[DEPENDS_ON])
     catalog = AsyncCatalogCache(engine)
     checked = []
     for name, args, own in split_items(items):
-        resolved = await catalog.resolve(name, {**options, OPTION: parents, **own})
-        checked.append(_checked(builder, name, args, resolved))
+        resolved = await catalog.resolve(name, {**options, DEPENDS_ON: parents, **own})
+        checked.append(prepare(builder, name, args, resolved))
+    return await enqueue_prepared(engine, checked, parents)
+
+
+async def enqueue_prepared(
+    engine: AsyncEngine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
+) -> list[EnqueueResult]:
+    """Enqueues what `prepare` has returned, after the tasks with these ids."""
     calls = [
         _call(await blobs.store_args(engine, request), parents, delay) for request, delay in checked
     ]
@@ -62,17 +68,19 @@ async def enqueue_after(
     return results
 
 
-def _checked(
+def prepare(
     builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> tuple[TaskRequest, int]:
     """Returns a request and its delay in milliseconds. Raises InvalidInput and its subclasses."""
-    own = {option: value for option, value in options.items() if option not in (OPTION, "delay")}
+    own = {
+        option: value for option, value in options.items() if option not in (DEPENDS_ON, "delay")
+    }
     for option, why in _INCOMPATIBLE.items():
         if own.get(option) is not None:
             raise InvalidOption(
-                f"{option}= cannot be combined with {OPTION}=: {why}.", option=option
+                f"{option}= cannot be combined with depends_on=: {why}.", option=option
             )
-    parents = _ids(options[OPTION])
+    parents = dependency_ids(options[DEPENDS_ON])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
     return builder.build(name, args, own, near=parents[0]), delay_ms
@@ -89,18 +97,3 @@ def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[Enque
         return EnqueueResult(request.id)
 
     return Call(add_call.script, add_call.shard, add_call.args, read)
-
-
-def _ids(depends_on: Any) -> list[str]:
-    """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
-    alone = isinstance(depends_on, Id) or hasattr(depends_on, "id")
-    if not alone and not isinstance(depends_on, Iterable):
-        raise InvalidOption(f"{OPTION}={depends_on!r:.60}: give ids or handles.", option=OPTION)
-    tasks = (depends_on,) if alone else depends_on
-    task_ids = [as_id(getattr(task, "id", task)) for task in tasks]
-    for task_id in task_ids:
-        if not isinstance(task_id, str) or not is_id(task_id):
-            raise InvalidOption(f"{OPTION}: {task_id!r:.60} is neither a task's id nor a handle.")
-    if not task_ids:
-        raise InvalidOption(f"{OPTION} names no task: leave it out.", option=OPTION)
-    return list(dict.fromkeys(task_ids))

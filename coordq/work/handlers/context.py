@@ -14,11 +14,12 @@ overloads of each method that uses Redis: one returns a coroutine, and the other
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from types import CoroutineType
 from typing import (
     TYPE_CHECKING,
@@ -57,8 +58,9 @@ from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProt
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.final_errors import mark_replayed
-from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.identity import ambiguous_key, running_task
 from coordq.work.handlers.replay.step_options import StepCaller, StepOptions
+from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
@@ -104,6 +106,7 @@ _WAIT_KINDS: Final = {
 _RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
 """Options that follow from the agent and from what it handles, so a handler cannot set them."""
 ASK_S: Final = 30.0
+_log: Final = logging.getLogger("coordq.worker")
 
 
 def sending_method(topic: object) -> str:
@@ -422,6 +425,12 @@ class Context(Generic[ClientT]):
                 step.cost += units
             if self._on_spend is not None:
                 self._on_spend(self._claim, self.spent)
+        budget = getattr(self._claim.spec, "budget", None)
+        if budget is not None and self._step is None and self.spent - units >= budget:
+            _warn_once(
+                f"task {self.name} goes on spending although its budget is used up. A budget stops "
+                "only steps and spawns, so put the calls that cost something into ctx.step"
+            )
 
     def log(self, text: object) -> None:
         """Adds a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
@@ -469,6 +478,7 @@ class Context(Generic[ClientT]):
             key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
         is_awaited = self._is_awaited()
         run = self._durable_run("step")
+        self._warn_in_transaction("step")
         steps = run.steps
         call = steps.identify(key, partial(fn, *args, **kwargs), options)
         call.is_after_stop = run.cancellation.admits_caller()
@@ -516,6 +526,7 @@ class Context(Generic[ClientT]):
         """
         body = dump_checkpoint(self._claim.spec.name, state)
         self._refuse_inside_step("checkpoint")
+        self._warn_in_transaction("checkpoint")
         return self._run_on_backend("checkpoint", lambda run: run.save_checkpoint(body))
 
     @overload
@@ -588,6 +599,10 @@ class Context(Generic[ClientT]):
         # The child's id follows from its key, so each run has to arrive at the same key.
         occurrence = self._checkpoints().count(f"spawn {name}", "spawn", key, inside=step)
         child_key = name if occurrence == 1 else f"{name}#{occurrence}"
+        if "#" in child_key:  # the key "a#2" would get the second child with the key "a"
+            subject = f"child {child_key}"
+            if self._checkpoints().count(subject, "spawn", key, inside=step) > 1:
+                raise ambiguous_key("spawn", key, f"after another call has made {child_key!r}")
         if step:
             child_key = f"{step.id}/{child_key}"
         child = SpawnRequest(
@@ -634,6 +649,7 @@ class Context(Generic[ClientT]):
                 the first.
 
         Raises:
+            InvalidInput: An id is that of a flow. This task is not retried for it.
             TaskFailed: One of the tasks has used up its attempts. This task is not retried for it.
             TaskCancelled: One of the tasks was cancelled. This task is not retried for it.
             WaitExpired: The timeout has passed. The task is not retried for it.
@@ -709,7 +725,8 @@ class Context(Generic[ClientT]):
     def wait_signal(self, name: str, *, timeout: Duration | None = None, key: str = "") -> Any:
         """Waits for `client.tasks.signal(name, value)`. Returns the value.
 
-        Of the signals that were sent with a `ttl`, it is the oldest that this task has not had.
+        Of the signals that were sent with a `ttl`, it is the oldest that this task has not had. A
+        task that has spawned itself passes its place on to that child.
 
         Raises:
             WaitExpired: The timeout has passed. The task is not retried for it.
@@ -1042,6 +1059,14 @@ class Context(Generic[ClientT]):
                 key=step.key,
             )
 
+    def _warn_in_transaction(self, method: str) -> None:
+        if not self._asynchronous and self._backend is not None and is_in_transaction():
+            _warn_once(
+                f"task {self.name} calls ctx.{method} inside a database transaction. If that is "
+                "rolled back, as by an error or a wait, the next run skips the work although its "
+                "rows are gone. Commit first, or put the transaction inside the step"
+            )
+
     def _load_checkpoints(self) -> Checkpoints:
         if self._saved is None:
             with _CREATING:
@@ -1178,6 +1203,12 @@ if TYPE_CHECKING:
     """The type of `ctx` in a sync handler. It has the methods of `Context`, without `await`."""
 else:  # the client imports this module, so this module cannot import the client
     SyncContext = Context
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(message: str) -> None:
+    """Logs a mistake of a handler once in each process, since each of its tasks repeats it."""
+    _log.warning("%s", message)
 
 
 def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:

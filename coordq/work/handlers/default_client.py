@@ -77,6 +77,18 @@ def forget_clients() -> None:
         client.close()
 
 
+def django_defaults() -> dict[str, Any]:
+    """Returns what Django's setting `COORDQ` says about the arguments of `connect`, if anything."""
+    if not _follows_django_settings():
+        return {}
+    is_configured = sys.modules["django.conf"].settings.configured
+    if not is_configured and settings.django_settings_module() in sys.modules:
+        return {}  # the caller is the settings module, or something that it imports
+    if _inline_runner():
+        return {}  # it has redirected COORDQ_URL
+    return _connect_options()
+
+
 def _inline_runner() -> InlineHooks | None:
     """Returns the runner of a test. Django's setting `EAGER` starts one before the first use."""
     is_first_use = inline.runner is None and not _sync_clients and not _async_clients

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -52,3 +53,33 @@ async def send_async(handler: Handler, task: OutgoingTask, after_enqueue: AfterE
     if inline.runner is not None:
         await inline.runner.after_enqueue_async(tasks._engine)
     return handle
+
+
+def is_in_transaction() -> bool:
+    """Returns whether the calling thread is inside a transaction of Django."""
+    if "django.db" not in sys.modules:
+        return False
+    with features.loading:
+        from coordq.integrations.django.transactions import has_open_transaction
+    return has_open_transaction()
+
+
+def mark_of_fork() -> None:
+    """Does nothing. As an `on_commit` callback, it marks a transaction until that has ended."""
+
+
+def _mark_inherited_transactions() -> None:
+    """Marks the transactions that a fork finds open, so that no task waits for their commit.
+
+    This is not in the integration, which is imported only when the first task is enqueued.
+    """
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return
+    for connection in connections.all(initialized_only=True):
+        if connection.in_atomic_block:
+            in_no_savepoint: set[str] = set()
+            connection.run_on_commit.append((in_no_savepoint, mark_of_fork, False))
+
+
+os.register_at_fork(after_in_child=_mark_inherited_transactions)

@@ -32,7 +32,15 @@ from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import DEFAULTS, NAMES, FunctionName, merge_options
+from coordq.work.tasks.options import (
+    DEFAULTS,
+    DEPENDS_ON,
+    NAMES,
+    FunctionName,
+    dependency_ids,
+    merge_options,
+    warn_of_dropped_limits,
+)
 from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
@@ -44,7 +52,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.output.model import OutputItem
-    from coordq.work.tasks.typed_options import TaskOptionsDict
+    from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -185,15 +193,19 @@ class TaskFunction(Generic[P, R]):
         """The task's name."""
         return self.handler.name
 
-    def options(self, **changes: Unpack[TaskOptionsDict]) -> TaskFunction[P, R]:
-        """Returns the same task with other options, as in coordq.TaskOptions.
+    def options(self, **changes: Unpack[EnqueueOptionsDict]) -> TaskFunction[P, R]:
+        """Returns the same task with other options: those of coordq.TaskOptions, and `depends_on`.
 
         Raises:
             InvalidOption: An option is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
+        if "depends_on" in changes:
+            changes["depends_on"] = dependency_ids(changes["depends_on"])
         options = merge_options(self._options, changes)
-        DEFAULTS.merge(**options)
+        DEFAULTS.merge(**{name: value for name, value in options.items() if name != DEPENDS_ON})
+        if "limits" in changes:
+            warn_of_dropped_limits(self.name, self._options, changes)
         changed: TaskFunction[P, R] = TaskFunction(self.handler, options)
         changed._made_from = self, changes
         return changed

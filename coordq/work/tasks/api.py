@@ -6,8 +6,9 @@ from __future__ import annotations
 
 import builtins
 import logging
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
@@ -198,13 +199,34 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     def _prepare(
         self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
-    ) -> TaskRequest:
-        """Checks and serializes the call of a task function, for a later `_enqueue`."""
+    ) -> tuple[TaskRequest, Callable[[], Any]]:
+        """Checks and serializes the call of a task function.
+
+        Returns its request, and a function that enqueues it later, as `_enqueue` does.
+        """
         with tracing.sending("enqueue", options.get("queue", "default"), name) as note:
-            request = self._builder.build(name, args, options)
+            if "depends_on" in options:
+                request, send = self._prepare_after(name, args, options)
+            else:
+                request = self._builder.build(name, args, options)
+                send = partial(self._enqueue, request)
             blobs.check_size(self._engine.address, request.args, f"The arguments of task {name!r}")
             note([request])
-        return request
+        return request, send
+
+    def _prepare_after(
+        self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
+    ) -> tuple[TaskRequest, Callable[[], Any]]:
+        with features.loading:
+            from coordq.work.flows.dependencies import enqueue_prepared, prepare
+        request, delay_ms = prepare(self._builder, name, args, options)
+
+        async def send() -> EnqueueResult:
+            parents = options["depends_on"]
+            (result,) = await enqueue_prepared(self._engine, [(request, delay_ms)], parents)
+            return result
+
+        return request, send
 
     def _handle(self, enqueued: EnqueueResult) -> AsyncTaskHandle[Any]:
         return AsyncTaskHandle(self, enqueued)
@@ -475,7 +497,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             after: The `cursor` of the last item that the reader has. By default it reads from the
                 start.
             children: Also read all its descendants, and end when they have ended too.
-            timeout: Seconds for the whole stream. None means no limit.
+            timeout: Seconds for the whole stream. None means no limit. Without `children`, a task
+                that has ended by then is read to its end.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
@@ -849,27 +872,35 @@ class AsyncTasksAPI(AsyncAPIBase):
             request=request,
         )
 
-    async def signal(self, name: str, value: Any = None, *, ttl: Duration = 0) -> int:
+    async def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
 
         Args:
             value: JSON that the tasks receive.
             ttl: Seconds for which it is kept for later waits. Kept signals are a queue: each task
-                receives each of them once, oldest first.
+                receives each of them once, oldest first. Without it, a signal that no task waits
+                for is lost, and a warning is logged. Pass 0 if that is what you want.
 
         Raises:
             Conflict: 1,000 signals of that name are kept already.
         """
         nonce = new_id()
+        keep = 0 if ttl is None else ttl
         woken = 0
         for shard in range(self._shards):
             more = True
             while more:
                 reply = await self._engine.run(
-                    approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                    approvals_and_signals.send_signal(shard, name, value, ttl=keep, nonce=nonce)
                 )
                 woken += reply.woken
                 more = reply.more
+        if ttl is None and not woken:
+            _log.warning(
+                "The signal %r is lost, because no task waits for it. Pass ttl= to keep it for "
+                "tasks that wait later.",
+                name,
+            )
         return woken
 
     async def close(self) -> None:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -17,6 +18,8 @@ from coordq.work.tasks.calls.budgets import Budget, update_budget
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
+
+_log = logging.getLogger("coordq.tasks")
 
 
 async def get_budgets(engine: AsyncEngine, task: Task) -> list[Budget]:
@@ -46,8 +49,17 @@ async def set_budget(
     Args:
         leave: Children that are not requeued, and neither are their descendants.
     """
-    if not await engine.run(update_budget(task.id, "cap", check_units("budget", cap))):
+    budget = await engine.run(update_budget(task.id, "cap", check_units("budget", cap)))
+    if not budget:
         raise _no_budget(task)
+    if budget.spent >= cap:
+        _log.warning(
+            "Task %s has already spent %.15g units, so with a budget of %.15g it starts no further "
+            "step. The budget includes what was spent.",
+            task.id,
+            budget.spent,
+            cap,
+        )
     failed = await _failed_descendants(engine, task.id)
     while leave:
         failed = {task_id: child for task_id, child in failed.items() if task_id not in leave}

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
@@ -54,6 +55,7 @@ DURATION_OPTIONS: Final = (
     "on_full_timeout",
 )
 _CACHE_MAX: Final = 1024
+_log: Final = logging.getLogger("coordq.tasks")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +143,8 @@ class TaskOptions:
 
 
 NAMES: Final = tuple(field.name for field in fields(TaskOptions))
+DEPENDS_ON: Final = "depends_on"
+"""An option of single calls, which is no field of TaskOptions: it chooses another script."""
 INSTEAD_OF: Final = {
     "acks_late": "a task is always acknowledged after it has run",
     "autoretry_for": "exceptions are retried by default; 'retry_on' limits that to those it lists",
@@ -148,6 +152,7 @@ INSTEAD_OF: Final = {
     "bind": "give the handler a first parameter `ctx: Context`",
     "countdown": "use 'delay'",
     "default_retry_delay": "use backoff=Backoff.fixed(seconds)",
+    DEPENDS_ON: "give it to the call that enqueues the task; in a flow or a spawn, use 'after'",
     "eta": "use 'at'",
     "ignore_result": "leave it out; 'result_ttl' says how long a result is kept",
     "max_retries": "use 'max_attempts', which counts the first attempt, too",
@@ -365,6 +370,46 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     if merged.get("unique") is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged
+
+
+def warn_of_dropped_limits(
+    task_name: str, declared: Mapping[str, Any], given: Mapping[str, Any]
+) -> None:
+    """Warns if the limits of a call leave out a declared one. An empty list is no mistake."""
+    limits = given.get("limits")
+    if not limits or not isinstance(limits, tuple | list):
+        return
+    given_names = {str(limit).partition(":")[0] for limit in limits}
+    for limit in declared.get("limits", ()):
+        if limit.partition(":")[0] not in given_names:
+            _warn_of_dropped_limit(task_name, str(limit))
+
+
+@lru_cache(maxsize=_CACHE_MAX)  # once in each process
+def _warn_of_dropped_limit(task_name: str, limit: str) -> None:
+    _log.warning(
+        "The limits= of a call replace those that task %r declares, so %r does not apply to it. "
+        "List that limit too if it should.",
+        task_name,
+        limit,
+    )
+
+
+def dependency_ids(depends_on: Any) -> list[str]:
+    """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
+    alone = isinstance(depends_on, Id) or hasattr(depends_on, "id")
+    if not alone and not isinstance(depends_on, Iterable):
+        raise InvalidOption(
+            f"depends_on={depends_on!r:.60}: give ids or handles.", option=DEPENDS_ON
+        )
+    tasks = (depends_on,) if alone else depends_on
+    task_ids = [as_id(getattr(task, "id", task)) for task in tasks]
+    for task_id in task_ids:
+        if not isinstance(task_id, str) or not is_id(task_id):
+            raise InvalidOption(f"depends_on: {task_id!r:.60} is neither a task's id nor a handle.")
+    if not task_ids:
+        raise InvalidOption("depends_on names no task: leave it out.", option=DEPENDS_ON)
+    return list(dict.fromkeys(task_ids))
 
 
 def options_to_json(options: Mapping[str, Any]) -> dict[str, Any]:

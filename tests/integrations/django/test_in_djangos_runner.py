@@ -21,7 +21,7 @@ def test_tasks_are_enqueued_on_commit_only(tmp_path: Path, redis_url: str) -> No
     databases = {"default": SQLITE, "other": SQLITE}
     project = Project(tmp_path, COORDQ={"URL": redis_url}, DATABASES=databases)
 
-    assert "Ran 9 tests" in project.manage("test", "checks.on_commit")
+    assert "Ran 14 tests" in project.manage("test", "checks.on_commit")
 
 
 def test_the_inline_runner_shares_the_transaction_of_a_test(tmp_path: Path) -> None:

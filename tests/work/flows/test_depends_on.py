@@ -150,3 +150,26 @@ def test_a_cancel_reaches_all_dependents_without_a_worker(client: Client) -> Non
     client.tasks.cancel(handle.get().nodes[0].id)
 
     assert client.queues.get("default").waiting == 0
+
+
+def test_a_task_function_takes_depends_on(client: Client) -> None:
+    """Its other options apply, and an iterator of parents lasts for more than one call."""
+    agent = coordq.Agent("a")
+
+    @agent.task(queue="mail")
+    def send(to: str) -> None: ...
+
+    first = client.tasks.enqueue("job")
+    after_first = send.options(depends_on=iter([first])).options(priority="high")
+    handles = [after_first.enqueue(client, to) for to in ("ada", "bob")]
+    assert [handle.get().state for handle in handles] == ["waiting"] * 2
+
+    succeed(client, claim_task(client))
+
+    assert [(handle.get().state, handle.get().queue) for handle in handles] == [
+        ("ready", "mail")
+    ] * 2
+    with pytest.raises(InvalidOption, match="'after'"):
+        Flow("f").task(after_first, {"to": "eve"})
+    with pytest.raises(InvalidOption, match="depends_on"):
+        client.schedules.add("mail", after_first, {"to": "eve"}, every=60)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
@@ -15,6 +16,7 @@ from coordq.base.ids import shard_of
 from coordq.testing import InProcessWorker
 from coordq.work.limits.calls import LimitWait
 from coordq.work.tasks.calls.claim import claim
+from tests.fixtures.commands import Shell
 from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.shard_client import claim_request
@@ -184,3 +186,93 @@ def test_a_timedelta_keeps_its_days(client: Client) -> None:
     assert view.limit is not None
     assert view.limit.quota == (5.0, 172_800.0)
     assert view.paused_ms == pytest.approx(172_800_000, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"concurrency": 9}, "5 in 1 s (up to 3 at once); 9 at once, else skip"),
+        ({"quota": "7/s"}, "5 in 1 s (up to 3 at once); 2 at once, else skip; 7 units in 1 s"),
+        ({"rate": None}, "2 at once, else skip"),
+        ({"concurrency": None}, "5 in 1 s (up to 3 at once)"),
+        ({"window": "sliding"}, "5 in any 1 s; 2 at once, else skip"),
+        ({"ordered": True}, "5 in 1 s (up to 3 at once); 1 at once, in order"),
+    ],
+)
+def test_setting_a_limit_again_changes_only_what_is_given(
+    client: Client, changes: dict[str, Any], expected: str
+) -> None:
+    """Whoever raises a rate must not remove a cap on the concurrency by accident."""
+    client.limits.set("api", rate="5/s", burst=3, concurrency=2, on_conflict="skip")
+
+    limit = client.limits.set("api", **changes).limit
+
+    assert limit is not None
+    assert limit.describe() == expected
+
+
+async def test_concurrent_changes_of_a_limit_all_count(url: str) -> None:
+    """Each of them reads the limit before any has written it."""
+    changes: list[dict[str, Any]] = [{"rate": "5/s"}, {"concurrency": 2}, {"quota": "7/s"}]
+    async with coordq.connect_async(url) as client:
+        await asyncio.gather(*[client.limits.set("api", **change) for change in changes])
+
+        limit = (await client.limits.get("api")).limit
+
+    assert limit is not None
+    assert limit.describe() == "5 in 1 s; 2 at once; 7 units in 1 s"
+
+
+def test_the_command_keeps_and_removes_settings(shell: Shell) -> None:
+    """A flag that is not given must not count as switched off."""
+    command = ("queue", "limit", "set", "chat")
+    shell(*command, "--ordered", "--quota", "7/s")
+
+    assert shell.line(*command, "--rate", "5/s", "--quota", "none").endswith(
+        "allows 5 in 1 s; 1 at once, in order"
+    )
+    assert shell.line(*command, "--no-ordered").endswith("allows 5 in 1 s")
+
+
+def test_a_limit_for_a_key_warns_of_the_general_settings_that_it_lacks(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A quota for one tenant would otherwise lift its concurrency unnoticed."""
+    client.limits.set("tenant", concurrency=10)
+
+    client.limits.set("tenant:a", concurrency=50)
+    client.limits.set("tenant:b", quota="7/s", concurrency=None)
+    client.limits.set("tenant:c", quota="7/s")
+
+    (warning,) = caplog.messages
+    assert "'tenant:c'" in warning
+    assert "`concurrency`" in warning
+
+
+def test_a_call_that_drops_a_declared_limit_gets_a_warning(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Another key of the same limit is no mistake, and neither is an empty list."""
+    agent = coordq.Agent("a")
+
+    @agent.task(limits=["search", "model:small"])
+    def research() -> None: ...
+
+    research.options(limits=[])
+    research.options(limits=["search", "model:large"])
+    assert caplog.messages == []
+
+    research.options(limits=["model:large"])
+    with InProcessWorker(client, agent):
+        wait_until(client.catalog.list)
+    client.tasks.enqueue("research", limits=["search"])
+
+    with_function, by_name = caplog.messages
+    assert "'search' does not apply" in with_function
+    assert "'model:small' does not apply" in by_name
+
+
+def test_the_earlier_name_of_a_quota_names_the_new_one(client: Client) -> None:
+    """Tasks have an option `budget`, so it is the first guess for a limit too."""
+    with raises_code("invalid-limit", match="use quota="):
+        client.limits.set("tenant:acme", budget="2000/day")

@@ -4,11 +4,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from coordq.base.ids import Id, as_id, is_id, shard_of
+from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_engine import Engine
@@ -19,12 +19,11 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, id_conflict_error
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds
 from coordq.work.tasks.shards._sync.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items
 
-OPTION: Final = "depends_on"
 _INCOMPATIBLE: Final = {
     "unique": "a task that waits is not ready, and holds no unique key",
     "at": "it starts when they have ended: use delay, which counts from then",
@@ -35,12 +34,19 @@ def enqueue_after(
     engine: Engine, builder: TaskBuilder, items: Iterable[Item], options: Mapping[str, Any]
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
-    parents = _ids(options[OPTION])
+    parents = dependency_ids(options[DEPENDS_ON])
     catalog = CatalogCache(engine)
     checked = []
     for name, args, own in split_items(items):
-        resolved = catalog.resolve(name, {**options, OPTION: parents, **own})
-        checked.append(_checked(builder, name, args, resolved))
+        resolved = catalog.resolve(name, {**options, DEPENDS_ON: parents, **own})
+        checked.append(prepare(builder, name, args, resolved))
+    return enqueue_prepared(engine, checked, parents)
+
+
+def enqueue_prepared(
+    engine: Engine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
+) -> list[EnqueueResult]:
+    """Enqueues what `prepare` has returned, after the tasks with these ids."""
     calls = [_call(blobs.store_args(engine, request), parents, delay) for request, delay in checked]
     shards = {call.shard for call in calls}
     for parent in parents:
@@ -59,17 +65,19 @@ def enqueue_after(
     return results
 
 
-def _checked(
+def prepare(
     builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> tuple[TaskRequest, int]:
     """Returns a request and its delay in milliseconds. Raises InvalidInput and its subclasses."""
-    own = {option: value for option, value in options.items() if option not in (OPTION, "delay")}
+    own = {
+        option: value for option, value in options.items() if option not in (DEPENDS_ON, "delay")
+    }
     for option, why in _INCOMPATIBLE.items():
         if own.get(option) is not None:
             raise InvalidOption(
-                f"{option}= cannot be combined with {OPTION}=: {why}.", option=option
+                f"{option}= cannot be combined with depends_on=: {why}.", option=option
             )
-    parents = _ids(options[OPTION])
+    parents = dependency_ids(options[DEPENDS_ON])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
     return builder.build(name, args, own, near=parents[0]), delay_ms
@@ -86,18 +94,3 @@ def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[Enque
         return EnqueueResult(request.id)
 
     return Call(add_call.script, add_call.shard, add_call.args, read)
-
-
-def _ids(depends_on: Any) -> list[str]:
-    """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
-    alone = isinstance(depends_on, Id) or hasattr(depends_on, "id")
-    if not alone and not isinstance(depends_on, Iterable):
-        raise InvalidOption(f"{OPTION}={depends_on!r:.60}: give ids or handles.", option=OPTION)
-    tasks = (depends_on,) if alone else depends_on
-    task_ids = [as_id(getattr(task, "id", task)) for task in tasks]
-    for task_id in task_ids:
-        if not isinstance(task_id, str) or not is_id(task_id):
-            raise InvalidOption(f"{OPTION}: {task_id!r:.60} is neither a task's id nor a handle.")
-    if not task_ids:
-        raise InvalidOption(f"{OPTION} names no task: leave it out.", option=OPTION)
-    return list(dict.fromkeys(task_ids))

@@ -17,8 +17,13 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import RedisUnreachable
-from coordq.work.tasks.catalog.declared_options import Declaration, get_declarations, resolve
-from coordq.work.tasks.options import is_by_name
+from coordq.work.tasks.catalog.declared_options import (
+    Declaration,
+    choose,
+    get_declarations,
+    resolve,
+)
+from coordq.work.tasks.options import is_by_name, warn_of_dropped_limits
 
 FRESH_S: Final = 2.0
 MISSING_FRESH_S: Final = 0.5
@@ -57,6 +62,8 @@ class AsyncCatalogCache:
             entry = await self._get(name)
         if not options:
             return entry.default_options
+        if "limits" in options and entry.declarations:
+            warn_of_dropped_limits(name, choose(entry.declarations, options).options, options)
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
 
     async def declarations(self, name: str) -> list[Declaration]:

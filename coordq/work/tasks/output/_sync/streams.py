@@ -15,12 +15,15 @@ from coordq.base.clock import monotonic
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.sync_engine import Engine
 from coordq.engine.sync_loop_runner import LoopRunner
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results._sync.progress_poller import new_wait_recorder
 from coordq.work.tasks.results.completion import TASKS
 
+ENDED_READ_S: Final = 1.0
+"""How long a read of an ended task may take after the timeout, before it is looked at again."""
 INLINE_READ_S: Final = 0.05
 """How long a read waits in a test with an InlineRunner, whose tasks run between the reads."""
 
@@ -39,10 +42,10 @@ class OutputStreams:
     ) -> Iterator[OutputItem]:
         """Yields the items after a cursor, which is checked before the first is asked for."""
         reader = OutputReader(self._watchers, task_id, after, children=children)
-        return self._items(reader, task_id, timeout)
+        return self._items(reader, task_id, timeout, children=children)
 
     def _items(
-        self, reader: OutputReader, task_id: str, timeout: float | None
+        self, reader: OutputReader, task_id: str, timeout: float | None, *, children: bool
     ) -> Iterator[OutputItem]:
         check_may_wait(self._engine.namespace, "task", task_id)
         began = monotonic()
@@ -50,7 +53,9 @@ class OutputStreams:
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:
-                raise TASKS.too_late(task_id, timeout or 0)
+                if children or not self._has_ended(task_id):
+                    raise TASKS.too_late(task_id, timeout or 0)
+                left_s = ENDED_READ_S
             if recorder is not None:
                 recorder.record(task_id)
                 left_s = recorder.block_s(math.inf if left_s is None else left_s)
@@ -61,6 +66,10 @@ class OutputStreams:
                 yield item
                 if item.kind == "end":
                     return
+
+    def _has_ended(self, task_id: str) -> bool:
+        view = self._engine.run(get_task(task_id))
+        return view.task.state.ended
 
     def close(self) -> None:
         """Closes the connections. Those who still read get ClientClosed."""

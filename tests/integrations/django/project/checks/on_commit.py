@@ -1,6 +1,7 @@
 """`delay` in real transactions, with the Redis of the settings."""
 
 import asyncio
+import os
 from contextlib import suppress
 from typing import Any
 
@@ -10,15 +11,25 @@ from django.db import transaction
 from django.http import QueryDict
 from django.test import TransactionTestCase, override_settings
 
-from coordq import Agent, Middleware, OutgoingTask, get_client, new_id
+from coordq import (
+    Agent,
+    Middleware,
+    OutgoingTask,
+    SyncContext,
+    connect,
+    connect_async,
+    get_client,
+    new_id,
+)
 from coordq.errors import InvalidArguments, PayloadTooLarge, QueueFull, Refused
+from coordq.testing import run_burst
 
 sent: list[Any] = []
 
 
 class Record(Middleware):
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
-        sent.extend(get_client().tasks.get(handle.id).args["words"])  # type: ignore[index]
+        sent.extend(get_client().tasks.get(handle.id).args.get("words", ()))  # type: ignore[union-attr]
 
 
 agent = Agent("checks", middleware=[Record()])
@@ -30,6 +41,13 @@ def say(words: list[Any]) -> None: ...
 
 @agent.task
 def save(form: dict[str, Any]) -> None: ...
+
+
+@agent.task
+def store(ctx: SyncContext) -> None:
+    ctx.checkpoint("outside")
+    with transaction.atomic():
+        ctx.step("inside", int)
 
 
 class OnCommitTests(TransactionTestCase):
@@ -135,3 +153,56 @@ class OnCommitTests(TransactionTestCase):
         self.addCleanup(transaction.set_autocommit, True)  # noqa: FBT003 - as Django takes it
 
         self.assert_refused("manual-transaction", lambda: say.delay([]))
+
+    def test_a_rollback_to_a_manual_savepoint_drops_the_later_tasks(self) -> None:
+        with transaction.atomic():
+            say.delay(["before"])
+            savepoint = transaction.savepoint()
+            dropped = say.delay(["dropped"])
+            transaction.savepoint_rollback(savepoint)
+            say.delay(["after"])
+
+        assert sent == ["before", "after"]
+        self.assert_refused("rolled-back", dropped.get)
+
+    def test_a_process_that_is_forked_in_a_transaction_is_refused(self) -> None:
+        with transaction.atomic():
+            if not (child := os.fork()):
+                try:
+                    self.assert_refused("forked-transaction", lambda: say.delay(["child"]))
+                    os._exit(0)
+                finally:
+                    os._exit(1)
+            assert os.waitpid(child, 0) == (child, 0)
+            say.delay(["parent"])
+
+        assert sent == ["parent"]
+
+    def test_a_task_may_depend_on_another_of_its_transaction(self) -> None:
+        with transaction.atomic():
+            first = say.delay(["first"])
+            second = say.options(depends_on=first).delay(["second"])
+            second_id = second.id
+            assert sent == []
+
+        assert get_client().tasks.get(second_id).spec.depends_on == (first.id,)
+
+    def test_connect_uses_the_settings(self) -> None:
+        async def read_name(task_id: str) -> str:
+            async with connect_async() as client:
+                return (await client.tasks.get(task_id)).name
+
+        task_id = say.delay([]).id
+
+        with connect() as client, connect(namespace="other") as other:
+            assert client.tasks.get(task_id).name == asyncio.run(read_name(task_id)) == "say"
+            assert other.namespace == "other"
+
+    def test_a_step_inside_a_transaction_gets_a_warning(self) -> None:
+        store.enqueue(get_client())
+
+        with self.assertLogs("coordq.worker", "WARNING") as logs:
+            run_burst(get_client(), agent)
+
+        (warning,) = logs.output
+        assert "ctx.step inside a database transaction" in warning
