@@ -553,3 +553,20 @@ def test_the_output_function_of_a_stream_gets_the_final_output_once(client: Clie
             return [ticket async for ticket in running.stream_output()][-1]
 
     assert (replayed(client, handler)[0], paid) == (Ticket(2), ["model", "hello (1)"])
+
+
+def test_an_agent_in_a_listener_warns_that_it_is_not_durable(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Each delivery of the message would pay again, and nothing else says so."""
+    desk = coordq.Agent("desk")
+
+    @desk.on("asked")
+    async def answer(text: str) -> None:
+        await Agent("test", name="clerk", capabilities=[CoordqDurability()]).run(text)
+
+    with InProcessWorker(client, desk):
+        wait_until(client.bus.groups)
+        client.bus.publish("asked", {"text": "hello"})
+
+        wait_until(lambda: "the agent clerk runs in a listener" in caplog.text)

@@ -194,7 +194,8 @@ def send_on_commit(
     for connection in busy:
         callback = _Callback(pending, _commit_of(connection))
         # This is `on_commit`, except that Django would only know the savepoints of atomic blocks.
-        connection.run_on_commit.append((_EarlierSavepoints(connection), callback, False))
+        savepoints: Any = _EarlierSavepoints(connection)
+        connection.run_on_commit.append((savepoints, callback, False))
     return PendingHandle(pending)
 
 

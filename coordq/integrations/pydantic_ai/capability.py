@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import pydantic_ai as ai
@@ -21,6 +21,7 @@ from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.models import Model
 from pydantic_ai.output import OutputContext
 
+from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
@@ -121,6 +122,8 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
         """Runs the agent with its own count of completed steps."""
         if not self.in_durable_context:
+            if any(getattr(claim, "message", None) for claim in current_claims.get()):
+                _warn_of_listener(self.name)
             return await super().wrap_run(ctx, handler=handler)
         try:
             with set_temporarily(_run_steps, _AgentSteps()), durable.replay_scope():
@@ -195,6 +198,15 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         # Emit whatever the user's handler has not read.
         async for _ in stream:
             pass
+
+
+@cache  # once for each agent
+def _warn_of_listener(agent_name: str) -> None:
+    _log.warning(
+        "the agent %s runs in a listener, which has no steps, so each delivery of the message pays "
+        "for all its calls again. Let the listener enqueue a task that runs it",
+        agent_name,
+    )
 
 
 class _StepBackend(durable.JournalCallableOperationBackend[Any]):

@@ -16,11 +16,11 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidInput, QueueFull
+from coordq.errors import QueueFull
 from coordq.work.schedules import calls, occurrences, operations
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.changes import change_call
-from coordq.work.schedules.declared import build_schedule
+from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
 from coordq.work.schedules.operations import read_existing, with_warnings
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
@@ -99,19 +99,12 @@ class AsyncSchedulesAPI(AsyncAPIBase):
     async def _refuse_unique_key(
         self, task: str | TaskFunction[..., Any], schedule: Schedule
     ) -> None:
-        """Runs are stored on their schedule's shard, so they cannot hold a unique key."""
         if isinstance(task, str):
             declared = await AsyncCatalogCache(self._engine).resolve(task, schedule.options)
         else:
             declared = task.handler.declared_options
-        if declared.get("unique") is not None:
-            raise InvalidInput(
-                f"Task {schedule.task!r} declares unique=, but the runs of a schedule hold no "
-                'unique key. To keep them from overlapping instead, pass overlap="skip", or '
-                "--overlap skip on the command line.",
-                code="invalid-schedule",
-                field="unique",
-            )
+        advice = 'pass overlap="skip", or --overlap skip on the command line'
+        refuse_unique_key(schedule.task, declared, advice)
 
     async def list(self) -> builtins.list[ScheduleView]:
         """Returns all schedules, by name."""

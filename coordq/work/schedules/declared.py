@@ -41,6 +41,17 @@ def build_schedule(
     return make_schedule(name, task_name, args, options=options, **timing)
 
 
+def refuse_unique_key(task_name: str, declared: Mapping[str, Any], advice: str) -> None:
+    """Raises InvalidInput for a task with a unique key: runs stay on their schedule's shard."""
+    if declared.get("unique") is not None:
+        raise InvalidInput(
+            f"Task {task_name!r} declares unique=, but the runs of a schedule hold no unique key. "
+            f"To keep them from overlapping instead, {advice}.",
+            code="invalid-schedule",
+            field="unique",
+        )
+
+
 class DeclaredSchedule:
     """One schedule in the decorator of a task. Raises InvalidInput for all but its arguments."""
 
@@ -56,6 +67,9 @@ class DeclaredSchedule:
         self._args = self._options.pop("args", None)
         # Only to report mistakes early. The arguments have to wait for `build`.
         build_schedule(self.name, task.name, None, self._options)
+        if "overlap" not in self._options:
+            advice = 'write schedule={"overlap": "skip", ...}'
+            refuse_unique_key(task.name, task.handler.declared_options, advice)
 
     def build(self) -> Schedule:
         """Builds the schedule. This needs the task's type hints.

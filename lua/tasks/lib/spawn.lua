@@ -25,6 +25,7 @@ child's shard it makes the child. There the field parent of spawned:<parent> sta
 --- @include journal/lib/writes
 --- @include lib/clock
 --- @include shards/lib/outbox
+--- @include tasks/lib/checkpoints
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/record
 --- @include tasks/lib/retention
@@ -123,6 +124,18 @@ local function complete_child(id, is_attached)
   end
 end
 
+-- A task that spawns itself continues in the child, which must not get its kept signals again.
+-- Other children start at the oldest one, since a signal is meant for all tasks.
+local function pass_on_signal_positions(parent, id)
+  if not has_checkpoint(parent) then return end
+  local positions = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. parent.id, 'signals')
+  local child = positions and load_record(id)
+  if not child or child.name ~= parent.name then return end
+  if has_checkpoint(child) then return end -- it was cancelled, and goes on from its own place
+  save_checkpoint(child, 'signals', positions)
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
+end
+
 -- Creates a child on this shard, and notes it for its parent. `old` is the record that it replaces.
 local function create_child(request, parent, create, old)
   local success, reply = pcall(create)
@@ -136,7 +149,10 @@ local function create_child(request, parent, create, old)
 
   local child_id = holder or request.id
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. child_id)
-  if not holder then complete_child(child_id, request.is_attached) end
+  if not holder then
+    complete_child(child_id, request.is_attached)
+    pass_on_signal_positions(parent, child_id)
+  end
   -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
   if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
   get_retention().need(parent, request.is_attached and child_id, not holder)

@@ -15,13 +15,13 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidInput, QueueFull
+from coordq.errors import QueueFull
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules._sync import operations
 from coordq.work.schedules._sync.operations import read_existing, with_warnings
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.changes import change_call
-from coordq.work.schedules.declared import build_schedule
+from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
@@ -97,19 +97,12 @@ class SchedulesAPI(APIBase):
         return view
 
     def _refuse_unique_key(self, task: str | TaskFunction[..., Any], schedule: Schedule) -> None:
-        """Runs are stored on their schedule's shard, so they cannot hold a unique key."""
         if isinstance(task, str):
             declared = CatalogCache(self._engine).resolve(task, schedule.options)
         else:
             declared = task.handler.declared_options
-        if declared.get("unique") is not None:
-            raise InvalidInput(
-                f"Task {schedule.task!r} declares unique=, but the runs of a schedule hold no "
-                'unique key. To keep them from overlapping instead, pass overlap="skip", or '
-                "--overlap skip on the command line.",
-                code="invalid-schedule",
-                field="unique",
-            )
+        advice = 'pass overlap="skip", or --overlap skip on the command line'
+        refuse_unique_key(schedule.task, declared, advice)
 
     def list(self) -> builtins.list[ScheduleView]:
         """Returns all schedules, by name."""

@@ -66,6 +66,7 @@ from coordq.work.worker.executor.containment.process_exit import (
 )
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.executor.declaration_checks import warn_of_ineffective_declarations
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
@@ -737,6 +738,7 @@ def _load_agents(settings: WorkerSettings) -> list[Agent]:
                 name,
                 parse(settings.url, namespace=settings.namespace),
             )
+    warn_of_ineffective_declarations(agents, concurrency=settings.concurrency)
     return agents
 
 

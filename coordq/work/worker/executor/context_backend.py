@@ -27,6 +27,8 @@ from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.errors import (
     BlobStoreUnavailable,
     CoordqError,
+    FlowNotFound,
+    InvalidInput,
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
@@ -34,6 +36,7 @@ from coordq.errors import (
 )
 from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks, spawn_digest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
@@ -198,6 +201,8 @@ class ContextBackend:
     async def _spawn_on_other_shard(
         self, claim: Any, label: WriteLabel, child: SpawnRequest, request: TaskRequest
     ) -> str:
+        if request.template.spec.name == claim.name:
+            await self._refuse_after_kept_signals(claim)
         earlier_id = await self._engine.run(announce_spawn(claim.key, child, request.id, label))
         if earlier_id is not None:
             return earlier_id
@@ -206,6 +211,18 @@ class ContextBackend:
         # Its budgets must learn that it needs them before this task can release them.
         await self._flush_outbox(request.id, request.template.spec.inherited_budgets)
         return task_id
+
+    async def _refuse_after_kept_signals(self, claim: Any) -> None:
+        """Raises InvalidInput if the task has a place in the signals: it holds on one shard."""
+        shard = shard_of(claim.id)
+        key = keys.checkpoint(keys.root(self._engine.namespace, shard), claim.id)
+        if await self._engine.execute(shard, "HEXISTS", key, "signals"):
+            error = InvalidInput(
+                f"Task {claim.name!r} cannot spawn itself: the child's unique key or limits put "
+                "it on another shard, where it would get this task's signals a second time. Use "
+                "ctx.continue_as_new."
+            )
+            raise mark_final(error)
 
     async def _enqueue_child(
         self, claim: Any, child: SpawnRequest, request: TaskRequest, **journaled: Any
@@ -301,11 +318,27 @@ class ContextBackend:
 
     async def _explain_missing(self, error: TaskNotFound) -> CoordqError:
         """Names the loss of a task, if any. Only the parent's engine reads the reports unasked."""
-        shard = shard_of(error.facts["id"])
+        task_id = error.facts["id"]
+        shard = shard_of(task_id)
         if shard < self._engine.shards:
+            await self._refuse_flow(task_id)
             with suppress(CoordqError):
                 await self._engine.check_data_loss(shard)
         return self._engine.loss_detector.explain(error)
+
+    async def _refuse_flow(self, missing_id: str) -> None:
+        """Raises InvalidInput if an id that belongs to no task is that of a flow."""
+        from coordq.work.flows.status.calls import get_flow
+
+        with suppress(FlowNotFound):
+            flow = await _outlast_outage(self._engine.run, get_flow(missing_id))
+            error = InvalidInput(
+                f"{missing_id} is the flow {flow.name!r}, and a task can only wait for tasks. "
+                "Spawn them as children, or send a signal from the flow's on_success and "
+                "on_failure.",
+                id=missing_id,
+            )
+            raise mark_final(error)
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Run a coroutine on the event loop, and wait for it in the calling thread."""
