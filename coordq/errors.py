@@ -177,7 +177,7 @@ class QueueFull(Refused):
     """The queue is full. Try again after `retry_after` seconds, or raise its limit.
 
     `retry_after` is None if waiting cannot help, because what you enqueue is too large for the
-    empty queue.
+    empty queue. From `enqueue_many`, it also has the `ids` of all items.
     """
 
 

@@ -29,6 +29,7 @@ from coordq.errors import (
     FlowNotFound,
     InvalidOption,
     NotReplicated,
+    QueueFull,
     RedisUnreachable,
     TaskNotFound,
     UnrecognizedData,
@@ -269,7 +270,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Returns the handles in order. With on_full="reject", each batch (500 items or 256 KiB) is
         all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
-        NotReplicated has the ids of all items in order, to repeat the call with.
+        QueueFull and NotReplicated have the `ids` of all items in order, to repeat the call with.
         `depends_on` holds for all items.
         """
         task_name = None
@@ -285,6 +286,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                     results = await self._enqueue_in_batches(requests)
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
+                except QueueFull as error:
+                    facts = error.facts | {"ids": [request.id for request in requests]}
+                    raise QueueFull(error.message, **facts) from None
             note(results)
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)

@@ -158,6 +158,24 @@ def test_each_shard_is_filled_to_its_share(sharded: Client) -> None:
     assert sharded.queues.get("small").ready == 8
 
 
+@pytest.mark.parametrize("fixture", ["client", "sharded"])
+def test_a_partial_call_can_be_repeated(fixture: str, request: pytest.FixtureRequest) -> None:
+    """Without the ids in the error, a caller could only lose tasks or enqueue them twice."""
+    client: Client = request.getfixturevalue(fixture)
+    client.queues.set("small", max_backlog=8)
+    items = [("job", {"n": n}) for n in range(20)]
+    with pytest.raises(QueueFull) as caught:
+        client.tasks.enqueue_many(items, queue="small", on_full_timeout=0)
+    client.queues.set("small", max_backlog=100)
+
+    again = [
+        (*item, {"id": task_id}) for item, task_id in zip(items, caught.value.ids, strict=True)
+    ]
+    client.tasks.enqueue_many(again, queue="small")
+
+    assert client.queues.get("small").ready == 20
+
+
 async def test_the_async_client_keeps_the_order_over_shards(sharded_url: str) -> None:
     """The async client spreads and orders in the same way."""
     async with coordq.connect_async(sharded_url) as aclient:
