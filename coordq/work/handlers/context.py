@@ -580,7 +580,7 @@ class Context(Generic[ClientT]):
             after: Ids of tasks that must succeed first.
             detached: It goes on when this task or its flow is cancelled, is no part of the flow,
                 and its result is kept beyond result_ttl only once it has been waited for.
-            **options: As in coordq.TaskOptions.
+            **options: As in coordq.TaskOptions, except `id`.
 
         Raises:
             InvalidInput: A value is not valid, an earlier run made this call with other arguments
@@ -593,6 +593,12 @@ class Context(Generic[ClientT]):
         _check_spawn(task, args, options)
         parents = (after,) if isinstance(after, str) else after
         after_ids = tuple(_id_of(parent) for parent in parents)
+        if after_ids and options.get("at") is not None:
+            raise InvalidOption(
+                "at= cannot be combined with after=: the child starts when those tasks have ended. "
+                "Use delay, which counts from then.",
+                option="at",
+            )
         step = self._step
         task_name = task if isinstance(task, str) else task.name
         name = key or task_name
@@ -1226,6 +1232,12 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
             advice = f"use {similar!r}" if similar else f"for arguments {usage}"
             advice = INSTEAD_OF.get(name, advice)
             raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
+    if options.get("id") is not None:
+        raise InvalidOption(
+            "ctx.spawn cannot take id=, since the id of a child follows from its parent and its "
+            "key. Use the id that ctx.spawn returns.",
+            option="id",
+        )
 
 
 def _dump_proposal(key: str, proposal: object) -> tuple[str, str]:

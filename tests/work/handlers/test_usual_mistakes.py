@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client
+from coordq import Agent, Client, new_id
 from coordq.errors import InvalidArguments, InvalidInput
 from coordq.testing import FakeContext
 
@@ -76,6 +76,8 @@ def test_an_option_among_the_arguments_points_to_options() -> None:
         (lambda ctx: ctx.spawn(charge, 3), "no mapping"),
         (lambda ctx: ctx.spawn(charge, detach=True), "use 'detached'"),
         (lambda ctx: ctx.spawn(charge, countdown=3), "use 'delay'"),
+        (lambda ctx: ctx.spawn(charge, id=new_id()), "Use the id that ctx.spawn returns"),
+        (lambda ctx: ctx.spawn(charge, after=[new_id()], at=1e9), "Use delay"),
         (lambda ctx: ctx.spawn(print), "@agent.task"),
         (lambda ctx: ctx.spawn(charge, after="first"), "'first' is not a task"),
     ],

@@ -29,6 +29,7 @@ from coordq.errors import (
     CoordqError,
     FlowNotFound,
     InvalidInput,
+    InvalidOption,
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
@@ -176,6 +177,12 @@ class ContextBackend:
         name, args, options = _task_without_flow(child)
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
         options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
+        if child.after and options.get("unique") is not None:
+            raise InvalidOption(
+                "unique= cannot be combined with after=: a task that waits holds no unique key. "
+                "Call ctx.wait_for first, and then spawn.",
+                option="unique",
+            )
         delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
         # One of its limits may be ordered, and then it must be on their shard.
         near = "" if options.get("limits") else claim.id

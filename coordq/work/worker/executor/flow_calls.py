@@ -9,7 +9,6 @@ from typing import Any
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.errors import InvalidOption
 from coordq.work.flows.calls import add_dependent_task, add_tasks
 from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.model import CompiledNode, Edge
@@ -27,12 +26,6 @@ async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id
 
 def add_waiting_task(request: TaskRequest, child: SpawnRequest, *, delay_ms: int) -> Call[Any]:
     """Returns the call that adds a child outside a flow, which waits for `child.after`."""
-    if request.template.spec.unique:
-        raise InvalidOption(
-            "unique= cannot be combined with after=: a task that waits holds no unique key. Call "
-            "ctx.wait_for first, and then spawn.",
-            option="unique",
-        )
     return add_dependent_task(request, _edges(child), delay_ms=delay_ms)
 
 

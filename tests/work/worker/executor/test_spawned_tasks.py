@@ -10,8 +10,10 @@ from typing import TypeVar
 
 import pytest
 
-from coordq import Client
+from coordq import Agent, Client, Context
 from coordq.base.ids import child_id
+from coordq.errors import TaskFailed
+from coordq.testing import run_burst
 from coordq.work.flows.flow import Flow
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.waiting import wait_until
@@ -181,3 +183,21 @@ def test_waiting_for_a_failed_task_returns_the_result_of_its_fallback(
 
     assert before.result(timeout=60) == "instead"
     assert client.tasks.run("watch", {"task": risky}, wait_timeout=60) == "instead"
+
+
+def test_a_debounced_child_that_waits_for_others_is_refused_for_its_key(client: Client) -> None:
+    """Its delay is taken out before the options are checked, and must not be reported missing."""
+    agent = Agent("indexer")
+
+    @agent.task(unique="index", on_duplicate="debounce", delay=1)
+    async def reindex() -> None: ...
+
+    @agent.task(max_attempts=1)
+    async def parent(ctx: Context) -> None:
+        await ctx.spawn(reindex, after=[ctx.task_id])
+
+    handle = parent.enqueue(client)
+    run_burst(client, agent)
+
+    with pytest.raises(TaskFailed, match="unique= cannot be combined with after="):
+        handle.result(timeout=60)
