@@ -23,6 +23,7 @@ from coordq.errors import (
     CoordqError,
     InvalidInput,
     InvalidOption,
+    NotFound,
     TaskNotFound,
     UnrecognizedData,
     WaitTimeout,
@@ -213,6 +214,7 @@ class AgentRequestHandler(RequestHandler):
             del arguments["text"]
             ignored = {model.IGNORED: "text"}
         routing = self._routing(agent, skills[skill])
+        await self._refuse_ordered_limits(skills[skill])
         options = await owner.policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(owner, message, skill, arguments)
@@ -232,6 +234,21 @@ class AgentRequestHandler(RequestHandler):
         )
         log_call(owner.policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
+
+    async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
+        """Refuses every caller, although the tasks of some would be on the right shard."""
+        if definition is None or self._client.engine.shards == 1:
+            return
+        for slot in definition.options.get("limits", ()):
+            with suppress(NotFound):
+                view = await self._client.limits.get(slot.partition(":")[0])
+                if view.limit is not None and view.limit.ordered:
+                    raise InvalidInput(
+                        "This skill cannot be called over A2A in a namespace with several shards: "
+                        "its ordered limit needs a certain shard, but a caller's tasks stay "
+                        "together. Offer a skill that spawns it.",
+                        code="cannot-order",
+                    )
 
     def _routing(self, agent: AgentView, definition: TaskDefinition | None) -> dict[str, Any]:
         """Returns the options that bring a task to this agent, and keep it with its caller."""

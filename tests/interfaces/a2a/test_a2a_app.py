@@ -21,6 +21,7 @@ import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
 from coordq.interfaces.policy.api import CallerPolicy
+from coordq.testing import run_burst
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
 from tests.damage import VALUES
@@ -375,3 +376,21 @@ async def test_a_damaged_key_harms_only_its_own_message(url: str, client: coordq
             assert "unrecognized-data" in str(answer), value
             await result(http, sending())
             assert (await result(http, rpc("ListTasks", pageSize=1)))["totalSize"] == number + 2
+
+
+async def test_an_ordered_skill_is_refused_on_several_shards(sharded_url: str) -> None:
+    """The agent and the caller choose the shard, so the skill would work for only some callers."""
+    agent = coordq.Agent("ledger")
+
+    @agent.task(limits=["account:{account}"])
+    async def book(account: int) -> None: ...
+
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("account", ordered=True)
+        run_burst(client, agent)
+    message = sending({"data": {"account": 7}}, metadata={"skill": "book"})
+
+    async with served(sharded_url) as http:
+        answer = await http.post("/agents/ledger", json=message)
+
+    assert "cannot-order: This skill cannot be called over A2A" in answer.text
