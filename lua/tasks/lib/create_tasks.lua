@@ -116,12 +116,19 @@ local function get_replacements()
     taken_keys[key] = id
   end
 
+  -- Such a task would go on from what it has done for its old arguments.
+  local function has_stored_progress(id)
+    return redis.call('EXISTS', KEYS[1] .. 'journal:' .. id, KEYS[1] .. 'checkpoint:' .. id) > 0
+  end
+
   -- As find_unique_holder below, for modes in which the newer arguments count while the holder
   -- waits.
   function replacements.find_holder(group, id, args, key, holder)
     local text = taken_keys[key] and STATE.READY or redis.call('MGET', KEYS[1] .. 't:' .. holder)[1]
     local state = text and string.sub(text, 1, 1)
-    if state and string.find(STATE.READY .. STATE.SCHEDULED .. STATE.WAITING, state, 1, true) then
+    local is_pending = state
+      and string.find(STATE.READY .. STATE.SCHEDULED .. STATE.WAITING, state, 1, true)
+    if is_pending and not has_stored_progress(holder) then
       new_args[#new_args + 1] = { holder = holder, args = args, group = group, key = key }
       return holder
     end

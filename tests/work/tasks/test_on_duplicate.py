@@ -6,9 +6,12 @@ from typing import Any
 
 import pytest
 
+from coordq import Agent, Client, Context, Snooze
 from coordq.errors import InvalidOption
+from coordq.testing import run_burst
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.typed_options import OnDuplicate
 from tests.work.limits.limit_helpers import get_limit
 from tests.work.shard_client import ShardClient, task_request
 
@@ -212,3 +215,26 @@ def test_explain_names_the_run_with_the_same_key(shard: ShardClient) -> None:
     assert parked.view.slot.startswith("once:")
     assert get_limit(shard, parked.view.slot).running == 1
     assert "No worker" in explain_task(shard.details(second.id), [])
+
+
+@pytest.mark.parametrize("mode", ["replace", "debounce", "keep-last"])
+@pytest.mark.parametrize("progress", ["step", "checkpoint"])
+def test_a_task_with_stored_progress_keeps_its_arguments(
+    client: Client, mode: OnDuplicate, progress: str
+) -> None:
+    """It would go on from what it did for the old arguments, and the new ones would be lost."""
+    agent = Agent("indexer")
+
+    @agent.task(unique="index", on_duplicate=mode, delay=3600)
+    async def index(ctx: Context, text: str) -> None:
+        await (ctx.step("read", str, text) if progress == "step" else ctx.checkpoint(text))
+        raise Snooze(3600)
+
+    first = index.enqueue(client, "old")
+    client.tasks.retry(first.id)  # skips the delay
+    run_burst(client, agent)
+
+    second = index.enqueue(client, "new")
+
+    assert first.get().args == {"text": "old"}
+    assert second.created is (mode != "replace")
