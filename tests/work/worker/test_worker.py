@@ -425,3 +425,16 @@ def _get(url: str) -> tuple[int, bool]:
     except urllib.error.HTTPError as error:
         with error:
             return error.code, False
+
+
+def test_a_total_timeout_stops_a_task_that_fills_the_last_slot(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Redis notices it at the next claim, but a full worker claims nothing."""
+    gate = tmp_path / "gate"
+    new_worker(concurrency=1, beat_s=0.2, lease_s=60)
+
+    handle = client.tasks.enqueue("gated", {"path": str(gate)}, total_timeout=0.5)
+
+    wait_until(lambda: handle.get().state == "failed", what="the end of the task")
+    assert handle.get().reason == "deadline"

@@ -14,15 +14,18 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
+from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
@@ -40,6 +43,8 @@ SUSPECT_CRASHES: Final = 2
 """After so many crashes a task runs alone among such tasks, so that the next crash is its own."""
 INPUTS_RETRY_S: Final = 5.0
 """For how long a task is put off whose inputs cannot be loaded."""
+OVERDUE_POLL_S: Final = 0.5
+"""How often Redis is reminded of a running task whose total timeout has passed."""
 KILL_GRACE_S: Final = 2.0
 """How long past its timeout a handler may block the loop before the parent kills the child."""
 SLICE_S: Final = 0.004
@@ -260,7 +265,7 @@ class TaskRunner:
         elif needs_inputs(claim):
             await self._load_inputs(active, commit)
 
-    async def _run(self, active: ActiveClaim, commit: Commit) -> None:
+    async def _run(self, active: ActiveClaim, commit: Commit) -> None:  # noqa: C901 - calls would cost time
         """Runs the handler, sends its remaining output, and commits its outcome."""
         claim = active.claim
         outcome = None
@@ -268,6 +273,8 @@ class TaskRunner:
             self._finish(active, None, commit)
             return
         began = active.started_at = clock.monotonic()
+        if claim.total_left_ms is not None:
+            self._watch_total_timeout(active, claim.total_left_ms)
         try:
             outcome = await self._executor.run(claim)
         except (asyncio.CancelledError, GeneratorExit) as error:
@@ -290,6 +297,20 @@ class TaskRunner:
             self._release_if_cancelled(active, commit)
             outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
+
+    def _watch_total_timeout(self, active: ActiveClaim, left_ms: int) -> None:
+        """Lets Redis notice when it has passed. Claims do that, but a full child makes none."""
+
+        async def watch() -> None:
+            await asyncio.sleep(left_ms / 1000)
+            while not active.reason:  # a heartbeat brings the request to stop
+                with suppress(CoordqError):  # an outage is reported elsewhere
+                    await self._engine.run(promote_due(shard_of(active.claim.id)))
+                await asyncio.sleep(OVERDUE_POLL_S)
+
+        watcher = self._tasks.start(watch())
+        assert active.task is not None
+        active.task.add_done_callback(lambda _: watcher.cancel())
 
     async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome:
         """Prepares a large result. During an outage of the blob store it waits, with no timeout."""
