@@ -22,7 +22,7 @@ from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reser
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.options import DEFAULTS, TaskOptions
+from coordq.work.tasks.options import DEFAULTS, UNDECLARED, GivenOptions, TaskOptions
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.api import read_backlog
 from coordq.work.tasks.shards.calls import full_error
@@ -94,6 +94,10 @@ class CallerPolicy:
     ) -> AsyncTaskHandle[Any]:
         """Enqueues a task for the caller. Arguments and errors are those of `prepare`."""
         prepared = await self.prepare(name, args, options, **server_options)
+        is_ttl_given = "result_ttl" in {**(options or {}), **server_options}
+        if not is_ttl_given and not await AsyncCatalogCache(self.client.engine).declarations(name):
+            # The server's time is only a default, which a later declaration replaces.
+            prepared[UNDECLARED] = GivenOptions(one for one in prepared if one != "result_ttl")
         return await self.client.tasks.enqueue(name, args, **prepared)
 
     async def prepare(

@@ -118,7 +118,9 @@ def resolve(
 def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False) -> dict[str, Any]:
     """Returns the options of a call for a task that has yet to get its declared ones."""
     mark = GivenOptionsMaybeOrdered if may_be_ordered else GivenOptions
-    return {**options, UNDECLARED: mark(options)}
+    earlier_mark = options.get(UNDECLARED)  # a server tells its defaults from what was given
+    given = earlier_mark if isinstance(earlier_mark, GivenOptions) else options
+    return {**options, UNDECLARED: mark(given)}
 
 
 def routing_of(spec: TaskSpec) -> dict[str, Any]:
