@@ -585,7 +585,7 @@ class Context(Generic[ClientT]):
         Raises:
             InvalidInput: A value is not valid, an earlier run made this call with other arguments
                 (`spawn-key-reused`), or parallel calls use the same key (`ambiguous-key`).
-            Refused: The flow has ended (`flow-ended`), or `after` makes a cycle
+            Refused: The flow was cancelled (`flow-ended`), or `after` makes a cycle
                 (`dependency-cycle`).
             RedisFull: Redis has no memory left.
         """

@@ -31,6 +31,7 @@ from coordq.errors import (
     InvalidInput,
     InvalidOption,
     RedisUnreachable,
+    Refused,
     StaleClaim,
     TaskCancelled,
     TaskNotFound,
@@ -172,8 +173,8 @@ class ContextBackend:
             from coordq.work.worker.executor.flow_calls import add_node
 
             call = await add_node(self._engine, claim, child, task_id)
-            await self._engine.run(as_spawn(call, claim.key, child, task_id, **journaled))
-            return task_id
+            if await self._joins_flow(as_spawn(call, claim.key, child, task_id, **journaled)):
+                return task_id
         name, args, options = _task_without_flow(child)
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
         options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
@@ -204,6 +205,16 @@ class ContextBackend:
         body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
         await self.append(claim, label, [replace(entry, body=body)])
         return task_id
+
+    async def _joins_flow(self, add_child: Call[Any]) -> bool:
+        """Adds a child to a flow. False: the flow is over, as for a callback that was retried."""
+        try:
+            await self._engine.run(add_child)
+        except Refused as error:
+            if error.code == "flow-ended" and error.facts["state"] in {"succeeded", "failed"}:
+                return False
+            raise
+        return True
 
     async def _spawn_on_other_shard(
         self, claim: Any, label: WriteLabel, child: SpawnRequest, request: TaskRequest

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import pytest
 
-from coordq import Agent, Client, Context
+from coordq import Agent, Client, Context, Reject
 from coordq.base.ids import child_id
 from coordq.errors import TaskFailed
 from coordq.testing import run_burst
@@ -201,3 +201,32 @@ def test_a_debounced_child_that_waits_for_others_is_refused_for_its_key(client: 
 
     with pytest.raises(TaskFailed, match="unique= cannot be combined with after="):
         handle.result(timeout=60)
+
+
+def test_a_callback_that_is_retried_after_its_flow_can_spawn(client: Client) -> None:
+    """The flow has ended with the callback's failure, and takes no more nodes."""
+    agent = Agent("notifier")
+    outages = [Reject("the directory is down")]
+
+    @agent.task
+    async def echo(text: str) -> str:
+        return text
+
+    @agent.task(max_attempts=1)
+    async def notify(ctx: Context) -> object:
+        if outages:
+            raise outages.pop()
+        return await ctx.wait_for(await ctx.spawn(echo, {"text": "sent"}))
+
+    flow = Flow("report")
+    flow.task(echo, {"text": "work"})
+    flow.on_success(notify, key="notify")
+    handle = client.flows.run(flow)
+    run_burst(client, agent)
+    callback_id = handle.get().node("notify").id
+
+    client.tasks.retry(callback_id)
+    run_burst(client, agent)
+
+    assert client.tasks.result(callback_id, timeout=60) == "sent"
+    assert handle.get().state == "succeeded"
