@@ -72,6 +72,8 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 def _scheduling_scope(test: str) -> str:
     """The folder or file whose tests run in the same process as `test`."""
     file = test.partition("::")[0]
+    if file.startswith("tests/work/pairs/"):
+        return test  # each starts a worker of its own, and together they take minutes
     return "tests/chaos" if file.startswith("tests/chaos/") else file
 
 
