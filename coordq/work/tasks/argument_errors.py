@@ -22,8 +22,9 @@ def explain_problems(
     problems: Sequence[ErrorDetails],
     secret_names: Collection[str],
 ) -> InvalidArguments:
-    """Returns the error for what pydantic has found. It describes the first problem."""
-    first = problems[0]
+    """Returns the error for what pydantic has found. It describes one problem."""
+    # A misspelled argument also counts as a missing one, but only the unknown name shows the typo.
+    first = next(filter(_is_unknown_argument, problems), problems[0])
     more = len(problems) - 1
     path = ".".join(str(part) for part in first["loc"])
     name = str(first["loc"][0]) if first["loc"] else ""
@@ -33,11 +34,15 @@ def explain_problems(
     return invalid_argument(task, name, problem, path=path)
 
 
+def _is_unknown_argument(error: ErrorDetails) -> bool:
+    return len(error["loc"]) == 1 and error["type"] == "extra_forbidden"
+
+
 def _describe(error: ErrorDetails, parameters: Iterable[str], secret_names: Collection[str]) -> str:
     nested = len(error["loc"]) > 1
     if not nested and error["type"] == "missing":
         return "it is required, but was not given"
-    if not nested and error["type"] == "extra_forbidden":
+    if _is_unknown_argument(error):
         return no_such_parameter(parameters)
     if not nested and error["type"] == "json_invalid":
         return error["msg"]

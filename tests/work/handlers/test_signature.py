@@ -94,6 +94,14 @@ def test_the_context_is_not_an_argument() -> None:
         sign(fetch).bind((), {"url": "u", "ctx": 1})
 
 
+def test_a_misspelled_argument_is_named() -> None:
+    """That the right name is missing would not show the typo."""
+    with pytest.raises(
+        InvalidArguments, match=r"'ulr': there is no such parameter\. It takes: url"
+    ):
+        sign(fetch).bind((), {"ulr": "u"})
+
+
 def test_values_are_converted_by_the_hint() -> None:
     """A producer on a command line has only text."""
     assert send(sign(fetch), url="u", depth="3") == {"url": "u", "depth": 3}
