@@ -260,6 +260,8 @@ __all__ = [*_MODULE_OF, "__version__"]  # noqa: PLE0604 - the table is the list
 
 
 def __getattr__(name: str) -> Any:
+    if name == "errors":  # an application may name an error before anything else has loaded them
+        return import_module("coordq.errors")
     if name not in _MODULE_OF:
         is_error = name[:1].isupper() and hasattr(import_module("coordq.errors"), name)
         hint = f". Use `from coordq.errors import {name}`" if is_error else ""

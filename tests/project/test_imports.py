@@ -106,6 +106,13 @@ def test_every_path_of_a_feature_loads(name: str) -> None:
     assert set(feature.result_readers.values()) <= set(features.CLIENT_ATTRIBUTES)
 
 
+def test_the_errors_need_no_import_of_their_own(tmp_path: Path) -> None:
+    """A web application registers its handlers for them before it has connected."""
+    program = "import coordq; print(coordq.errors.QueueFull.__name__)"
+
+    assert python(tmp_path, "-c", program) == "QueueFull\n"
+
+
 def test_a_misplaced_error_class_says_where_it_is() -> None:
     """`except coordq.TaskFailed` is what people try first."""
     with pytest.raises(AttributeError, match=r"from coordq\.errors import TaskFailed"):
