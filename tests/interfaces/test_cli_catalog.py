@@ -66,6 +66,7 @@ def test_an_unknown_name_is_enqueued_with_a_suggestion(shell: Shell, client: Cli
     result = shell("enqueue", "shipp")
 
     assert "did you mean 'ship'?" in result.stderr
+    assert "waits until a worker declares it" in result.stderr
     assert client.tasks.get(result.stdout.strip()).name == "shipp"
 
 

@@ -35,7 +35,7 @@ Stored = Callable[[], dict[bytes, bytes]]
         (["--health-port", "99999"], 2, "99999 is not in the range"),
         (["--log-level", "loud"], 2, "'loud' is not one of"),
         (["--lease", "3s"], 2, "No such option"),
-        (["now"], 2, "unexpected extra argument"),
+        (["now"], 2, "unexpected extra argument (now). Try: "),
     ],
 )
 def test_bad_options_are_refused(

@@ -294,7 +294,7 @@ class CommandHandler:
             why = "ended before it served" if new not in group.processes else "does not serve"
             raise CoordqError(
                 f"The replacement of {group.name}.{number} {why}; the old one goes on, and so do "
-                f"the others. Its log says why."
+                f"the others. The output of `coordq fleet up` says why."
             )
         group.promote(new)
         return new

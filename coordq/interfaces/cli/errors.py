@@ -52,8 +52,11 @@ def _report_usage(error: click.UsageError, *, as_json: bool) -> int:
     if is_help and not as_json:
         print_text(*error.format_message().split("\n"), err=True)
         return error.exit_code
-    hint = "" if error.ctx is None else f" Try: {error.ctx.command_path} -h"
-    return _print("usage", error.format_message() + hint, error.exit_code, as_json=as_json)
+    message = error.format_message()
+    if error.ctx is not None:
+        period = "" if message.endswith((".", "?", ".)", "?)")) else "."
+        message += f"{period} Try: {error.ctx.command_path} -h"
+    return _print("usage", message, error.exit_code, as_json=as_json)
 
 
 def _report_unexpected(error: Exception, *, as_json: bool) -> int:

@@ -36,3 +36,4 @@ def note_unknown_names(cli: GlobalOptions, names: Iterable[str]) -> None:
     if unknown and (known := catalog.names()):
         for name in unknown[:NOTES_MAX]:
             cli.print_note(f"coordq: {unknown_task(name, known).message}")
+        cli.print_note("coordq: A task with an unknown name waits until a worker declares it.")

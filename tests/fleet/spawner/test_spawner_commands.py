@@ -85,7 +85,8 @@ def test_rolling_restart_stops_if_the_new_worker_does_not_serve(
     spawner.wait_until_serving()
     spawner.agents.write_text("raise RuntimeError('half an edit')")
 
-    with pytest.raises(CoordqError, match=r"web\.1 ended before it served; the old one goes on"):
+    said = r"web\.1 ended before it served; the old one goes on.*output of `coordq fleet up`"
+    with pytest.raises(CoordqError, match=said):
         spawner.order(do="restart", group="web", rolling=True)
 
     assert client.tasks.enqueue("echo", {"text": "still here"}).result(timeout=60) == "still here"
