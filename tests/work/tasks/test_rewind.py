@@ -15,7 +15,7 @@ import pytest
 import coordq
 from coordq import Client, Context
 from coordq.base.ids import shard_of
-from coordq.errors import Conflict, InvalidOption
+from coordq.errors import BudgetExceeded, Conflict, InvalidOption
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.shards._sync.api import flush_outboxes
@@ -132,6 +132,45 @@ def test_a_compensated_saga_needs_a_rewind(app: App, shell: Shell) -> None:
 
     assert shell.json("retry", task_id, "--from", "first")[0]["steps"] == ["first", "flaky", "undo"]
     assert app.tasks.result(task_id, timeout=60) == [2, 2]
+
+
+def test_compensations_that_a_budget_has_stopped_need_no_rewind(app: App) -> None:
+    """A rewind would repeat what is not undone yet, so it is advised only afterwards."""
+
+    async def body(ctx: Context) -> str:
+        try:
+            for key in ("hotel", "car", "flight"):
+                await app.step(ctx, key)
+        except BudgetExceeded:
+            await app.step(ctx, "undo car")
+            await app.step(ctx, "undo hotel")
+            raise
+        return "booked"
+
+    task_id = app.start(body, "failed", budget=2)
+    assert not app.keys["undo hotel"]
+    assert "--from STEP" not in app.tasks.why(task_id)
+
+    app.tasks.retry(task_id, budget=4)
+    app.wait(task_id, "failed")
+    assert (len(app.keys["undo car"]), len(app.keys["undo hotel"])) == (1, 1)
+    assert "--from STEP --budget UNITS" in app.tasks.why(task_id)
+    assert app.rewind(task_id, "hotel", budget=9) == "booked"
+
+
+def test_a_fallback_before_the_end_of_the_budget_needs_no_rewind(app: App) -> None:
+    """The failure that the handler has acted on is not what has stopped the task."""
+
+    async def body(ctx: Context) -> int:
+        with suppress(ConnectionError):
+            await app.step(ctx, "flaky")
+        await app.step(ctx, "fallback")
+        return await app.step(ctx, "last")
+
+    task_id = app.start(body, "failed", budget=1)
+    assert "--from STEP" not in app.tasks.why(task_id)
+    app.tasks.retry(task_id, budget=2)
+    assert app.tasks.result(task_id, timeout=60) == 1
 
 
 def test_an_error_stays_unless_the_rewind_goes_before_its_clean_up(app: App) -> None:

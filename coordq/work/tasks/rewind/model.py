@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.wording import did_you_mean, join_names
 from coordq.errors import Conflict, InvalidOption
 from coordq.work.tasks.journal.history import JournalHistory
@@ -125,6 +125,8 @@ def rewind_advice(task: Task, history: JournalHistory) -> str:
     """Says how to rewind a task if a plain retry would get its error again; else ""."""
     if history.stopped_at:
         cause = f"{_describe_clean_up(task, history)} A plain retry cannot continue it."
+    elif _has_run_out_of_budget(task) and not _has_handled_own_error(task, history):
+        return ""  # a higher budget starts the refused call, which may be a compensation
     elif failure := _lasting_failure(task, history):
         cause = f"Its handler has acted on {failure}, so a plain retry gets that error again."
     else:
@@ -132,10 +134,27 @@ def rewind_advice(task: Task, history: JournalHistory) -> str:
     steps = [step_name(step.id) for step in history.last_attempts()]
     if not steps:
         return f"{cause} Enqueue a new task instead."
+    command = f"coordq retry {task.id} --from STEP"
+    if _has_run_out_of_budget(task) and task.spec.budget is not None:
+        command += " --budget UNITS"
     # The failed step would be bad advice for a saga, which has also undone the steps before it.
     return (
-        f"{cause} Use `coordq retry {task.id} --from STEP`, with the first step whose work is "
+        f"{cause} Use `{command}`, with the first step whose work is "
         f"missing or was undone. Its steps are {join_names(steps, NAMED_MAX)}."
+    )
+
+
+def _has_run_out_of_budget(task: Task) -> bool:
+    return (task.error or {}).get("reason") == "budget-exceeded"
+
+
+def _has_handled_own_error(task: Task, history: JournalHistory) -> bool:
+    # A refusal that ends the run is not in the journal, so only its message tells it from others.
+    message = (task.error or {}).get("message")
+    return any(
+        parse_object(entry.body).get("message") == message
+        for entry in history.outcomes.values()
+        if entry.status in {FAILED, REFUSED} and entry.call in history.handled
     )
 
 
