@@ -45,6 +45,18 @@ def test_show_has_the_runs_of_a_task(
     assert [error["message"] for error in shown["errors"]] == ["no route"]
 
 
+def test_show_says_that_a_crashed_run_is_not_in_the_cost(
+    shell: Shell, shard: ShardClient, task_id: str
+) -> None:
+    """Otherwise the cost would contradict the budget, which is shown in the next line."""
+    crashed_id = shard.enqueue()
+    shard.release(shard.claim_only(), reason="crash")
+    end(shard, shard.claim_only(), "succeeded", units=4)
+
+    assert "\ncost\t4 units, without the runs that crashed\n" in shell("show", crashed_id).stdout
+    assert "crashed" not in shell("show", task_id).stdout
+
+
 def test_other_commands_know_an_expired_task(
     shell: Shell, shard: ShardClient, task_id: str
 ) -> None:

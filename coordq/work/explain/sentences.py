@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
-from coordq.base.wording import closest, join_names, one_line
+from coordq.base.wording import closest, join_names, one_line, pluralize
 from coordq.engine.codes import WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
@@ -192,7 +192,7 @@ def _explain_dead_letter(task: Task) -> str:
         return f"It is a dead letter ({reason}) after {step}: {cause.removesuffix('.')}."
     return (
         f"It is a dead letter ({reason}) after attempt {task.format_attempt()} and "
-        f"{task.crashes} crashes: {cause.removesuffix('.')}."
+        f"{pluralize(task.crashes, 'crash')}: {cause.removesuffix('.')}."
     )
 
 

@@ -232,6 +232,15 @@ def test_it_has_succeeded(shard: ShardClient) -> None:
     assert explain(shard, task_id) == "It succeeded at attempt 1."
 
 
+def test_a_dead_letter_has_crashed_once(shard: ShardClient) -> None:
+    """The sentence counts in the singular."""
+    task_id = shard.enqueue()
+    shard.release(shard.claim_only(), reason="crash")
+    shard.finish_one(shard.claim_only(), "failed", error_body("rejected"))
+
+    assert " and 1 crash: " in explain(shard, task_id)
+
+
 @pytest.mark.parametrize("reason", ["rejected", "poison", "expired"])
 def test_it_is_a_dead_letter(shard: ShardClient, reason: str) -> None:
     """The sentence has the reason, and how to retry it."""

@@ -135,9 +135,15 @@ def run_fields(summary: TaskSummary) -> Fields:
         "started": format_time(summary.started_ms) if summary.started_ms else "",
         "duration": format_duration(summary.duration_ms) if summary.worker else "",
         "release": summary.release,
-        "cost": f"{summary.cost:,.15g} units" if summary.cost else "",
+        "cost": _cost(summary) if summary.cost else "",
     }
     return [(name, text) for name, text in fields.items() if text]
+
+
+def _cost(summary: TaskSummary) -> str:
+    has_crashed = any(error.reason == "crashed" for error in summary.errors)
+    remark = ", without the runs that crashed" if has_crashed else ""
+    return f"{summary.cost:,.15g} units{remark}"
 
 
 def expired_task_fields(summary: TaskSummary) -> Fields:

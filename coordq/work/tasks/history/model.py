@@ -54,7 +54,7 @@ class TaskSummary(JSONFields):
     """For how long workers held it in its last attempt. Waits between its runs do not count."""
     attempt: int
     cost: float
-    """The units that all its runs have reported, without those of its children."""
+    """The units that all its runs have reported, without its children and runs that crashed."""
     worker: str | None
     release: str | None
     errors: tuple[AttemptFailure, ...]
