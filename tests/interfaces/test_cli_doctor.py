@@ -47,6 +47,19 @@ def test_good_server(
     assert "may run twice" in found["mode"]["message"]
 
 
+@pytest.mark.integration
+def test_doctor_does_not_fill_a_small_server_with_scripts(
+    new_server: Callable[..., Server], namespace: str
+) -> None:
+    """Redis never frees them, so it would refuse all tasks from then on."""
+    shell = Shell(new_server(maxmemory="12mb").url, namespace)
+
+    scripts = checks(shell)["scripts"]
+
+    assert shell("enqueue", "job").exit_code == 0
+    assert "little free memory" in scripts["message"]
+
+
 def test_missing_persistence_is_a_warning(shell: Shell) -> None:
     """The shared server of the tests has none."""
     assert checks(shell)["persistence"]["grade"] == "warn"

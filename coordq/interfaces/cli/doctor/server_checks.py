@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -32,6 +33,8 @@ PINGS: Final = 20
 SLOW_MS: Final = 10.0
 SKEW_MS: Final = 1000.0
 FULL_SHARE: Final = 0.8
+SCRIPT_MEMORY_FACTOR: Final = 4
+"""A script takes about this many times its length in Redis, which keeps it as text and compiled."""
 
 LEASE_MODE: Final = (
     "lease mode: claims are safe as long as Redis keeps what it has acknowledged. After a failover "
@@ -226,7 +229,7 @@ def _replicas(info: dict[str, str]) -> DoctorFinding:
         return finding("replicas", "bad", message)
     replicas = int(info.get("connected_slaves", 0))
     if not replicas:
-        return finding("replicas", "info", "none: this is the only server", replicas=0)
+        return finding("replicas", "info", "none is connected", replicas=0)
     if info.get("aof_enabled") == "0":
         message = (
             f"{replicas} connected, but the primary has no append-only file. If it restarts empty "
@@ -267,8 +270,18 @@ def _check_scripts(client: Client) -> Iterator[DoctorFinding]:
     from coordq.engine import scripts
 
     names = scripts.names()
+    size = SCRIPT_MEMORY_FACTOR * sum(len(scripts.load(name).source) for name in names)
     wrong = []
     for shard in _one_shard_per_server(client):
+        # Redis never frees a loaded script, so the check must leave room for tasks.
+        if _free_memory(client, shard) < 2 * size:
+            message = (
+                f"not loaded: all of them take about {format_size(size)}, and Redis has little "
+                "free memory. Processes load those that they use. If your Redis users were made "
+                "with --no-eval, raise maxmemory and run this again"
+            )
+            yield finding("scripts", "info", message)
+            return
         for name in names:
             script = scripts.load(name)
             sha = client.engine.execute_if_allowed(shard, "SCRIPT", "LOAD", script.source)
@@ -281,6 +294,15 @@ def _check_scripts(client: Client) -> Iterator[DoctorFinding]:
         yield finding("scripts", "bad", f"these do not load: {', '.join(wrong)}")
     else:
         yield finding("scripts", "ok", f"all {len(names)} scripts load", scripts=len(names))
+
+
+def _free_memory(client: Client, shard: int) -> float:
+    """Returns the bytes that are left below `maxmemory`, or infinity if no limit is known."""
+    from coordq.engine.schema import read_info
+
+    info = read_info(client.engine.execute_if_allowed(shard, "INFO"))
+    limit = int(info.get("maxmemory", 0)) or math.inf
+    return limit - int(info.get("used_memory", 0))
 
 
 def _check_claims(client: Client) -> Iterator[DoctorFinding]:
