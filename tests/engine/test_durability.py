@@ -14,11 +14,12 @@ import pytest
 
 from coordq import Client, Flow, connect, connect_async
 from coordq.engine import async_engine, durability, keys, scripts
-from coordq.engine._sync.durability_setting import read_status
+from coordq.engine._sync.durability_setting import read_status, turn_off
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_info
 from coordq.errors import NotReplicated
+from coordq.interfaces.cli.doctor.durability_checks import check_durability
 from coordq.interfaces.cli.global_options import GlobalOptions
 from tests.clusters import Cluster
 from tests.fixtures.commands import Shell
@@ -273,6 +274,19 @@ def test_a_url_turns_it_on_for_processes_that_are_running(trio: Trio, namespace:
 
         with frozen(trio.replica, trio.second_replica):
             unconfirmed(earlier, lambda: earlier.tasks.enqueue("job"))
+
+
+@pytest.mark.integration
+def test_doctor_accepts_a_url_that_no_process_has_used_yet(trio: Trio, namespace: str) -> None:
+    """The checklist runs it before the first deploy. It warns once an operator has said no."""
+    url = f"{trio.master.url}?durability=replicas"
+    with durability.skip_replica_wait(), connect(url, namespace=namespace) as client:
+        wait_until(lambda: next(check_durability(client)).grade == "info")
+        turn_off(client.engine)
+        [turned_off] = check_durability(client)
+
+    assert turned_off.grade == "warn"
+    assert "coordq durability on" in turned_off.message
 
 
 @pytest.mark.integration

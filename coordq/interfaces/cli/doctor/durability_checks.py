@@ -22,8 +22,12 @@ def check_durability(client: Client) -> Iterator[DoctorFinding]:
         return
     grade, message = describe_durability(status)
     if is_in_url and not status.is_on:
-        grade = "warn"
-        message = "off, although the URL asks for it. Run: coordq durability on"
+        is_unset = client.engine.durability.stored is None
+        if is_unset and (status.replicas or 0) > 1:
+            message = "off until the first worker or application with this URL turns it on"
+        else:
+            grade = "warn"
+            message = f"the URL asks for it, but it is {message}"
     yield finding("durability", grade, message, on=status.is_on, replicas=status.replicas)
 
 
