@@ -289,7 +289,9 @@ class SentinelLocator:
                 self._client.has_answered = True
                 master_host, master_port = master
                 return _host(master_host), int(master_port)
-            failures.append(ConnectionLost("a sentinel does not know it"))
+            failures.append(
+                ConnectionLost(f"Sentinel {host[0]}:{host[1]} does not watch that name")
+            )
         raise self._client.error_for(failures, f"No master found for {service!r}: ")
 
     def _ask(self, host: tuple[str, int], *command: str, deadline: Deadline) -> Any:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -17,7 +19,8 @@ from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue
 from tests.clusters import Cluster
-from tests.replicas import SentinelGroup
+from tests.replicas import Sentinel, SentinelGroup
+from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
 
@@ -179,6 +182,17 @@ def test_a_new_master_replaces_all_idle_connections(
         assert server_binary
         asyncio.run(scenario(sentinel_group))
         sentinel_group.master.resume()
+
+
+def test_a_sentinel_that_does_not_watch_the_name_is_named(server_binary: Path) -> None:
+    """It has answered, so the mistake is in the name, or in that Sentinel's configuration."""
+    with Server(server_binary) as master, Sentinel(master, down_after_ms=1000) as sentinel:
+        address = parse(f"redis+sentinel://{sentinel.address}/typo")
+        with (
+            closing(make_locator(address)) as locator,
+            pytest.raises(ConnectionLost, match=f"{sentinel.address} does not watch that name"),
+        ):
+            locator.locate(0)
 
 
 @pytest.mark.quick
