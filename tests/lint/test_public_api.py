@@ -102,9 +102,9 @@ def command_line() -> Iterator[str]:
         yield f"command coordq {' '.join(option.opts)}"
     for path, command in commands(cli):
         yield f"command {path}"
-        for option in command.params:
-            if isinstance(option, click.Option) and option not in OPTIONS:
-                yield f"command {path} {' '.join([*option.opts, *option.secondary_opts])}"
+        for own in command.params:
+            if isinstance(own, click.Option) and own not in OPTIONS:
+                yield f"command {path} {' '.join([*own.opts, *own.secondary_opts])}"
 
 
 def test_the_list_of_the_public_api_is_up_to_date() -> None:

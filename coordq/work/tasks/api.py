@@ -287,8 +287,8 @@ class AsyncTasksAPI(AsyncAPIBase):
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
-                    facts = error.facts | {"ids": [request.id for request in requests]}
-                    raise QueueFull(error.message, **facts) from None
+                    ids = [request.id for request in requests]
+                    raise QueueFull(error.message, ids=ids, **error.facts) from None
             note(results)
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
