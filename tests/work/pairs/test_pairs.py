@@ -50,7 +50,7 @@ USUAL = {factor: values[0] for factor, values in FACTORS.items()}
 SLOW: list[Pattern] = [
     {"way": factors.SERVER_WAYS},
     {"handler": ("async isolated", "sync isolated")},
-    {"ending": (*factors.CRASHES, "hangs")},
+    {"ending": (*factors.CRASHES, "hangs", "times out", "passes its total timeout")},
 ]
 
 RunCases = Callable[[list[Case]], None]
