@@ -420,6 +420,26 @@ def test_a_finding_is_excused_only_by_the_write_that_it_follows_from(
     assert (bool(checked.excused), bool(checked.violations)) == (is_excused, not is_excused)
 
 
+@pytest.mark.parametrize("lost", [(PUBLISHED, DELIVERED), (PUBLISHED,), (DELIVERED,), ()])
+@pytest.mark.parametrize("early_runs", [1, 2])
+def test_an_early_turn_is_excused_only_if_its_first_place_was_lost(
+    lost: tuple[str, ...], early_runs: int
+) -> None:
+    """A turn that is sent again after a failover has the same id, but may get a later number."""
+    builder = HistoryBuilder()
+    for _ in range(early_runs):
+        handle(builder, TWO, "@bob")
+    builder.wait(100)
+    complete_session(builder)
+    for change in lost:
+        builder.lose_message(change, TWO, "@bob" if change == DELIVERED else "")
+
+    violations = check(builder.history).violations
+
+    is_excused = len(lost) == 2 and early_runs == 1
+    assert any("had been handled" in one.evidence for one in violations) is not is_excused
+
+
 def test_leftovers_are_excused_by_no_failover() -> None:
     """Whatever was lost, nothing may stay in flight for ever."""
     builder = HistoryBuilder()
