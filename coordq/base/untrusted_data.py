@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import lru_cache
 from typing import Any, Final, TypeVar
 
+from coordq.base.log_once import warn_once
 from coordq.errors import UnrecognizedData
 
 T = TypeVar("T")
@@ -46,12 +46,7 @@ def read_each(noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) 
 def log_unreadable(noun: str, name: object, error: object) -> None:
     """Logs that a record is left out; only once, because loops meet it in every round."""
     shown = name.decode(errors="replace") if isinstance(name, bytes) else name
-    _warn_once(f"{noun} {shown!r:.80} cannot be read and is left out: {str(error)!r:.200}")
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(message: str) -> None:
-    _log.warning("%s", message)
+    warn_once(_log, f"{noun} {shown!r:.80} cannot be read and is left out: {str(error)!r:.200}")
 
 
 def read_int(text: bytes | str | int, low: int = -NUMBER_MAX, high: int = NUMBER_MAX) -> int:

@@ -269,12 +269,12 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings, *, file_name: str) -> int
     logs.configure(
         shared.fleet, form=shared.log_format, level=shared.log_level, everything=False, role="fleet"
     )
-    is_file_edited = partial(_differs, fleet, shared.folder / file_name)
+    is_file_edited = partial(_has_other_settings, fleet, shared.folder / file_name)
     spawner = Spawner(shared, launch_specs(fleet, shared), is_file_edited=is_file_edited)
     return run_main(spawner.run())
 
 
-def _differs(fleet: FleetFile, path: Path) -> bool:
+def _has_other_settings(fleet: FleetFile, path: Path) -> bool:
     """Returns whether the file no longer has these settings. Its comments do not count."""
     try:
         return read_file(path, settings.environment()) != fleet

@@ -21,7 +21,7 @@ from coordq.base import inline
 from coordq.engine.deadline import limit_calls
 from coordq.errors import RedisUnreachable, Refused
 from coordq.work.handlers.default_client import get_client
-from coordq.work.handlers.sending import mark_of_fork
+from coordq.work.handlers.sending import inherited_transaction_marker
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ def _refuse_manual_transaction(connection: Any, task: OutgoingTask) -> None:
 
 
 def _refuse_inherited_transaction(connection: Any, task: OutgoingTask) -> None:
-    if any(entry[1] is mark_of_fork for entry in connection.run_on_commit):
+    if any(entry[1] is inherited_transaction_marker for entry in connection.run_on_commit):
         raise Refused(
             f"Task {task.name!r} would never be enqueued: this process was forked inside a "
             "transaction, which only its parent commits. Start the process after the transaction, "

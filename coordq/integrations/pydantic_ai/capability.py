@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 import pydantic_ai as ai
@@ -24,6 +24,7 @@ from pydantic_ai.output import OutputContext
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
+from coordq.base.log_once import warn_once
 from coordq.base.names import KEY_MAX
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.pydantic_ai import retries
@@ -123,7 +124,12 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         """Runs the agent with its own count of completed steps."""
         if not self.in_durable_context:
             if any(getattr(claim, "message", None) for claim in current_claims.get()):
-                _warn_of_listener(self.name)
+                warn_once(
+                    _log,
+                    f"the agent {self.name} runs in a listener, which has no steps, so each "
+                    "delivery of the message pays for all its calls again. Let the listener "
+                    "enqueue a task that runs it",
+                )
             return await super().wrap_run(ctx, handler=handler)
         try:
             with set_temporarily(_run_steps, _AgentSteps()), durable.replay_scope():
@@ -198,15 +204,6 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         # Emit whatever the user's handler has not read.
         async for _ in stream:
             pass
-
-
-@cache  # once for each agent
-def _warn_of_listener(agent_name: str) -> None:
-    _log.warning(
-        "the agent %s runs in a listener, which has no steps, so each delivery of the message pays "
-        "for all its calls again. Let the listener enqueue a task that runs it",
-        agent_name,
-    )
 
 
 class _StepBackend(durable.JournalCallableOperationBackend[Any]):

@@ -19,7 +19,7 @@ import re
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
-from functools import lru_cache, partial
+from functools import partial
 from types import CoroutineType
 from typing import (
     TYPE_CHECKING,
@@ -40,6 +40,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, is_id
+from coordq.base.log_once import warn_once
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
@@ -427,9 +428,10 @@ class Context(Generic[ClientT]):
                 self._on_spend(self._claim, self.spent)
         budget = getattr(self._claim.spec, "budget", None)
         if budget is not None and self._step is None and self.spent - units >= budget:
-            _warn_once(
+            warn_once(
+                _log,
                 f"task {self.name} goes on spending although its budget is used up. A budget stops "
-                "only steps and spawns, so put the calls that cost something into ctx.step"
+                "only steps and spawns, so put the calls that cost something into ctx.step",
             )
 
     def log(self, text: object) -> None:
@@ -1067,10 +1069,11 @@ class Context(Generic[ClientT]):
 
     def _warn_in_transaction(self, method: str) -> None:
         if not self._asynchronous and self._backend is not None and is_in_transaction():
-            _warn_once(
+            warn_once(
+                _log,
                 f"task {self.name} calls ctx.{method} inside a database transaction. If that is "
                 "rolled back, as by an error or a wait, the next run skips the work although its "
-                "rows are gone. Commit first, or put the transaction inside the step"
+                "rows are gone. Commit first, or put the transaction inside the step",
             )
 
     def _load_checkpoints(self) -> Checkpoints:
@@ -1209,12 +1212,6 @@ if TYPE_CHECKING:
     """The type of `ctx` in a sync handler. It has the methods of `Context`, without `await`."""
 else:  # the client imports this module, so this module cannot import the client
     SyncContext = Context
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(message: str) -> None:
-    """Logs a mistake of a handler once in each process, since each of its tasks repeats it."""
-    _log.warning("%s", message)
 
 
 def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:

@@ -64,7 +64,7 @@ def is_in_transaction() -> bool:
     return has_open_transaction()
 
 
-def mark_of_fork() -> None:
+def inherited_transaction_marker() -> None:
     """Does nothing. As an `on_commit` callback, it marks a transaction until that has ended."""
 
 
@@ -79,7 +79,7 @@ def _mark_inherited_transactions() -> None:
     for connection in connections.all(initialized_only=True):
         if connection.in_atomic_block:
             in_no_savepoint: set[str] = set()
-            connection.run_on_commit.append((in_no_savepoint, mark_of_fork, False))
+            connection.run_on_commit.append((in_no_savepoint, inherited_transaction_marker, False))
 
 
 os.register_at_fork(after_in_child=_mark_inherited_transactions)

@@ -8,12 +8,13 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
 from coordq.base.durations import DURATION_FORMS, Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, is_uuid
+from coordq.base.log_once import warn_once
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
@@ -382,17 +383,11 @@ def warn_of_dropped_limits(
     given_names = {str(limit).partition(":")[0] for limit in limits}
     for limit in declared.get("limits", ()):
         if limit.partition(":")[0] not in given_names:
-            _warn_of_dropped_limit(task_name, str(limit))
-
-
-@lru_cache(maxsize=_CACHE_MAX)  # once in each process
-def _warn_of_dropped_limit(task_name: str, limit: str) -> None:
-    _log.warning(
-        "The limits= of a call replace those that task %r declares, so %r does not apply to it. "
-        "List that limit too if it should.",
-        task_name,
-        limit,
-    )
+            warn_once(
+                _log,
+                f"The limits= of a call replace those that task {task_name!r} declares, so "
+                f"{str(limit)!r} does not apply to it. List that limit too if it should.",
+            )
 
 
 def dependency_ids(depends_on: Any) -> list[str]:

@@ -29,6 +29,7 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.background_tasks import wait_for_event
 from coordq.base.ids import shard_of
+from coordq.base.wording import pluralize
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.engine.call import SMALL_PAGE, chunks
@@ -307,7 +308,9 @@ class Heartbeat:
         for _ in range(RECLAIMS_MAX):
             reclaimed = await connection.run(reclaim_expired(shard))
             if reclaimed.count:
-                _log.warning("took back %d claims whose lease had expired", reclaimed.count)
+                _log.warning(
+                    "took back %s whose lease had expired", pluralize(reclaimed.count, "claim")
+                )
             self._shards[shard].schedule.expiry_s = _expiry(reclaimed.lease_expires_in_ms)
             if reclaimed.count < SMALL_PAGE:
                 return

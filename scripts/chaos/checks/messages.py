@@ -161,14 +161,16 @@ def find_out_of_order(
                 f"it came {ended_ms - first.began_ms} ms before {previous.id} had been handled"
             )
             cause = lost_acknowledgement(history, previous, first.began_ms)
-            yield first.id, evidence, cause or _lost_place(history, runs, ended_ms)
+            yield first.id, evidence, cause or _lost_early_delivery(history, runs, ended_ms)
         ends = [run.ended_ms for run in runs if run.outcome == "done"]
         if ends:
             ended_ms = max(ended_ms, min(ends))
             previous = first
 
 
-def _lost_place(history: History, runs: Sequence[ListenerRun], due_ms: int) -> LostWrite | None:
+def _lost_early_delivery(
+    history: History, runs: Sequence[ListenerRun], due_ms: int
+) -> LostWrite | None:
     """The lost delivery of a turn that had another number on the old primary.
 
     Its sender got no reply there, and repeated the call with the same id on the new primary.

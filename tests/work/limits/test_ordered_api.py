@@ -437,3 +437,18 @@ def test_why_names_the_task_in_front(client: Client, shard: ShardClient) -> None
         "About that task: Attempt 1"
     )
     assert client.tasks.why(first).endswith("until it has ended, and 2 tasks are behind it.")
+
+
+def test_a_call_that_could_overtake_an_undeclared_task_is_warned(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its key is known only when a worker picks it up, and the priority decides when that is."""
+    client.tasks.enqueue("before-any-order", priority="high")
+    client.limits.set("chat", ordered=True)
+    client.tasks.enqueue("in-order")
+    client.tasks.enqueue("with-its-key", priority="high", limits=KEY)
+    assert not caplog.records
+
+    client.tasks.enqueue("overtaking", priority="high")
+
+    assert "No worker has declared task 'overtaking' yet" in caplog.text

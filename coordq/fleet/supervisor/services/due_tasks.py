@@ -8,6 +8,7 @@ import random
 from contextlib import suppress
 from typing import ClassVar, Final
 
+from coordq.base.wording import pluralize
 from coordq.engine.call import SMALL_PAGE
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.process.outbox_relay import flush_outboxes
@@ -45,7 +46,9 @@ class Reclaimer(ShardService):
         reclaimed = await term.run(reclaim_expired(shard, epoch=term.epoch))
         if reclaimed.count:
             self.counts["recovered"] += reclaimed.count
-            _log.warning("took back %d claims whose lease had expired", reclaimed.count)
+            _log.warning(
+                "took back %s whose lease had expired", pluralize(reclaimed.count, "claim")
+            )
         if reclaimed.grace_ms:
             self.counts["held_back"] += 1
         if reclaimed.lease_expires_in_ms is None:

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 OVERLAP_MS: Final = 100
 ENDS: Final = frozenset({"succeeded", "failed", "cancelled", "skipped"})
-RELEASES: Final = frozenset({"lease-expired", "crashed", "released"})
-VERDICTS: Final = {
+CLAIM_LOSSES: Final = frozenset({"lease-expired", "crashed", "released"})
+LEADER_REPORTS: Final = {
     "leader-elected": "{} is elected leader.",
     "worker-suspect": "The leader misses the heartbeats of worker {}.",
     "worker-healthy": "The leader hears from worker {} again.",
@@ -31,7 +31,7 @@ class DemoHistory:
 
     def __init__(self) -> None:
         self.leader = ""
-        self.verdicts: dict[str, str] = {}
+        self.last_reports: dict[str, str] = {}
         """The kind of the supervisors' last event about each worker or zone."""
         self.running: dict[str, str] = {}
         """The worker of each running task."""
@@ -56,9 +56,9 @@ class DemoHistory:
             return []
         self._seen.add(event)
         self._newest_ms = max(self._newest_ms, event.ms)
-        if event.kind in VERDICTS:
-            return self._add_verdict(event.kind, short_name(event.subject))
-        if event.kind in RELEASES:
+        if event.kind in LEADER_REPORTS:
+            return self._add_report(event.kind, short_name(event.subject))
+        if event.kind in CLAIM_LOSSES:
             return self._add_release(event.subject)
         if event.kind in ENDS:
             return self._add_outcome(event.subject, event.kind)
@@ -79,11 +79,11 @@ class DemoHistory:
         """Returns the tasks that were taken from a worker, and have succeeded since."""
         return self.succeeded() & set().union(*self._taken_back.values())
 
-    def _add_verdict(self, kind: str, subject: str) -> list[str]:
-        self.verdicts[subject] = kind
+    def _add_report(self, kind: str, subject: str) -> list[str]:
+        self.last_reports[subject] = kind
         if kind == "leader-elected":
             self.leader = subject
-        return [VERDICTS[kind].format(subject)]
+        return [LEADER_REPORTS[kind].format(subject)]
 
     def _add_release(self, task: str) -> list[str]:
         worker = self.running.pop(task, None)

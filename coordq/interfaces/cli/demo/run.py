@@ -100,7 +100,7 @@ class Demo:
         self._fleet.kill(worker)
         self._say(f"Killed worker {worker} with SIGKILL.")
         self._consumer.read_up_to(0.4)
-        self._wait_for_verdict("worker-dead", worker)
+        self._wait_for_report("worker-dead", worker)
         self._wait_for(f"the tasks of {worker}", lambda: not history.tasks_of(worker))
         return next(zone for zone, workers in ZONES.items() if worker not in workers)
 
@@ -118,12 +118,12 @@ class Demo:
             self._fleet.send(worker, signal.SIGSTOP)
         self._say(f"Froze both workers of zone {zone} with SIGSTOP.")
         self._consumer.read_up_to(0.8)
-        self._wait_for_verdict("partition-detected", zone)
+        self._wait_for_report("partition-detected", zone)
         self._wait_for(f"the tasks of zone {zone}", lambda: not self._history.tasks_of(*workers))
         for worker in workers:
             self._fleet.send(worker, signal.SIGCONT)
         self._say(f"Resumed zone {zone} with SIGCONT.")
-        self._wait_for_verdict("partition-healed", zone)
+        self._wait_for_report("partition-healed", zone)
 
     def _finish(self) -> dict[str, Any] | None:
         """Lets the fleet finish its work, and returns the result of the flow if it has one."""
@@ -165,9 +165,11 @@ class Demo:
         is_stuck = self._consumer.is_paused and unread >= self._consumer.capacity
         return is_stuck and not self._publishers.isdisjoint(self._history.running)
 
-    def _wait_for_verdict(self, kind: str, subject: str) -> None:
-        verdicts = self._history.verdicts
-        self._wait_for(f"the event {kind} about {subject}", lambda: verdicts.get(subject) == kind)
+    def _wait_for_report(self, kind: str, subject: str) -> None:
+        last_reports = self._history.last_reports
+        self._wait_for(
+            f"the event {kind} about {subject}", lambda: last_reports.get(subject) == kind
+        )
 
     def _wait_for(self, what: str, has_happened: Callable[[], bool]) -> None:
         """Prints events and lets the consumer read, until a condition holds."""

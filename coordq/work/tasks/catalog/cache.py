@@ -4,12 +4,15 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
+from coordq.base.log_once import warn_once
 from coordq.base.names import check_name
 from coordq.engine import keys
 from coordq.engine.async_concurrency import AsyncSingleFlight
@@ -31,15 +34,21 @@ MISSING_FRESH_S: Final = 0.5
 REFRESH_TIMEOUT_S: Final = 1.0
 """How long the tasks of other shards wait for shard 0, if an older entry can stand in."""
 NAMES_MAX: Final = 10_000
+_REORDERING: Final = frozenset({"delay", "at", "queue", "priority", "tenant"})
+"""The options with which workers may pick up tasks in another order than they were enqueued."""
+_log: Final = logging.getLogger("coordq.tasks")
 
 
-class _CachedName(NamedTuple):
+@dataclass(slots=True)
+class _CachedName:
     declarations: list[Declaration]
     default_options: Mapping[str, Any]
     """What `resolve` returns for a call without options."""
     fresh_until: float
     may_be_ordered: bool
     """Whether the name is not declared, and its tasks have to stay on the shard of the limits."""
+    has_ordered_limits: bool | None = None
+    """Whether the namespace has any. It is read when a call needs to know."""
 
 
 _entries: Final[WeakKeyDictionary[AsyncEngine, dict[str, _CachedName]]] = WeakKeyDictionary()
@@ -64,7 +73,23 @@ class AsyncCatalogCache:
             return entry.default_options
         if "limits" in options and entry.declarations:
             warn_of_dropped_limits(name, choose(entry.declarations, options).options, options)
+        if not entry.declarations and "limits" not in options and options.keys() & _REORDERING:
+            await self._warn_if_ordered(name, entry)
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
+
+    async def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:
+        if entry.has_ordered_limits is None:
+            is_known = self._engine.shards > 1  # and shard 0 may be down, so it is not asked again
+            entry.has_ordered_limits = (
+                entry.may_be_ordered if is_known else await self._has_ordered_limits()
+            )
+        if entry.has_ordered_limits:
+            warn_once(
+                _log,
+                f"No worker has declared task {name!r} yet. If it has an ordered key that comes "
+                "from its arguments, the options of this call can change its order. Start a worker "
+                "first, or pass limits= in the call.",
+            )
 
     async def declarations(self, name: str) -> list[Declaration]:
         """Returns the versions of a task, in the order of `get_declarations`."""
@@ -106,8 +131,9 @@ class AsyncCatalogCache:
 
     async def _needs_shard_for_order(self) -> bool:
         """Returns whether some limit is ordered, and a task on another shard could not have it."""
-        if self._engine.shards == 1:
-            return False
+        return self._engine.shards > 1 and await self._has_ordered_limits()
+
+    async def _has_ordered_limits(self) -> bool:
         key = keys.ordered_limits(keys.root(self._engine.namespace, 0))
         with skip_replica_wait():
             return bool(await self._engine.execute(0, "EXISTS", key))
