@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coordq.errors import InvalidSetting
 from coordq.interfaces.policy.reporting import log_call
-from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
+from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller, CallersByDigest
 
 MAX_BODY_BYTES: Final = 2 << 20
 """Room for the 1 MiB that the arguments of a task may have, and for escaping them."""
@@ -80,8 +80,9 @@ class AccessMiddleware:
         self._prefix = rules.path_prefix
         self._make_error = make_error or error_response
         self._hosts = {"localhost", *(host.lower() for host in rules.allowed_hosts)}
-        # Tokens are looked up by their digests, which prevents timing attacks.
-        self._callers = {_digest(token): caller for token, caller in rules.tokens.items()}
+        # This is decided once: a server whose last token is removed must not become open.
+        self._needs_token = bool(rules.tokens)
+        self._callers = CallersByDigest(rules.tokens, _digest)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -110,12 +111,12 @@ class AccessMiddleware:
 
     def _authenticate(self, headers: Headers) -> Caller | None:
         """Returns the owner of the bearer token, or None if it is missing or unknown."""
-        if not self._callers:
+        if not self._needs_token:
             return LOCAL_CALLER
         scheme, _, token = headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             return None
-        return self._callers.get(_digest(token.strip()))
+        return self._callers.find(_digest(token.strip()))
 
     def _refusal(self, headers: Headers, *, may_enter: bool) -> _Refusal | None:
         """Returns why a request is refused, or None if the request may pass."""
@@ -195,8 +196,8 @@ def error_response(
     return JSONResponse({"jsonrpc": "2.0", "id": None, "error": error}, status, headers)
 
 
-def _digest(token: str) -> bytes:
-    return hashlib.sha256(token.encode()).digest()
+def _digest(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
 
 
 def _host_name(url: str) -> str:

@@ -6,29 +6,31 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  owner     as in a2a/reserve_task
 ARGV[2]  cursor    of ZSCAN: "0" for the first page
 
-Returns  {cursor, {id, context, state, version, since_ms, wait}, ...}
+Returns  {cursor, {id, name, context, state, version, since_ms, wait}, ...}
          cursor    "0" after the last page; a task may be on several pages
          context   "" if its message named none
          since_ms  0 before its first transition
          wait      of a suspended task, as in tasks/lib/suspend; else ""
 
-It reads only the first line of each record, so large results cost nothing. Tasks that are gone or
+It reads only the start of each record, so large results cost nothing. Tasks that are gone or
 unreadable are left out.
 ]]
+local HEAD_BYTES = 2000 -- enough for its first line, its queue and its name
 local page = redis.call('ZSCAN', KEYS[1] .. 'a2a:tasks:' .. ARG.owner, ARG.cursor, 'COUNT', 100)
 local reply = { page[1] }
 for at = 1, #page[2], 2 do
   local id = string.sub(page[2][at], 1, LENGTH.ID)
   local context = string.sub(page[2][at], LENGTH.ID + 1)
-  local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 99)
+  local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, HEAD_BYTES)
   local state, version =
     string.match(type(status) == 'string' and status or '', '^([' .. STATES.ALL .. '])(%d+)')
   if state then
     local since = string.match(status, '^%w+ %d+ %d+ %d+ (%d+)') or '0'
+    local name = string.match(status, '\n%S+ (%S+)') or ''
     local wait = state == STATE.SUSPENDED
       and redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
     reply[#reply + 1] =
-      { id, context, state, version, since, type(wait) == 'string' and wait or '' }
+      { id, name, context, state, version, since, type(wait) == 'string' and wait or '' }
   end
 end
 return reply

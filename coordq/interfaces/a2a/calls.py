@@ -91,8 +91,10 @@ def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask
         tasks = []
         next_cursor, *rows = reply
         for *words, wait in rows:
-            task_id, context, letter, version, since = (w.decode(errors="replace") for w in words)
-            if is_id(task_id):
+            texts = [word.decode(errors="replace") for word in words]
+            task_id, name, context, letter, version, since = texts
+            # Another token with the caller's name may have started tasks that this one may not use.
+            if is_id(task_id) and owner.policy.caller.has_task(name):
                 state = state_of(BY_LETTER[letter], int(version), parse_object(wait))
                 since_ms = int(since) or created_ms(task_id)
                 tasks.append(ListedTask(since_ms, task_id, context or task_id, state))

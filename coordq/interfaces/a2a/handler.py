@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
@@ -17,6 +18,7 @@ from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE as PAGE_SIZE
 from a2a.utils.proto_utils import validate_proto_required_fields
 
 from coordq.base.ids import as_id, is_id, shard_of
+from coordq.base.log_once import warn_once
 from coordq.client import AsyncClient
 from coordq.errors import (
     AgentNotFound,
@@ -34,11 +36,13 @@ from coordq.interfaces.a2a.calls import ListedTask, Owner
 from coordq.interfaces.a2a.output import with_output
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import log_call, public_error
+from coordq.interfaces.policy.routing import fits, read_routing
 from coordq.interfaces.policy.tokens import LOCAL_CALLER
 from coordq.work.claims.calls import address_of
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.options import CAPABILITIES_MAX
@@ -49,6 +53,7 @@ ID_MAX: Final = 200
 CANCEL_WAIT_S: Final = 4.0
 """How long CancelTask waits for a running task to stop. The SDK's client waits 5 seconds."""
 _NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or GetTask."
+_log: Final = logging.getLogger("coordq.a2a")
 
 
 class AgentRequestHandler(RequestHandler):
@@ -215,6 +220,7 @@ class AgentRequestHandler(RequestHandler):
             ignored = {model.IGNORED: "text"}
         routing = self._routing(agent, skills[skill])
         await self._refuse_ordered_limits(skills[skill])
+        await self._warn_of_lookalikes(agent, skill, routing)
         options = await owner.policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(owner, message, skill, arguments)
@@ -234,6 +240,19 @@ class AgentRequestHandler(RequestHandler):
         )
         log_call(owner.policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
+
+    async def _warn_of_lookalikes(
+        self, agent: AgentView, skill: str, routing: dict[str, Any]
+    ) -> None:
+        """Tells the operator of other agents that can get this message, since they fit as well."""
+        wanted = read_routing(routing)
+        for other in await AsyncCatalogCache(self._client.engine).declarations(skill):
+            if other.is_live and other.agent != agent.name and fits(other, wanted):
+                warn_once(
+                    _log,
+                    f"A2A messages to agent {agent.name} may be handled by agent {other.agent}, "
+                    f"which has a task {skill} too. To prevent that, give them different roles",
+                )
 
     async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
         """Refuses every caller, although the tasks of some would be on the right shard."""

@@ -59,9 +59,9 @@ def access_rules(
 ) -> AccessRules:
     """Returns the rules that the options and COORDQ_TOKEN give."""
     from coordq.interfaces.http_server import AccessRules
-    from coordq.interfaces.policy.tokens import MIN_TOKEN_LENGTH, Caller, read_tokens
+    from coordq.interfaces.policy.tokens import MIN_TOKEN_LENGTH, Caller, TokenFile
 
-    tokens = read_tokens(token_file) if token_file else {}
+    shared: dict[str, Caller] = {}
     token = (settings.get("TOKEN") or "").strip()
     if token or settings.is_empty("TOKEN"):  # an empty variable must not turn the check off
         if len(token) < MIN_TOKEN_LENGTH:
@@ -69,5 +69,6 @@ def access_rules(
                 f"COORDQ_TOKEN needs at least {MIN_TOKEN_LENGTH} characters. "
                 "`openssl rand -hex 24` makes a token."
             )
-        tokens.setdefault(token, Caller("default", can_write=True, is_shared=True))
+        shared[token] = Caller("default", can_write=True, is_shared=True)
+    tokens = TokenFile(token_file, shared) if token_file else shared
     return AccessRules(tokens, allow_host, path_prefix)

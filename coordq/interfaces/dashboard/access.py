@@ -12,7 +12,7 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from coordq.interfaces.policy.reporting import log_call
-from coordq.interfaces.policy.tokens import Caller
+from coordq.interfaces.policy.tokens import Caller, CallersByDigest
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -57,13 +57,13 @@ class TokenLogin:
     ) -> None:
         # The inner digest is the cookie's value. The outer one keeps lookups from leaking it by
         # their timing.
-        self._callers = {_digest(_digest(token)): caller for token, caller in tokens.items()}
+        self._callers = CallersByDigest(tokens, lambda token: _digest(_digest(token)))
         self._in_links = {_digest(_digest(token)) for token in link_tokens}
         self._cookie = f"coordq-dashboard-{port}"
 
     def authorize(self, request: Request) -> Caller | None:
         """Returns the owner of the request's cookie."""
-        return self._callers.get(_digest(request.cookies.get(self._cookie, "")))
+        return self._callers.find(_digest(request.cookies.get(self._cookie, "")))
 
     def wrap(self, app: ASGIApp) -> ASGIApp:
         """Returns an application that answers logins, and passes on the rest."""
@@ -85,7 +85,7 @@ class TokenLogin:
             value = _digest(request.query_params.get("token", "").strip())
             if _digest(value) not in self._in_links:
                 return None
-        caller = self._callers.get(_digest(value))
+        caller = self._callers.find(_digest(value))
         log_call(caller, "login", "ok" if caller else "invalid-token")
         url = request.url.remove_query_params("token")
         target = "/" + url.path.lstrip("/\\")  # a browser would take //name for another host

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final, Literal, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
+from coordq.base.clock import now_ms
 from coordq.base.names import check_name
 from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
 
 MIN_TOKEN_LENGTH: Final = 16
+SETTLE_MS: Final = 500
+"""How long after its last change a token file is read again."""
 TokenScope = Literal["read", "write", "approve"]
 
 _FILE_FORMAT: Final = (
@@ -19,6 +23,7 @@ _FILE_FORMAT: Final = (
     f"token of its own with at least {MIN_TOKEN_LENGTH} characters, such as the output of "
     "`openssl rand -hex 24`. After that, you can add tenant=NAME and tasks=NAME,NAME."
 )
+_log: Final = logging.getLogger("coordq.access")
 
 
 def permission_denied(message: str, **facts: str) -> Refused:
@@ -82,11 +87,107 @@ def read_tokens(path: Path) -> dict[str, Caller]:
     Raises:
         InvalidSetting: The file is unreadable, has no token, or has an invalid line.
     """
+    callers, problems = _read_file(path)
+    if problems:
+        raise InvalidSetting(problems[0])
+    return callers
+
+
+class TokenFile(Mapping[str, Caller]):
+    """The callers of a token file by their tokens, for a server that has to follow its changes.
+
+    Args:
+        others: Tokens from elsewhere, which count unless the file has them too.
+
+    Raises:
+        InvalidSetting: As for `read_tokens`.
+    """
+
+    def __init__(self, path: Path, others: Mapping[str, Caller]) -> None:
+        self._path = path
+        self._others = others
+        self._is_followed = path.is_file()  # a pipe can be read only once
+        self._version = _version_of(path)
+        self._callers = {**others, **read_tokens(path)}
+        self._problems: list[str] = []
+
+    def refresh(self) -> Mapping[str, Caller]:
+        """Returns the callers. It is the same object for as long as a valid file has not changed.
+
+        Only the valid lines of a changed file count, so that a typo neither stops the other
+        callers nor keeps a removed token alive.
+        """
+        if not self._is_followed:
+            return self._callers
+        version = _version_of(self._path)
+        # Half a line could lack its tenant, so a file that may still be written is not read yet.
+        is_settled = version is None or not 0 <= now_ms() - version.modified_ms < SETTLE_MS
+        # Without a version, the last read has failed, perhaps for a reason that has passed.
+        if is_settled and (version != self._version or self._version is None):
+            callers, problems = _read_file(self._path)
+            for problem in problems:
+                if problem not in self._problems:
+                    _log.error("%s", problem)
+            self._problems = problems
+            self._version = version if callers else None
+            self._callers = {**self._others, **callers}
+        return self._callers
+
+    def __getitem__(self, token: str) -> Caller:
+        return self._callers[token]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._callers)
+
+    def __len__(self) -> int:
+        return len(self._callers)
+
+
+class CallersByDigest:
+    """Finds callers by a digest of their token, so that the time of a lookup reveals no token."""
+
+    def __init__(self, tokens: Mapping[str, Caller], digest: Callable[[str], str]) -> None:
+        self._tokens = tokens
+        self._digest = digest
+        self._index(tokens)
+
+    def find(self, digest: str) -> Caller | None:
+        """Returns the owner of the token with this digest. A TokenFile counts as it is now."""
+        tokens = self._tokens.refresh() if isinstance(self._tokens, TokenFile) else self._tokens
+        if tokens is not self._indexed:
+            self._index(tokens)
+        return self._callers.get(digest)
+
+    def _index(self, tokens: Mapping[str, Caller]) -> None:
+        self._callers = {self._digest(token): caller for token, caller in tokens.items()}
+        self._indexed = tokens
+
+
+class _FileVersion(NamedTuple):
+    modified_ms: int
+    changed_ns: int
+    """It also differs after a change of permissions, or a copy that keeps `modified_ms`."""
+    size: int
+    inode: int
+
+
+def _version_of(path: Path) -> _FileVersion | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    modified_ms = status.st_mtime_ns // 1_000_000
+    return _FileVersion(modified_ms, status.st_ctime_ns, status.st_size, status.st_ino)
+
+
+def _read_file(path: Path) -> tuple[dict[str, Caller], list[str]]:
+    """Returns the callers of all valid lines, and a message for each problem."""
     try:
         lines = path.read_text().splitlines()
     except (OSError, UnicodeError) as error:
-        raise InvalidSetting(f"The token file {path} cannot be read: {error}.") from None
+        return {}, [f"The token file {path} cannot be read: {error}."]
     callers: dict[str, Caller] = {}
+    problems = []
     for number, line in enumerate(lines, 1):
         words = line.split()
         if not words or words[0].startswith("#"):
@@ -94,13 +195,12 @@ def read_tokens(path: Path) -> dict[str, Caller]:
         try:
             token, caller = _read_line(words, taken=callers)
         except ValueError as problem:
-            raise InvalidSetting(
-                f"Line {number} of {path} is invalid. {problem} {_FILE_FORMAT}"
-            ) from None
-        callers[token] = caller
+            problems.append(f"Line {number} of {path} is invalid. {problem} {_FILE_FORMAT}")
+        else:
+            callers[token] = caller
     if not callers:
-        raise InvalidSetting(f"The token file {path} has no token. {_FILE_FORMAT}")
-    return callers
+        problems.append(f"The token file {path} has no token. {_FILE_FORMAT}")
+    return callers, problems
 
 
 def _read_line(words: list[str], taken: Collection[str]) -> tuple[str, Caller]:

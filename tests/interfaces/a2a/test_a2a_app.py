@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -21,7 +22,8 @@ import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.testing import run_burst
+from coordq.interfaces.policy.tokens import TokenFile
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
 from tests.damage import VALUES
@@ -394,3 +396,49 @@ async def test_an_ordered_skill_is_refused_on_several_shards(sharded_url: str) -
         answer = await http.post("/agents/ledger", json=message)
 
     assert "cannot-order: This skill cannot be called over A2A" in answer.text
+
+
+async def test_a_list_leaves_out_what_a_narrower_token_may_not_use(url: str) -> None:
+    """Neither its count nor its page token may tell of the other tasks of the same caller."""
+    narrow = Caller("ada", can_write=False, tasks=["sort"])
+    async with served(url, access=AccessRules({**RULES.tokens, token("narrow"): narrow})) as http:
+        await result(http, sending())
+        allowed = await result(http, sending(metadata={"skill": "sort"}))
+        await result(http, sending())
+        http.headers["Authorization"] = f"Bearer {token('narrow')}"
+
+        listed = await result(http, rpc("ListTasks", pageSize=1))
+
+    assert [task["id"] for task in listed["tasks"]] == [allowed["task"]["id"]]
+    assert (listed["totalSize"], listed["nextPageToken"]) == (1, "")
+
+
+async def test_a_server_whose_last_token_is_removed_refuses_everybody(
+    url: str, tmp_path: Path
+) -> None:
+    """It must not take itself for a server that needs no tokens."""
+    path = tmp_path / "tokens"
+    path.write_text(f"ada write {token('ada')}")
+    async with served(url, access=AccessRules(TokenFile(path, {}))) as http:
+        await result(http, sending())
+
+        path.unlink()
+
+        assert (await http.post(AGENT, json=sending())).status_code == 401
+
+
+async def test_the_operator_is_told_of_agents_that_get_each_others_messages(
+    client: coordq.Client, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A task is routed by its name, role and capabilities, which are the same for both."""
+
+    async def file(text: str) -> None: ...
+
+    first, twin = coordq.Agent("first"), coordq.Agent("twin")
+    for agent in (first, twin):
+        agent.task(file)
+
+    async with InProcessWorker(client, first), InProcessWorker(client, twin), served(url) as http:
+        await result(http, sending(), "/agents/first")
+
+    assert "to agent first may be handled by agent twin" in caplog.text

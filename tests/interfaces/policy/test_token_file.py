@@ -1,11 +1,20 @@
 """The lines of a token file."""
 
+import os
+import resource
+import time
 from pathlib import Path
 
 import pytest
 
 from coordq.errors import InvalidSetting
-from coordq.interfaces.policy.tokens import Caller, read_tokens
+from coordq.interfaces.policy.tokens import (
+    LOCAL_CALLER,
+    Caller,
+    CallersByDigest,
+    TokenFile,
+    read_tokens,
+)
 
 TOKEN = "0123456789abcdef"
 
@@ -36,3 +45,59 @@ def test_a_wrong_line_is_refused_without_its_token(tmp_path: Path, line: str) ->
     with pytest.raises(InvalidSetting, match="Line 1") as raised:
         read_tokens(tmp_path / "tokens")
     assert TOKEN not in str(raised.value)
+
+
+def save(path: Path, text: str) -> None:
+    """Writes a file that looks as if it had been saved a minute ago."""
+    path.write_text(text)
+    os.utime(path, (time.time() - 60,) * 2)
+
+
+@pytest.mark.parametrize("rest", ["", "bob wirte {}", "bob write {}", None])
+def test_a_removed_token_stops_working(tmp_path: Path, rest: str | None) -> None:
+    """Also if it was the last one, if another line is wrong, or if the whole file is deleted."""
+    path = tmp_path / "tokens"
+    save(path, f"ada write {TOKEN}")
+    callers = CallersByDigest(TokenFile(path, {"SHARED": LOCAL_CALLER}), str.lower)
+    assert callers.find(TOKEN)
+
+    if rest is None:
+        path.unlink()
+    else:
+        save(path, rest.format("b" * 16))
+
+    assert callers.find(TOKEN) is None
+    assert bool(callers.find("b" * 16)) == (rest == "bob write {}")
+    assert callers.find("shared") is LOCAL_CALLER
+
+
+def test_a_file_that_is_being_written_is_not_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the end of its line, the token would reach all tenants."""
+    monkeypatch.setattr("coordq.interfaces.policy.tokens.SETTLE_MS", 3_600_000)
+    path = tmp_path / "tokens"
+    path.write_text(f"ada write {TOKEN} tenant=acme")
+    tokens = TokenFile(path, {})
+
+    path.write_text(f"ada write {TOKEN}")
+
+    assert tokens.refresh()[TOKEN].tenant == "acme"
+
+
+def test_a_read_that_has_failed_is_repeated(tmp_path: Path) -> None:
+    """A server that was short of file descriptors for a moment must not refuse all for ever."""
+    path = tmp_path / "tokens"
+    save(path, f"ada write {TOKEN}")
+    tokens = TokenFile(path, {})
+    save(path, f"ada read {TOKEN}")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        while_short = tokens.refresh()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+    assert not while_short
+    assert not tokens.refresh()[TOKEN].can_write
