@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from coordq.base import settings
 from coordq.interfaces.cli.views.table import (
     Columns,
     Fields,
@@ -59,6 +62,11 @@ class GlobalOptions:
         from coordq.work.process.logs import set_last_resort
 
         set_last_resort()
+        if self.url is None and _ignores_django_settings():
+            self.print_note(
+                "Using the private Redis, since this command does not read Django's settings. "
+                "Run `python manage.py coordq` instead, or set COORDQ_URL."
+            )
         start_from_environment(own_process=True)
         client = connect(
             self.url,
@@ -111,6 +119,13 @@ class GlobalOptions:
             print_json(items)
         else:
             print_table(columns, items, empty=empty)
+
+
+def _ignores_django_settings() -> bool:
+    """Returns whether plain `coordq` runs in a Django project, and has not been told a Redis."""
+    if settings.get("URL") or "django.conf" in sys.modules:  # manage.py has imported it
+        return False
+    return bool(settings.django_settings_module()) or Path("manage.py").is_file()
 
 
 def _store(ctx: click.Context, param: click.Parameter, value: Any) -> None:

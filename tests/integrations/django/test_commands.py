@@ -170,3 +170,17 @@ def test_the_worker_imports_what_the_views_import(tmp_path: Path, client: Client
     project.manage("coordq", "worker", "--burst")
 
     assert task.result(0) == ["received"]
+
+
+def test_the_plain_command_says_that_it_ignores_the_settings(
+    tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise `coordq enqueue` would seem to work, and no worker would ever get the task."""
+    project = Project(tmp_path, COORDQ={"URL": url})
+    monkeypatch.delenv("COORDQ_URL", raising=False)
+    monkeypatch.setenv("COORDQ_PROJECT", str(project.folder))
+
+    plain = project.run("-m", "coordq", "list", code=4, COORDQ_REDIS_BINARY="/starts/no/server")
+
+    assert "manage.py coordq" in plain
+    assert "private Redis" not in project.manage("coordq", "list")
