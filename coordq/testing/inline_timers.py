@@ -86,6 +86,7 @@ def _read_timers(engine: Engine) -> dict[str, int]:
 
 
 def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
+    _age_unique_keys(engine, by_ms)
     key = keys.due(keys.root(engine.namespace, 0))
     scores_and_members: list[str | int] = []
     for member, due_ms in timers.items():
@@ -95,6 +96,14 @@ def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
             _refill_limit(engine, slot)
     if timers:
         engine.execute(0, "ZADD", key, "XX", *scores_and_members)
+
+
+def _age_unique_keys(engine: Engine, by_ms: int) -> None:
+    """Lets the windows of `unique_for` pass. They are no timers, but keys that expire."""
+    for key in engine.execute(0, "KEYS", keys.unique(keys.root(engine.namespace, 0), "*")):
+        left_ms = engine.execute(0, "PTTL", key)
+        if left_ms > 0:
+            engine.execute(0, "PEXPIRE", key, left_ms - by_ms)  # it is deleted if none is left
 
 
 def _refill_limit(engine: Engine, slot: str) -> None:

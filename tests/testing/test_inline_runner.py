@@ -320,6 +320,23 @@ def test_tasks_follow_a_frozen_clock(runner: InlineRunner) -> None:
     assert events == ["2020-01-01T01:00:00+00:00", "2020-01-02T00:00:00+00:00"]
 
 
+def test_the_window_of_a_unique_key_follows_a_frozen_clock(runner: InlineRunner) -> None:
+    """The key is free again when the test has moved the clock past `unique_for`."""
+
+    @Agent("local").task(unique="digest", unique_for="1h")
+    def digest() -> None:
+        pass
+
+    created = []
+    with freeze_time("2020-01-01") as frozen:
+        for _ in range(3):
+            created.append(digest.delay().created)
+            frozen.tick(timedelta(minutes=40))
+            runner.run()
+
+    assert created == [True, False, True]
+
+
 def test_the_real_redis_is_out_of_reach(
     client: Client, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
