@@ -28,7 +28,7 @@ local function cancel(id, state)
   local task = load_record(id)
   if not task or task.state ~= state or task.queue ~= name then return end
   remove_from_backlog(task)
-  end_task(task, STATE.CANCELLED, reason_json('cancelled', 'its queue was purged'), 'purged')
+  drop_task(task, STATE.CANCELLED, 'cancelled', 'its queue was purged', 'purged')
   cancelled = cancelled + 1
   left = left - 1
 end

@@ -130,12 +130,7 @@ local function get_admission()
     cancelled_ids[task.id], refused_until = true, {} -- what it held is free
     spend_checks(2)
     remove_from_backlog(task)
-    end_task(
-      task,
-      STATE.CANCELLED,
-      reason_json(reason, 'limit ' .. slot .. ' had no slot for it'),
-      reason
-    )
+    drop_task(task, STATE.CANCELLED, reason, 'limit ' .. slot .. ' had no slot for it')
   end
 
   admission.cancel_waiting = cancel_waiting

@@ -17,15 +17,22 @@ This is a part of tasks/lib/finalize_task, and is made on first use.
 --- @include tasks/lib/record
 local clean_up_run = {}
 
+local function has_clean_up_steps(task)
+  if task.state == STATE.WAITING or not has_flag(task, FLAG.HAS_JOURNAL) then return false end
+  return redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up') == 1
+end
+
+-- Returns what the error of a task has to add, if it is ended in order not to run at all.
+function clean_up_run.skipped_remark(task)
+  return has_clean_up_steps(task) and '; its clean-up steps did not run' or ''
+end
+
 -- Returns whether a task that has to stop gets another run. The caller writes the record.
 function clean_up_run.grant(task)
   local LIMIT_MS = 300000
   local timer = DUE.TOTAL_TIMEOUT .. task.id
   if has_flag(task, FLAG.CLEANS_UP) then return redis.call('ZSCORE', KEYS[1] .. 'due', timer) end
-  if task.state == STATE.WAITING or not has_flag(task, FLAG.HAS_JOURNAL) then return false end
-  if redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up') ~= 1 then
-    return false
-  end
+  if not has_clean_up_steps(task) then return false end
   add_flag(task, FLAG.CLEANS_UP)
   redis.call('SREM', KEYS[1] .. 'cancels', task.id) -- a heartbeat must not stop that run
   redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', now + LIMIT_MS), timer)

@@ -256,6 +256,14 @@ local function get_clean_up_run()
   return clean_up_run
 end
 
+-- Ends a task that has lost its place in a queue or a limit, so that it gets no clean-up run either.
+local function drop_task(task, state, reason, message, detail)
+  if has_flag(task, FLAG.HAS_JOURNAL) then
+    message = message .. get_clean_up_run().skipped_remark(task)
+  end
+  end_task(task, state, reason_json(reason, message), detail or reason)
+end
+
 -- Ends a task that would run again, if it was cancelled or its total timeout passed while it ran,
 -- unless it has to clean up. Returns whether it has ended. `message` goes into the record of a
 -- cancelled task.

@@ -13,12 +13,7 @@ local shed_samples = {} -- by queue
 
 local function shed(task, message)
   sheds_left = sheds_left - 1
-  end_task(
-    task,
-    STATE.FAILED,
-    reason_json('shed', message or 'pushed out of a full queue by more urgent work'),
-    'shed'
-  )
+  drop_task(task, STATE.FAILED, 'shed', message or 'pushed out of a full queue by more urgent work')
 end
 
 -- Of tenants the one with the most tasks loses some of them, among the first hundred.

@@ -377,3 +377,15 @@ def test_an_incomplete_clean_up_is_reported(
         reach(handle, "cancelled")
     assert "clean-up step 'release' has failed" in client.tasks.why(handle.id)
     assert "ctx.sleep has interrupted its clean-up" in caplog.text
+
+
+def test_a_purged_task_says_that_it_has_not_cleaned_up(client: Client, log: str) -> None:
+    """Whoever purges a queue wants nothing to run, but has to learn of the sandbox that is left."""
+    with InProcessWorker(client, agent):
+        handle = start(client, "async", log, "retry")
+    plain = client.tasks.enqueue("job")
+
+    client.queues.purge("default")
+
+    assert "its clean-up steps did not run" in handle.get().error["message"]
+    assert reach(plain, "cancelled").error["message"] == "its queue was purged"
