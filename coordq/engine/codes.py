@@ -443,6 +443,17 @@ class PENDING_FIELD:
     """Whether a condition holds for a large result. `<number>:<parent>` follows."""
 
 
+class CONDITION:
+    """The value of an edge's condition."""
+
+    TRUE: Final = "+"
+    """It holds for the parent's result."""
+    FALSE: Final = "-"
+    """It does not hold."""
+    TOO_EXPENSIVE: Final = "?"
+    """Redis has given up, in order not to block its clients."""
+
+
 class EARLY_START:
     """Whether a task may start before all its parents have ended."""
 

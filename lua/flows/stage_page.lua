@@ -26,7 +26,7 @@ Returns  "ok"      also when the page, or the whole flow, was there already
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
          an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
 
-Limits of queues do not count here: a flow is accepted as a whole, or not at all.
+The bounds of queues do not count here. The client has checked them for the whole flow.
 ]]
 --- @include lib/layout
 --- @include lib/event

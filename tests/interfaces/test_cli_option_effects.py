@@ -49,3 +49,16 @@ def test_the_options_of_a_quorum_are_stored(shell: Shell, client: Client, tmp_pa
     (task,) = client.tasks.list()
     name, expected = quorum.as_task("review")
     assert (task.name, task.spec.headers) == (name, expected["headers"])
+
+
+def test_a_flow_can_be_rejected_by_a_full_queue(
+    shell: Shell, client: Client, tmp_path: Path
+) -> None:
+    """Without the option, the command would wait for room."""
+    client.queues.set("default", max_backlog=1)
+    client.tasks.enqueue("job")
+    (tmp_path / "flow.json").write_text('{"name": "one", "tasks": {"job": {}}}')
+
+    result = shell("flow", "run", str(tmp_path / "flow.json"), "--on-full", "reject")
+
+    assert "queue-full" in result.output

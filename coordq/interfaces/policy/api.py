@@ -17,13 +17,11 @@ from coordq.interfaces.policy.options import check_options, for_enqueue
 from coordq.interfaces.policy.routing import check_choice, fits, other_runners, read_routing
 from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.options import DEFAULTS, UNDECLARED, GivenOptions, TaskOptions
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options import UNDECLARED, GivenOptions, TaskOptions
 from coordq.work.tasks.shards.api import read_backlog
 from coordq.work.tasks.shards.calls import full_error
 
@@ -126,8 +124,6 @@ class CallerPolicy:
         await self.client.catalog.check_arguments(name, args)
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
-            queue = {**declared, **options, **server_options}.get("queue", DEFAULTS.queue)
-            await self.check_room(queue, tasks=1, size=len(dump_args(name, args, VALUE_MAX)))
         # A tenant's prefix goes before the filled key: as a given option, it is no template.
         declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, {**options, **server_options}, declared)
@@ -224,7 +220,7 @@ class CallerPolicy:
         return names
 
     async def check_room(self, queue: str, *, tasks: int, size: int) -> None:
-        """Raises QueueFull, which Redis does not do for flows and tasks with `depends_on`."""
+        """Raises QueueFull unless a queue has room for all the tasks that a flow brings to it."""
         backlog = await read_backlog(self.client.engine, queue)
         if not backlog.has_room(tasks, size):
             raise full_error(backlog, queue)

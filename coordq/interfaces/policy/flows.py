@@ -56,7 +56,7 @@ async def run_flow(policy: CallerPolicy, content: dict[str, Any]) -> str:
     flow, demand = await check_flow(policy, content, {})
     await demand.check_room(policy)
     flow.about["labels"][CALLER_LABEL] = policy.caller.name
-    return (await policy.client.flows.run(flow)).id
+    return (await policy.client.flows.run(flow, on_full="force")).id
 
 
 async def check_flow(

@@ -1,4 +1,4 @@
-"""Approves or rejects what a task, or a node of a flow, waits for."""
+"""Lists, approves or rejects what a task, or a node of a flow, waits for."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -16,9 +16,25 @@ from coordq.work.flows.status.calls import check_id
 from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.queries import check_task_id, get_task
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.operations import list_approvals
 
 NAMED_MAX: Final = 5
 """Keys that an error names at most."""
+
+
+async def list_in_flow(
+    engine: AsyncEngine, flow_id: str
+) -> list[approvals_and_signals.ApprovalRequest]:
+    """Returns the pending approvals of a flow's tasks, oldest first; none if it is no flow."""
+    try:
+        view = await get_flow_view(engine, flow_id, nodes=True)
+    except FlowNotFound:
+        return []
+    requests = []
+    for node in view.nodes:
+        if node.state == TaskState.SUSPENDED:
+            requests += await list_approvals(engine, node.id)
+    return sorted(requests, key=lambda request: request.since_ms)
 
 
 async def answer(

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_whole
+from coordq.engine.codes import CONDITION
 
 DEPTH_MAX: Final = 32
 """Levels of operations."""
@@ -27,7 +28,7 @@ def encode_condition_values(conditions: Sequence[str], result: bytes) -> str:
         value = read_json(result)
         lines = []
         for condition in conditions:
-            sign = "+" if evaluate(read_json(condition), value) else "-"
+            sign = CONDITION.TRUE if evaluate(read_json(condition), value) else CONDITION.FALSE
             lines.append(f"\n{condition}\t{sign}")
         return "".join(lines)
     except ValueError:  # Redis decides

@@ -53,6 +53,9 @@ class EdgeBuilder:
             check_owner(self.flow, self.key, node)
             if node not in self.edges:
                 self.edges[node] = self._edge(self.options.on or _implied_on(marks), None)
+            takes_error = bool(marks & {Mark.ERROR, Mark.SETTLED})
+            if takes_error and self.edges[node].on == "always":
+                self.edges[node].policy = "fail"  # so it handles the failure after all
         self._add_condition()
         return self.edges
 
@@ -84,11 +87,15 @@ class EdgeBuilder:
 
     def _edge(self, on: str, if_failed: str | None) -> EdgeSpec:
         policy = if_failed or self.options.if_failed
+        counts_parents = self.options.need is not None or self.options.first is not None
+        if on == "always" and (policy == "continue" or (counts_parents and not if_failed)):
+            return EdgeSpec(on)
         if on != "success":
             if if_failed:
                 self._refuse(f"if_failed={if_failed!r} goes with on='success', not with on={on!r}")
-            return EdgeSpec(on)
-        if self.options.need is None and self.options.first is None:
+            # A node that only cleans up leaves the failure of its parent unhandled.
+            return EdgeSpec(on, "ignore") if on == "always" else EdgeSpec(on)
+        if not counts_parents:
             return EdgeSpec(on, policy or "fail")
         if policy:
             self._refuse("need and first decide what failed parents mean: leave if_failed out")

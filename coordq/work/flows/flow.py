@@ -168,7 +168,8 @@ class Flow:
         Keyword Args:
             after (Node | list): Its parents, which are nodes, groups and `node.link(...)`s.
             on (str): The outcome of its parents after which it runs: success (default), failure or
-                always.
+                always. With always, a failure of a parent still fails the flow, unless this task
+                takes the error as an argument or has if_failed="continue".
             if_failed (str): What happens when a parent fails: fail (the task is cancelled), skip,
                 or continue (it runs and gets null for the result).
             when (str): A condition on the result of `of`. If it does not hold, the task is skipped.
@@ -362,7 +363,7 @@ class Flow:
     ) -> None:
         """Adds a parent to a node. Raises InvalidFlow."""
         check_owner(self, self.name, child)
-        link = Link(parent, on, if_failed if on == "success" else None, when)
+        link = Link(parent, on, None if if_failed == "fail" else if_failed, when)
         new = EdgeBuilder(self, child.key, EdgeOptions(after=link)).build({})
         edges = self._specs[child].edges
         if edges.get(parent, EdgeSpec()) != EdgeSpec():

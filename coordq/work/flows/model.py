@@ -77,6 +77,11 @@ class CompiledNode:
     callback_on: str = ""
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
+    @property
+    def needs_worker(self) -> bool:
+        """Whether it goes through its queue. Redis ends approvals, signals and timers itself."""
+        return self.kind not in ("approval", "signal", "timer")
+
 
 @dataclass(frozen=True, slots=True)
 class CompiledFlow:

@@ -34,8 +34,8 @@ _NOT_IN_FLOWS: Final = {
     "unique": "keys in a flow are unique: enqueue a unique task from a task of the flow",
     "unique_for": "keys in a flow are unique: enqueue a unique task from a task of the flow",
     "on_duplicate": "tasks of a flow have no unique keys",
-    "on_full": "a flow is accepted as a whole, also by full queues",
-    "on_full_timeout": "a flow is accepted as a whole, also by full queues",
+    "on_full": "a flow is accepted as a whole: give it where you run the flow",
+    "on_full_timeout": "a flow is accepted as a whole: give it where you run the flow",
     "force": "give it for the whole flow, where you run it",
 }
 """Options that tasks of a flow cannot have, and why."""

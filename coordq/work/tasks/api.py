@@ -816,8 +816,14 @@ class AsyncTasksAPI(AsyncAPIBase):
     # -- approvals and signals -----------------------------------------------------------------
 
     async def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
-        """Returns the pending approvals, oldest first. With `task_id`, only that of this task."""
-        return await operations.list_approvals(self._engine, as_id(task_id))
+        """Returns the pending approvals, oldest first. With `task_id`, those of a task or flow."""
+        task_id = as_id(task_id)
+        requests = await operations.list_approvals(self._engine, task_id)
+        if task_id and not requests:
+            with features.loading:
+                from coordq.work.flows.approvals import list_in_flow
+            requests = await list_in_flow(self._engine, task_id)
+        return requests
 
     async def approve(
         self,

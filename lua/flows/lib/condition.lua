@@ -17,9 +17,9 @@ A missing value is null, and null equals only null. Values of different types ar
 two numbers (doubles) or two texts (by code point) can be ordered; comparing anything else is false.
 An empty list equals an empty object, because cjson cannot tell them apart. null, false, 0, "" and
 empty lists and objects count as false, all else as true. A tree that is invalid, longer or deeper
-than the limits, or that needs more than OPERATIONS_MAX operations is false as a whole. Workers
-evaluate large results with coordq/work/flows/condition_eval.py, which has no such limit; the two
-are tested against each other.
+than the limits is false as a whole. One that needs more than OPERATIONS_MAX operations has no
+value. Workers evaluate large results with coordq/work/flows/condition_eval.py, which has no such
+limit; the two are tested against each other.
 
 Its operations count against lib/work, but a condition that was begun is evaluated to its end. It is
 made on first use, so that calls without a condition do not pay for it.
@@ -240,14 +240,16 @@ local function make_conditions()
   end
 
   return function(tree_json, result_json)
-    if #tree_json > CONDITION_MAX then return false end
+    if #tree_json > CONDITION_MAX then return CONDITION.FALSE end
     local result = decoded(result_json or 'null')
     if known_values[tree_json] == nil then
       operations_left = OPERATIONS_MAX
       local success, value = pcall(function()
         return evaluate(cjson.decode(tree_json), result, 0)
       end)
-      known_values[tree_json] = success and operations_left >= 0 and counts_as_true(value)
+      known_values[tree_json] = success and counts_as_true(value) and CONDITION.TRUE
+        or CONDITION.FALSE
+      if operations_left < 0 then known_values[tree_json] = CONDITION.TOO_EXPENSIVE end
       spend_work(
         (OPERATIONS_MAX - operations_left) / OPERATIONS_PER_WORK + #tree_json / BYTES_PER_WORK
       )
@@ -256,9 +258,9 @@ local function make_conditions()
   end
 end
 
--- Returns whether a condition holds. It never raises an error. result_json: nil for a task without
--- a result.
-local function condition_holds(tree_json, result_json)
+-- Returns a value of CONDITION. It never raises an error. result_json: nil for a task without a
+-- result.
+local function condition_value(tree_json, result_json)
   evaluate_condition = evaluate_condition or make_conditions()
   return evaluate_condition(tree_json, result_json)
 end

@@ -10,7 +10,7 @@ A `parent` is a table with these fields:
   ended             an ENDING
   failed            whether its end is a failure that somebody has to handle
   outcome           its result as JSON, or nil
-  condition_values  "\n<condition>\t<+ or ->" for the conditions that were last evaluated
+  condition_values  "\n<condition>\t<its value>" for the conditions that were last evaluated
   is_handled        set here if a child handles its failure
   is_passed_on      set here if a child takes on its failure
 ]]
@@ -27,36 +27,37 @@ local function make_edge_resolver(count_for_flow)
   local delayed_queues = {}
   local resolver = { ending_of = ending_of }
 
-  -- Returns whether a condition holds for a parent's result. Values are remembered, beginning with
+  -- Returns the value of a condition for a parent's result. Values are remembered, beginning with
   -- those from the worker, so that a large result is not read again for later edges.
-  local function holds_for(tree, parent)
+  local function value_for(tree, parent)
     local VALUES_BYTES = 48 * 1024
     local values = parent.condition_values or ''
     local entry = '\n' .. tree .. '\t'
     local _, at = string.find(values, entry, 1, true)
-    if at then return string.sub(values, at + 1, at + 1) == '+' end
+    if at then return string.sub(values, at + 1, at + 1) end
     if string.sub(parent.outcome or '', 1, 1) == '@' then -- see tasks/lib/outcome
       parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
     end
-    local holds = condition_holds(tree, parent.outcome)
-    parent.condition_values = string.sub(values .. entry .. (holds and '+' or '-'), -VALUES_BYTES)
-    return holds
+    local value = condition_value(tree, parent.outcome)
+    parent.condition_values = string.sub(values .. entry .. value, -VALUES_BYTES)
+    return value
   end
 
   -- A condition's value for a large result stays with the child: when the flow is retried, no
   -- worker evaluates it again.
-  local function edge_holds(child, n, parent)
+  local function value_for_edge(child, n, parent)
     local KEPT_FROM = 16 * 1024
     local key = KEYS[1] .. 'pending-parents:' .. child
     local field = PENDING_FIELD.VALUE .. n .. ':' .. parent.id
     local tree, kept = unpack(redis.call('HMGET', key, PENDING_FIELD.CONDITION .. n, field))
-    if not tree then return true end
-    if kept then return kept == '+' end
+    if not tree then return CONDITION.TRUE end
+    if kept then return kept end
     local outcome = parent.outcome or ''
     local size = tonumber(string.match(outcome, '^@(%d+)') or #outcome)
-    local holds = holds_for(tree, parent)
-    if size > KEPT_FROM then redis.call('HSET', key, field, holds and '+' or '-') end
-    return holds
+    local value = value_for(tree, parent)
+    local is_decided = value ~= CONDITION.TOO_EXPENSIVE
+    if size > KEPT_FROM and is_decided then redis.call('HSET', key, field, value) end
+    return value
   end
 
   -- Returns an edge with its effect. It evaluates the edge's condition, so that the caller sees its
@@ -68,12 +69,13 @@ local function make_edge_resolver(count_for_flow)
     local effect = effect_of(parent.ended, on, policy)
     local has_condition = n ~= '' and n ~= '0'
     local continues_anyway = on == EDGE_ON.SUCCESS and parent.ended ~= ENDING.SUCCEEDED
+    local value = CONDITION.TRUE
     if effect == 'met' and has_condition and not continues_anyway then
-      -- skipping the child costs about as much again as releasing it
-      if not edge_holds(child, n, parent) then
-        effect = 'neutral'
-        spend_work(WORK.PER_TRANSITION)
-      end
+      value = value_for_edge(child, n, parent)
+    end
+    if value ~= CONDITION.TRUE then
+      effect = 'neutral'
+      spend_work(WORK.PER_TRANSITION) -- ending the child costs about as much again as releasing it
     end
     return {
       child = child,
@@ -83,6 +85,7 @@ local function make_edge_resolver(count_for_flow)
       early = early == EDGE_MARK.EARLY,
       parent = parent,
       effect = effect,
+      is_too_expensive = value == CONDITION.TOO_EXPENSIVE,
     }
   end
 
@@ -291,9 +294,26 @@ local function make_edge_resolver(count_for_flow)
     end
   end
 
+  -- To run or to skip the child of a condition without a value could both be wrong. It ends like the
+  -- child of a failed parent, so its fallback does not run either, and its flow fails.
+  local function cancel_for_condition(edge)
+    local child = load_record(edge.child)
+    if not child or child.state ~= STATE.WAITING then return end
+    local REASON = 'condition-too-large'
+    local message = string.format(
+      'its condition has to compare more than 100,000 values in the result of task %s. '
+        .. 'Let that task return the answer in a field of its own',
+      edge.parent.id
+    )
+    add_flag(child, FLAG.PARENT_FAILED)
+    remove_from_backlog(child)
+    end_task(child, STATE.CANCELLED, reason_json(REASON, message), REASON)
+  end
+
   function resolver.fire_edges(edges)
     local singles, counted = {}, {}
     for _, edge in ipairs(edges) do
+      if edge.is_too_expensive then cancel_for_condition(edge) end
       if string.sub(edge.n, 1, 1) == EDGE_MARK.REMOTE then -- see shards/lib/remote_waits
         send_to_shard(edge.child, 'ended', string.sub(edge.n, 2), edge.child, edge.parent.ended)
         if edge.policy == EDGE_POLICY.RESUME then edge.parent.is_handled = true end

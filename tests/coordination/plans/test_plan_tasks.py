@@ -430,3 +430,15 @@ def test_a_milestone_keeps_its_date_when_its_items_change(client: Client) -> Non
         assert plan.milestones()[0].at_risk
         plan.set_milestone("beta", needs=["a", "b"], by=None)
         assert not plan.milestones()[0].at_risk
+
+
+def test_a_full_queue_holds_back_the_flow_of_an_item(client: Client, plan: Plan) -> None:
+    """As it does for the task of an item."""
+    client.queues.set("default", max_backlog=1)
+    client.tasks.enqueue("job")
+    plan.add("a", flow=FLOW)
+
+    with pytest.raises(coordq.errors.QueueFull):
+        plan.start("a", on_full="reject")
+
+    assert plan.start("a", on_full="force").created

@@ -277,3 +277,43 @@ def test_a_flow_is_drawn_before_it_runs(client: Client) -> None:
 
     assert client.flows.graph(flow).splitlines()[1] == "└─ say  [score > 0.8]"
     assert client.flows.graph(flow, format="mermaid").startswith("flowchart")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_node_that_always_runs_does_not_hide_a_failure(
+    client: Client, *, is_cancelled: bool
+) -> None:
+    """It cleans up as a `finally` block does, and the flow names the node that has failed."""
+    flow = Flow("deploy")
+    work = flow.task("job", key="work", max_attempts=1)
+    flow.task("job", key="clean-up", after=work, on="always")
+    handle = client.flows.run(flow)
+
+    if is_cancelled:
+        client.tasks.cancel(handle.get().node("work").id)
+    else:
+        fail(client, claim_task(client))
+    succeed(client, claim_task(client))
+
+    with pytest.raises(FlowFailed, match="has failed: work"):
+        handle.result(timeout=60)
+    handle.retry()
+    succeed(client, claim_task(client))
+    assert handle.get().state == "succeeded"
+
+
+@pytest.mark.parametrize("way", ["error", "continue", "need", "link"])
+def test_a_node_that_always_runs_can_handle_a_failure(client: Client, way: str) -> None:
+    """It has to take the error, or say that it does without the parent."""
+    flow = Flow("report")
+    work = flow.task("job", key="work", max_attempts=1)
+    options: Any = {"continue": {"if_failed": "continue"}, "need": {"need": 1}}.get(way, {})
+    args = {"outcome": work.settled} if way == "error" else {}
+    parent = work.link(if_failed="continue") if way == "link" else work
+    flow.task("job", args, key="report", after=parent, on="always", **options)
+    handle = client.flows.run(flow)
+
+    fail(client, claim_task(client))
+    succeed(client, claim_task(client))
+
+    assert handle.get().state == "succeeded"

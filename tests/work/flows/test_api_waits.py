@@ -181,3 +181,16 @@ async def test_the_async_client_waits_for_a_flow(client: Client, url: str) -> No
 def ready_task_id(client: Client) -> str:
     """Enqueues a task and returns its id."""
     return client.tasks.enqueue("job").id
+
+
+def test_the_approvals_of_a_flow_are_those_of_its_nodes(client: Client) -> None:
+    """An empty list would say that the flow waits for nobody."""
+    flow = Flow("ask")
+    flow.approval("ship")
+    flow.timer(600)
+    handle = client.flows.run(flow)
+    client.flows.run(flow)
+
+    (request,) = client.tasks.approvals(handle.id)
+
+    assert request.task_id == handle.get().node("ship").id

@@ -70,7 +70,7 @@ def test_repeated_keys_get_numbers() -> None:
         ({}, "", ("success", "fail")),
         ({"if_failed": "skip"}, "", ("success", "skip")),
         ({"if_failed": "continue"}, "?", ("success", "continue")),
-        ({"on": "always"}, "?", ("always", "fail")),
+        ({"on": "always"}, "?", ("always", "ignore")),
         ({"need": 1}, "?", ("success", "ignore")),
         ({"first": 1}, "?", ("success", "ignore")),
     ],

@@ -105,7 +105,7 @@ def test_an_included_flow_has_parents() -> None:
 
     assert edges(flow.compile()) == {
         ("start", "sub.a", "success", "skip", "x > 1"),
-        ("other", "sub.a", "always", "fail", None),
+        ("other", "sub.a", "always", "ignore", None),
         ("sub.a", "sub.b", "success", "fail", None),
     }
 

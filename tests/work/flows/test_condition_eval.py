@@ -61,9 +61,9 @@ Ask = Callable[[str, str], bool]
 
 @pytest.fixture(scope="module")
 def ask_redis(redis_url: str) -> Iterator[Ask]:
-    """`condition_holds` of lua/flows/lib/condition.lua: (tree as JSON, result as JSON) -> bool."""
+    """Asks lua/flows/lib/condition.lua whether a tree holds for a result, both as JSON."""
     libraries = scripts.library_source("flows/lib/condition")
-    source = f"{libraries}return condition_holds(ARGV[1], ARGV[2]) and 1 or 0"
+    source = f"{libraries}return condition_value(ARGV[1], ARGV[2]) == '+' and 1 or 0"
     with redis.Redis.from_url(redis_url) as client:
         script = client.register_script(source)
         yield lambda tree, result: script(args=[tree, result]) == 1
@@ -177,7 +177,7 @@ def test_an_invalid_result_counts_as_null(ask_redis: Ask, result: str) -> None:
     assert not ask_redis('["get","a"]', result)
 
 
-def test_a_condition_that_would_block_redis_is_false(ask_redis: Ask) -> None:
+def test_a_condition_that_would_block_redis_is_given_up(ask_redis: Ask) -> None:
     """Five hundred searches in a result of a megabyte would take seconds."""
     search = ["not", ["in", "x", ["get"]]]
     result = json.dumps(["y"] * 50_000)

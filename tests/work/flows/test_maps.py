@@ -192,7 +192,7 @@ def test_a_dynamic_map_creates_its_tasks_later() -> None:
     assert {(node.template.spec.queue, node.delay_ms) for node in submitted.nodes} == {("q", 2000)}
     assert submitted.edges == (
         *((ids["sum"], Edge(one, "success", "continue")) for one in submitted.result),
-        *((ids["later"], Edge(one, "always", "fail")) for one in submitted.result),
+        *((ids["later"], Edge(one, "always", "ignore")) for one in submitted.result),
     )
     assert inputs(plan, "sum") == {"parts": "check*"}
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 import coordq
-from coordq.errors import InvalidFlow
+from coordq.errors import FlowFailed, InvalidFlow
 from coordq.testing import run_burst
 from coordq.work.flows import calls
 from coordq.work.flows.model import AFTER_MAX, CompiledNode
@@ -183,3 +183,22 @@ def test_an_addition_comes_after_a_limited_number_of_nodes(redis_url: str, names
         with pytest.raises(InvalidFlow, match="after= takes 50"):
             client.flows.add_tasks(handle.id, added, after=keys)
         assert list(client.flows.add_tasks(handle.id, added, after=keys[1:])) == ["new"]
+
+
+def test_a_condition_that_redis_cannot_decide_fails_its_flow(
+    flows: FlowClient, client: coordq.Client
+) -> None:
+    """No worker has evaluated it here. A skipped node would look like a condition that is false."""
+    first = node("first")
+    spare = node("spare", is_fallback=True)
+    search = node("search", after(first, when="7 in result"), fallback=spare.id)
+    cheap = node("cheap", after(first, when="result[0] == 0"))
+    submitted = flows.start(first, search, spare, cheap)
+
+    flows.finish(flows.take()["first"], result=[0] * 150_000 + [7])
+    flows.end("cheap")
+
+    assert flows.states(search, spare) == ["cancelled", "skipped"]
+    assert flows.outcome(submitted) == "failed"
+    with pytest.raises(FlowFailed, match="search: condition-too-large: its condition has to"):
+        client.flows.result(submitted.id, timeout=60)

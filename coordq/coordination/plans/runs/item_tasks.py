@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from coordq.errors import InvalidFlow, InvalidOption
 from coordq.work.flows.file.parser import parse_standalone
@@ -12,11 +12,14 @@ from coordq.work.flows.file.values import FieldReader
 from coordq.work.flows.flow import Flow
 from coordq.work.tasks.options import NAMES
 
+_FOR_WHOLE_FLOW: Final = ("force", "on_full", "on_full_timeout")
+"""The options that apply to the start of a flow, and are no defaults for its nodes."""
+
 
 def flow_of(item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any]) -> Flow:
     """Returns `flow`, or builds the item's own. Raises InvalidInput."""
     merged = {**options_of(item), **overrides}
-    options = {name: value for name, value in merged.items() if name != "force"}
+    options = {name: value for name, value in merged.items() if name not in _FOR_WHOLE_FLOW}
     flow = item["flow"] if flow is None else flow
     if isinstance(flow, str | dict):
         return parse_standalone(flow, f"flow of item {item['id']}", options)

@@ -67,6 +67,12 @@ def _read(file: Path, variables: tuple[tuple[str, str], ...]) -> Flow:
 @_file_argument
 @_set_option
 @_wait_options
+@option(
+    "--on-full",
+    "What to do when a queue of its tasks is full.",
+    choices=("wait", "reject", "force"),
+    default="wait",
+)
 @option("--force", "Start it even if the fleet is read-only.", is_flag=True)
 def flow_run(
     cli: GlobalOptions,

@@ -7,7 +7,7 @@ import builtins
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -31,6 +31,7 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.flows import calls
+from coordq.work.flows._sync.backpressure import admit_flow
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
@@ -42,6 +43,7 @@ from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
+from coordq.work.tasks.options import DEFAULTS, to_seconds
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from coordq.work.flows.render.graph import Graph
 
 FORMATS: Final = ("text", "mermaid")
+ON_FULL: Final = ("wait", "reject", "force")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
 
 FLOWS: Final[CompletionKind[str]] = CompletionKind(
@@ -123,26 +126,40 @@ class FlowsAPI(APIBase):
         self._completions = per_loop(lambda: CompletionWaiter(engine, FLOWS))
         self._poller = FlowPoller(engine, FLOWS)
 
-    def run(self, flow: Flow | CompiledFlow, *, force: bool = False) -> FlowHandle:
+    def run(
+        self,
+        flow: Flow | CompiledFlow,
+        *,
+        on_full: Literal["wait", "reject", "force"] = "wait",
+        on_full_timeout: Duration = DEFAULTS.on_full_timeout,
+        force: bool = False,
+    ) -> FlowHandle:
         """Submits a flow, completely or not at all, and starts it.
 
         Args:
             flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
+            on_full: What happens if a queue of the flow's tasks is full: wait for room, raise
+                QueueFull at once, or submit the flow anyway.
+            on_full_timeout: How many seconds `on_full="wait"` waits. Defaults to 30.
             force: Also while the fleet is read-only.
 
         Raises:
             InvalidInput: The flow (`InvalidFlow`) or an option is not valid, or a task has an
                 ordered key (`cannot-order`).
+            QueueFull: A queue is at its `max_backlog` or `max_bytes`.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
             NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
                 may have started. To be able to repeat the call, pass a compiled flow.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
+        check_choice("on_full", on_full, ON_FULL)
+        timeout_s = to_seconds("on_full_timeout", on_full_timeout)
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=prepare_nodes(self._engine, compiled.nodes))
+            admit_flow(self._engine, compiled, on_full, timeout_s)
             self._stage(compiled, force=force)
             note([compiled])
             try:

@@ -1,5 +1,5 @@
 # Generated from ../approvals.py by scripts/generate_sync_client.py: do not edit.
-"""Approves or rejects what a task, or a node of a flow, waits for."""
+"""Lists, approves or rejects what a task, or a node of a flow, waits for."""
 
 from __future__ import annotations
 
@@ -12,12 +12,26 @@ from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
+from coordq.work.tasks._sync.operations import list_approvals
 from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.queries import check_task_id, get_task
 from coordq.work.tasks.model import TaskState
 
 NAMED_MAX: Final = 5
 """Keys that an error names at most."""
+
+
+def list_in_flow(engine: Engine, flow_id: str) -> list[approvals_and_signals.ApprovalRequest]:
+    """Returns the pending approvals of a flow's tasks, oldest first; none if it is no flow."""
+    try:
+        view = get_flow_view(engine, flow_id, nodes=True)
+    except FlowNotFound:
+        return []
+    requests = []
+    for node in view.nodes:
+        if node.state == TaskState.SUSPENDED:
+            requests += list_approvals(engine, node.id)
+    return sorted(requests, key=lambda request: request.since_ms)
 
 
 def answer(

@@ -12,7 +12,8 @@ from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidOption, NotReplicated, RedisUnreachable
+from coordq.errors import InvalidOption, NotReplicated, QueueFull, RedisUnreachable
+from coordq.work.flows._sync.backpressure import admit_dependent_tasks
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.blobs._sync import api as blobs
@@ -47,6 +48,11 @@ def enqueue_prepared(
     engine: Engine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
 ) -> list[EnqueueResult]:
     """Enqueues what `prepare` has returned, after the tasks with these ids."""
+    ids = [request.id for request, _delay in checked]
+    try:
+        admit_dependent_tasks(engine, [request for request, _delay in checked])
+    except QueueFull as error:
+        raise QueueFull(error.message, ids=ids, **error.facts) from None
     calls = [_call(blobs.store_args(engine, request), parents, delay) for request, delay in checked]
     shards = {call.shard for call in calls}
     for parent in parents:
@@ -55,7 +61,7 @@ def enqueue_prepared(
     try:
         results = engine.run_many(calls)
     except NotReplicated as error:
-        raise with_ids(error, [request.id for request, _delay in checked]) from None
+        raise with_ids(error, ids) from None
     # Other shards are told now, since a parent may expire before a worker does it.
     for shard in shards:
         for other in set(map(shard_of, parents)) - {shard}:

@@ -164,7 +164,7 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
     another node has handled come last.
     """
     needed: set[str] = set()  # parents of a node that never ran
-    handled: set[str] = set()  # parents of any other node
+    handled: set[str] = set()  # parents of a node that has dealt with their end
     for edge in view.edges:
         parent = view.by_id.get(edge.parent)
         child = view.by_id.get(edge.child)
@@ -173,7 +173,7 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
             parent_id = view.effective_node(parent).id
             if never_ran:
                 needed.add(parent_id)
-            else:
+            elif edge.on == "success" or edge.policy != "ignore":  # or it has only cleaned up
                 handled.add(parent_id)
     cancelled = [node for node in view.nodes if _was_cancelled(node)]
     blamed = [node for node in cancelled if node.id in needed]

@@ -810,8 +810,14 @@ class TasksAPI(APIBase):
     # -- approvals and signals -----------------------------------------------------------------
 
     def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
-        """Returns the pending approvals, oldest first. With `task_id`, only that of this task."""
-        return operations.list_approvals(self._engine, as_id(task_id))
+        """Returns the pending approvals, oldest first. With `task_id`, those of a task or flow."""
+        task_id = as_id(task_id)
+        requests = operations.list_approvals(self._engine, task_id)
+        if task_id and not requests:
+            with features.loading:
+                from coordq.work.flows._sync.approvals import list_in_flow
+            requests = list_in_flow(self._engine, task_id)
+        return requests
 
     def approve(
         self,

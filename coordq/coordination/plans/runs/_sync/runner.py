@@ -31,6 +31,7 @@ from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
+from coordq.work.flows._sync.backpressure import admit_flow
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows.model import CompiledFlow
@@ -44,7 +45,7 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import StatusWord
-from coordq.work.tasks.options import TaskOptions, template_of_call
+from coordq.work.tasks.options import TaskOptions, template_of_call, to_seconds
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 
@@ -110,6 +111,8 @@ class ItemRuns:
     ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
         flow = replace(flow, nodes=prepare_nodes(self._engine, flow.nodes))
+        timeout_s = to_seconds("on_full_timeout", options.on_full_timeout)
+        admit_flow(self._engine, flow, options.on_full, timeout_s)
         for call in calls.stage_pages(flow, force=options.force):
             self._engine.run(call)
         result = self._engine.run(self.start_flow_call(start, flow, options))

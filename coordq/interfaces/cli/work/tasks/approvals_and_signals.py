@@ -39,7 +39,7 @@ def approvals_command(cli: GlobalOptions, *, task_id: str) -> None:
     """List the approvals that tasks wait for.
 
     Each is shown with its proposal, its deadline and the command that approves exactly this
-    request. With ID, only that of this task.
+    request. With ID, only those of this task or flow.
     """
     requests = cli.client.tasks.approvals(task_id)
     if cli.json:

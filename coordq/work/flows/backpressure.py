@@ -1,0 +1,104 @@
+"""Holds back new flows, and tasks with `depends_on`, while one of their queues is full.
+
+Their tasks become ready later, in the script that ends a parent, and nothing can be refused then.
+So they cannot reserve room, and are accepted as a whole as soon as each queue has room for one
+task. Nothing can be shed for them either, so `on_full="shed"` rejects them.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from coordq.base import inline
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.engine.async_concurrency import sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.engine.durability import skip_replica_wait
+from coordq.errors import NotFound, QueueFull
+from coordq.work.flows.model import CompiledFlow
+from coordq.work.flows.status.calls import get_flow
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.shards.api import CHECK_S, read_backlog
+from coordq.work.tasks.shards.calls import backlog_share, full_error, size_of
+
+
+async def admit_flow(
+    engine: AsyncEngine, flow: CompiledFlow, on_full: str, timeout_s: float
+) -> None:
+    """Returns when no queue of a flow is full. Raises QueueFull, as `on_full` says."""
+    sizes = {node.template.spec.queue: 1 for node in flow.nodes if node.needs_worker}
+    await _admit(engine, sizes, on_full, timeout_s, find_accepted=get_flow(flow.id))
+
+
+async def admit_dependent_tasks(engine: AsyncEngine, requests: Sequence[TaskRequest]) -> None:
+    """Returns when each queue has room for its largest task. Raises QueueFull."""
+    largest = {
+        (one.template.spec.queue, one.template.on_full, one.template.on_full_timeout_s): one
+        for one in sorted(requests, key=size_of)
+    }
+    for (queue, on_full, timeout_s), request in largest.items():
+        sizes = {queue: size_of(request)}
+        await _admit(engine, sizes, on_full, timeout_s, find_accepted=get_task(request.id))
+
+
+async def _admit(
+    engine: AsyncEngine,
+    sizes: Mapping[str, int],
+    on_full: str,
+    timeout_s: float,
+    *,
+    find_accepted: Call[Any],
+) -> None:
+    """Applies `on_full` to queues, each of which needs room for a task with so many bytes.
+
+    Args:
+        find_accepted: Raises NotFound unless an earlier call has stored the same work. A repeated
+            call adds nothing, so it must not be refused.
+    """
+    if on_full == "force":
+        return
+    with skip_replica_wait():  # nothing is written here
+        full = await _find_full_queue(engine, sizes, find_accepted.shard)
+        if full is None or await _finds_something(engine, find_accepted):
+            return
+        if on_full != "wait":
+            raise full
+        if inline.runner is not None and inline.runner.runs_new_tasks_next(engine):
+            return
+        deadline = monotonic() + timeout_s
+        with waiting(full.facts["queue"]):
+            while full is not None:
+                is_too_large = full.facts["depth"] == 0  # even for the empty queue
+                if is_too_large or monotonic() >= deadline:
+                    raise full
+                await sleep(CHECK_S)
+                full = await _find_full_queue(engine, sizes, find_accepted.shard)
+
+
+async def _find_full_queue(
+    engine: AsyncEngine, sizes: Mapping[str, int], shard: int
+) -> QueueFull | None:
+    """Returns the error for the first of the queues that has no room."""
+    for queue, size in sizes.items():
+        # Each shard knows the bounds, so the others are asked only if there are any.
+        part = await engine.run(backlog_share(shard, "read", queue))
+        if part is None or not (part.max_backlog or part.max_bytes):
+            continue
+        backlog = part if engine.shards == 1 else await read_backlog(engine, queue)
+        if not backlog.has_room(1, size):
+            return full_error(backlog, queue)
+    return None
+
+
+async def _finds_something(engine: AsyncEngine, call: Call[Any]) -> bool:
+    try:
+        await engine.run(call)
+    except NotFound:
+        return False
+    return True

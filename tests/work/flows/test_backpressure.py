@@ -1,0 +1,123 @@
+"""A full queue holds back new flows, and new tasks with `depends_on`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordq import Agent, Client, Flow
+from coordq.base.ids import new_id
+from coordq.errors import InvalidOption, QueueFull
+from coordq.testing import InProcessWorker
+from tests.work.manual_worker import claim_task, succeed
+
+Submit = Callable[..., Any]
+
+
+def two_stages() -> Flow:
+    """Returns a flow whose second task is in the queue `slow`."""
+    flow = Flow("stages")
+    flow.task("job", key="second", after=flow.task("parent"), queue="slow")
+    return flow
+
+
+def fill(client: Client) -> None:
+    """Makes the queue `slow` full."""
+    client.queues.set("slow", max_backlog=1)
+    client.tasks.enqueue("job", queue="slow")
+
+
+@pytest.fixture(params=["flow", "depends_on"])
+def submit(request: pytest.FixtureRequest, client: Client) -> Submit:
+    """Submits the same work for the queue `slow` at each call."""
+    if request.param == "flow":
+        compiled = two_stages().compile()
+        return lambda **options: client.flows.run(compiled, **options)
+    task: Any = {"queue": "slow", "id": new_id(), "depends_on": client.tasks.enqueue("parent")}
+    return lambda **options: client.tasks.enqueue("job", **task, **options)
+
+
+@pytest.mark.parametrize("options", [{"on_full": "reject"}, {"on_full_timeout": 0.01}])
+def test_a_full_queue_refuses_the_work(
+    client: Client, submit: Submit, options: dict[str, Any]
+) -> None:
+    """Nothing of it is stored."""
+    fill(client)
+
+    with pytest.raises(QueueFull, match="'slow' is full"):
+        submit(**options)
+
+    assert not client.tasks.list(state="waiting")
+
+
+def test_the_producer_goes_on_when_there_is_room(client: Client, submit: Submit) -> None:
+    """A handler frees its slot meanwhile, which its worker needs here to make that room."""
+    agent = Agent("producer")
+
+    @agent.task(queue="slow")
+    def job() -> None:
+        pass
+
+    @agent.task(max_attempts=1)
+    def produce() -> int:
+        fill(client)
+        submit(on_full_timeout=60)
+        return len(client.tasks.list(queue="slow", state="ready"))
+
+    with InProcessWorker(client, agent, concurrency=1):
+        assert produce.enqueue(client).result(90) == 0
+
+
+def test_a_repeated_call_is_not_refused(client: Client, submit: Submit) -> None:
+    """The caller would take work for refused that is going to run."""
+    first = submit(on_full="reject")
+    fill(client)
+
+    assert submit(on_full="reject").id == first.id
+
+
+def test_force_ignores_the_limit(client: Client, submit: Submit) -> None:
+    """As for any other task."""
+    fill(client)
+
+    assert submit(on_full="force").id
+
+
+def test_an_accepted_flow_is_not_stopped_by_a_full_queue(client: Client) -> None:
+    """Its next task becomes ready, even if that exceeds the limit."""
+    handle = client.flows.run(two_stages())
+    fill(client)
+
+    succeed(client, claim_task(client, "parent"))
+
+    assert handle.get().node("second").state == "ready"
+
+
+def test_nothing_is_shed_for_a_flow(client: Client) -> None:
+    """Its tasks have different queues and priorities."""
+    with pytest.raises(InvalidOption, match="on_full"):
+        client.flows.run(two_stages(), on_full="shed")  # type: ignore[arg-type]
+
+
+def test_a_dependent_task_cannot_pass_the_limit_by_shedding(client: Client) -> None:
+    """The error has the ids with which `enqueue_many` can be repeated."""
+    fill(client)
+    parent = client.tasks.enqueue("parent")
+
+    with pytest.raises(QueueFull) as raised:
+        client.tasks.enqueue_many(
+            [("job", {})] * 2, queue="slow", depends_on=parent, on_full="shed"
+        )
+
+    assert len(raised.value.facts["ids"]) == 2
+
+
+def test_a_dependent_task_that_can_never_fit_is_refused(client: Client) -> None:
+    """It does not wait for its timeout."""
+    client.queues.set("slow", max_bytes=1000)
+    options: Any = {"queue": "slow", "depends_on": client.tasks.enqueue("parent")}
+
+    with pytest.raises(QueueFull, match="does not fit into the empty queue"):
+        client.tasks.enqueue("job", {"text": "x" * 2000}, on_full_timeout="1d", **options)
