@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
-from coordq.base.log_once import warn_once
+from coordq.base.wording import warn_once
 from coordq.errors import UnrecognizedData
 
 T = TypeVar("T")

@@ -1,10 +1,14 @@
-"""Text that several modules build: amounts, lists of names, and "did you mean"."""
+"""Text that several modules need: amounts, lists of names, "did you mean", and warnings."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Final
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from logging import Logger
 
 LISTED_MAX = 5
 _COMPARED_MAX: Final = 100
@@ -57,3 +61,9 @@ def did_you_mean(word: object, known: Iterable[str]) -> str:
     """Returns a hint such as `; did you mean 'priority'?`, or "" if no name is like `word`."""
     suggestion = closest(word, known)
     return "" if suggestion is None else f"; did you mean {suggestion!r}?"
+
+
+@lru_cache(maxsize=4096)
+def warn_once(log: Logger, message: str) -> None:
+    """Logs a warning once in each process, for a mistake that every call or round repeats."""
+    log.warning("%s", message)

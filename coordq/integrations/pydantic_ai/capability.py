@@ -24,8 +24,8 @@ from pydantic_ai.output import OutputContext
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
-from coordq.base.log_once import warn_once
 from coordq.base.names import KEY_MAX
+from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction

@@ -18,7 +18,7 @@ from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE as PAGE_SIZE
 from a2a.utils.proto_utils import validate_proto_required_fields
 
 from coordq.base.ids import as_id, is_id, shard_of
-from coordq.base.log_once import warn_once
+from coordq.base.wording import warn_once
 from coordq.client import AsyncClient
 from coordq.errors import (
     AgentNotFound,

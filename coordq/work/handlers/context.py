@@ -40,11 +40,10 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, is_id
-from coordq.base.log_once import warn_once
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
-from coordq.base.wording import closest
+from coordq.base.wording import closest, warn_once
 from coordq.errors import (
     CoordqError,
     InvalidArguments,

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import tracing
 from coordq.base.durations import DURATION_FORMS, Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, is_uuid
-from coordq.base.log_once import warn_once
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
-from coordq.base.wording import did_you_mean
+from coordq.base.wording import did_you_mean, warn_once
 from coordq.engine.codes import OPTION, UNIQUE_MODE
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name

@@ -12,8 +12,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
-from coordq.base.log_once import warn_once
 from coordq.base.names import check_name
+from coordq.base.wording import warn_once
 from coordq.engine import keys
 from coordq.engine.async_concurrency import AsyncSingleFlight
 from coordq.engine.async_engine import AsyncEngine

@@ -11,8 +11,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
-from coordq.base.log_once import warn_once
 from coordq.base.names import check_name
+from coordq.base.wording import warn_once
 from coordq.engine import keys
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
