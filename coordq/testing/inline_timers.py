@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from coordq.base import clock
 from coordq.engine import keys
+from coordq.engine.call import PAGE
 from coordq.engine.codes import DUE
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.options import to_unix_ms
@@ -100,7 +101,13 @@ def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
 
 def _age_unique_keys(engine: Engine, by_ms: int) -> None:
     """Lets the windows of `unique_for` pass. They are no timers, but keys that expire."""
-    for key in engine.execute(0, "KEYS", keys.unique(keys.root(engine.namespace, 0), "*")):
+    pattern = keys.unique(keys.root(engine.namespace, 0), "*")
+    found: set[bytes] = set()
+    cursor = None
+    while cursor != b"0":
+        cursor, page = engine.execute(0, "SCAN", cursor or "0", "MATCH", pattern, "COUNT", PAGE)
+        found.update(page)
+    for key in found:
         left_ms = engine.execute(0, "PTTL", key)
         if left_ms > 0:
             engine.execute(0, "PEXPIRE", key, left_ms - by_ms)  # it is deleted if none is left

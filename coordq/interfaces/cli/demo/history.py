@@ -59,7 +59,7 @@ class DemoHistory:
         if event.kind in LEADER_REPORTS:
             return self._add_report(event.kind, short_name(event.subject))
         if event.kind in CLAIM_LOSSES:
-            return self._add_release(event.subject)
+            return self._add_claim_loss(event.subject)
         if event.kind in ENDS:
             return self._add_outcome(event.subject, event.kind)
         if event.kind == "running":
@@ -85,7 +85,7 @@ class DemoHistory:
             self.leader = subject
         return [LEADER_REPORTS[kind].format(subject)]
 
-    def _add_release(self, task: str) -> list[str]:
+    def _add_claim_loss(self, task: str) -> list[str]:
         worker = self.running.pop(task, None)
         if worker is None:
             return []
