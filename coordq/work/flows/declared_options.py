@@ -14,7 +14,7 @@ from dataclasses import replace
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidFlow
-from coordq.work.flows.model import CompiledNode
+from coordq.work.flows.model import CompiledNode, with_declared_force
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
@@ -44,8 +44,7 @@ async def prepare_nodes(
         elif node.template.spec.given_options is not None:
             line = node.template.spec_line
             if line not in by_spec_line:
-                spec, delay_ms = await _declared(catalog, node.key, node.template.spec)
-                by_spec_line[line] = _with_spec(node.template, spec), delay_ms
+                by_spec_line[line] = await _declared(catalog, node.key, node.template)
             template, delay_ms = by_spec_line[line]
             if template.spec.limit_templates:
                 template = _with_filled_limits(template, node.args)
@@ -61,20 +60,24 @@ async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) ->
     mapped = read_spec(read_json(node.args)["spec"].encode())
     if mapped.given_options is None:
         return node
-    mapped, _ = await _declared(catalog, node.key, mapped)
+    template, _ = await _declared(catalog, node.key, _with_spec(node.template, mapped))
+    mapped = template.spec
     spec = replace(
         node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=mapped.tenant
     )
     if mapped.given_options is not None:  # the scripts move it when the task is declared
         spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
-    return replace(node, template=_with_spec(node.template, spec))
+    return replace(node, template=_with_spec(template, spec))
 
 
-async def _declared(catalog: AsyncCatalogCache, key: str, spec: TaskSpec) -> tuple[TaskSpec, int]:
-    """Returns a marked spec with the declared options, and the declared delay in milliseconds."""
+async def _declared(
+    catalog: AsyncCatalogCache, key: str, template: TaskTemplate
+) -> tuple[TaskTemplate, int]:
+    """Returns a marked template with the declared options, and the declared delay in ms."""
+    spec = template.spec
     declarations = await catalog.declarations(spec.name)
     if not declarations:
-        return spec, 0
+        return template, 0
     declared = choose(declarations, routing_of(spec)).options
     if declared.get("unique") is not None:
         raise InvalidFlow(
@@ -84,7 +87,9 @@ async def _declared(catalog: AsyncCatalogCache, key: str, spec: TaskSpec) -> tup
             option="unique",
         )
     delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
-    return with_declared_options(spec, declared), math.ceil(to_seconds("delay", delay) * 1000)
+    template = _with_spec(template, with_declared_options(spec, declared))
+    template = with_declared_force(template, declared.get("on_full"))
+    return template, math.ceil(to_seconds("delay", delay) * 1000)
 
 
 def _with_filled_limits(template: TaskTemplate, stored_args: bytes) -> TaskTemplate:

@@ -6,7 +6,7 @@ complete and valid, so it is not checked again.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from coordq.base.ids import shard_of
@@ -78,9 +78,10 @@ class CompiledNode:
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
     @property
-    def needs_worker(self) -> bool:
-        """Whether it goes through its queue. Redis ends approvals, signals and timers itself."""
-        return self.kind not in ("approval", "signal", "timer")
+    def needs_room(self) -> bool:
+        """Whether a full queue holds back its flow."""
+        is_ended_by_redis = self.kind in ("approval", "signal", "timer")
+        return not is_ended_by_redis and self.template.on_full != "force"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +102,11 @@ class CompiledFlow:
     def shard(self) -> int:
         """The shard of the flow and all its tasks."""
         return shard_of(self.id)
+
+
+def with_declared_force(template: TaskTemplate, on_full: object) -> TaskTemplate:
+    """Keeps a task's `on_full="force"`. Its other values give way to that of the flow's start."""
+    return replace(template, on_full="force") if on_full == "force" else template
 
 
 def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
-from coordq.work.flows.model import refuse
+from coordq.work.flows.model import refuse, with_declared_force
 from coordq.work.flows.node import FirstResult, Node, NodeFailure, NodeGroup, NodeResult, Value
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
@@ -40,7 +40,7 @@ _NOT_IN_FLOWS: Final = {
 }
 """Options that tasks of a flow cannot have, and why."""
 _IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "force")
-"""Options that are ignored when they come from the definition of a task."""
+"""Options that do not reach a node from the definition of its task."""
 SEARCH_DEPTH: Final = 10
 """Levels of an argument that are searched for a node, to name its place in an error."""
 
@@ -104,10 +104,12 @@ class CheckedTaskBuilder:
         """
         name = self.name_of(task)
         values, inputs = self._split_args(key, args, error_of)
+        on_full = None
         if isinstance(task, TaskFunction):
             name, values, own = task.flow_item(
                 values, deferred=_deferred(task, values, inputs, deferred)
             )
+            on_full = own.get("on_full")
             own = {option: value for option, value in own.items() if option not in _IGNORED}
             options = merge_options(own, options)
         elif is_by_name(name):
@@ -122,6 +124,7 @@ class CheckedTaskBuilder:
             not_final = [*inputs, deferred] if deferred else inputs
             options = fill_keys(name, values, options, deferred=not_final)
         template, delay_ms = self.template(key, name, options)
+        template = with_declared_force(template, on_full)
         return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
 
     def builtin(

@@ -10,7 +10,7 @@ import pytest
 from coordq import Agent, Client, Flow
 from coordq.base.ids import new_id
 from coordq.errors import InvalidOption, QueueFull
-from coordq.testing import InProcessWorker
+from coordq.testing import InProcessWorker, run_burst
 from tests.work.manual_worker import claim_task, succeed
 
 Submit = Callable[..., Any]
@@ -83,6 +83,27 @@ def test_force_ignores_the_limit(client: Client, submit: Submit) -> None:
     fill(client)
 
     assert submit(on_full="force").id
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_task_that_declares_force_does_not_hold_back_its_flow(
+    client: Client, *, by_name: bool
+) -> None:
+    """What a task declares holds however it is enqueued, also in a map over a result."""
+    agent = Agent("alerts")
+
+    @agent.task(queue="slow", on_full="force")
+    def alert(item: int = 0) -> None:
+        pass
+
+    run_burst(client, agent)
+    fill(client)
+    flow = Flow("alerts")
+    task = "alert" if by_name else alert
+    flow.task(task, key="one")
+    flow.map(task, flow.task("parent"), into="item")
+
+    assert client.flows.run(flow, on_full="reject").id
 
 
 def test_an_accepted_flow_is_not_stopped_by_a_full_queue(client: Client) -> None:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from coordq.base.json_fields import read_json
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidFlow
-from coordq.work.flows.model import CompiledNode
+from coordq.work.flows.model import CompiledNode, with_declared_force
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -41,8 +41,7 @@ def prepare_nodes(engine: Engine, nodes: Sequence[CompiledNode]) -> tuple[Compil
         elif node.template.spec.given_options is not None:
             line = node.template.spec_line
             if line not in by_spec_line:
-                spec, delay_ms = _declared(catalog, node.key, node.template.spec)
-                by_spec_line[line] = _with_spec(node.template, spec), delay_ms
+                by_spec_line[line] = _declared(catalog, node.key, node.template)
             template, delay_ms = by_spec_line[line]
             if template.spec.limit_templates:
                 template = _with_filled_limits(template, node.args)
@@ -58,20 +57,22 @@ def _follow_mapped_task(catalog: CatalogCache, node: CompiledNode) -> CompiledNo
     mapped = read_spec(read_json(node.args)["spec"].encode())
     if mapped.given_options is None:
         return node
-    mapped, _ = _declared(catalog, node.key, mapped)
+    template, _ = _declared(catalog, node.key, _with_spec(node.template, mapped))
+    mapped = template.spec
     spec = replace(
         node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=mapped.tenant
     )
     if mapped.given_options is not None:  # the scripts move it when the task is declared
         spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
-    return replace(node, template=_with_spec(node.template, spec))
+    return replace(node, template=_with_spec(template, spec))
 
 
-def _declared(catalog: CatalogCache, key: str, spec: TaskSpec) -> tuple[TaskSpec, int]:
-    """Returns a marked spec with the declared options, and the declared delay in milliseconds."""
+def _declared(catalog: CatalogCache, key: str, template: TaskTemplate) -> tuple[TaskTemplate, int]:
+    """Returns a marked template with the declared options, and the declared delay in ms."""
+    spec = template.spec
     declarations = catalog.declarations(spec.name)
     if not declarations:
-        return spec, 0
+        return template, 0
     declared = choose(declarations, routing_of(spec)).options
     if declared.get("unique") is not None:
         raise InvalidFlow(
@@ -81,7 +82,9 @@ def _declared(catalog: CatalogCache, key: str, spec: TaskSpec) -> tuple[TaskSpec
             option="unique",
         )
     delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
-    return with_declared_options(spec, declared), math.ceil(to_seconds("delay", delay) * 1000)
+    template = _with_spec(template, with_declared_options(spec, declared))
+    template = with_declared_force(template, declared.get("on_full"))
+    return template, math.ceil(to_seconds("delay", delay) * 1000)
 
 
 def _with_filled_limits(template: TaskTemplate, stored_args: bytes) -> TaskTemplate:
