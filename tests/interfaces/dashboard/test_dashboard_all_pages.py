@@ -77,6 +77,7 @@ def test_every_page_is_accessible(addresses: list[str], shop_tab: Tab) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)  # axe-core takes minutes for all pages on a busy machine
 def test_every_page_is_accessible_in_all_looks(addresses: list[str], shop_tab: Tab) -> None:
     """The same in the dark and on a phone, and for tasks in each state and lists with filters."""
     from coordq.interfaces.dashboard.pages import PAGES
