@@ -39,7 +39,13 @@ class ScheduleClient:
 
     def make_due(self, name: str = "s", *, ago_ms: int = 10) -> ScheduleView:
         """Let the next occurrence have been `ago_ms` ago."""
-        self.shard.execute("ZADD", self.shard.key("schedules"), self.shard.now_ms() - ago_ms, name)
+        due_ms = self.shard.now_ms() - ago_ms
+        self.shard.execute("ZADD", self.shard.key("schedules"), due_ms, name)
+        # The anchor is the whole second before `add`. If that is after `due_ms`, it would be a
+        # second occurrence that is due.
+        view = self.view(name)
+        if view.schedule.start_ms is None and view.anchor_ms > due_ms:
+            self.shard.execute("HSET", self.shard.key(f"schedule:{name}"), "anchor", due_ms)
         return self.view(name)
 
     def fire_call(self, view: ScheduleView, **changes: Any) -> Call[FireResult]:
