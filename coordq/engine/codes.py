@@ -111,6 +111,8 @@ class FLAG:
     """It was cancelled because a parent had failed."""
     SKIPPED: Final = "o"
     """It was skipped."""
+    ENDED_WAITING: Final = "E"
+    """It is a node that ended before its parents had let it start."""
     RUNS_AS_FALLBACK: Final = "v"
     """It runs in place of a failed task. A callback runs for the end before a retry."""
     FAILURE_UNHANDLED: Final = "b"

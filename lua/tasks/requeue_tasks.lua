@@ -8,14 +8,16 @@ ARGV[2...] ids     at most 500
 
 Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not written by coordq),
                         or the letter of the state that does not allow it; "ok <flow>" for a node
-                        whose flow does not go on by it at once
+                        whose flow does not go on by it at once; "unstarted <flow>" for a node that
+                        its parents have not let start
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its
 version grows, and its old fences are refused. Unless it has succeeded, it keeps its journal and its
 checkpoint, see journal/lib/requeue. Tasks that waited for it were told of its first end, and
 are not told of the next unless they wait again. Outside a flow, those that
 flows/lib/propagate_completion had not reached yet wait for the next end. A node without a handler
-cannot be requeued.
+cannot be requeued. Neither can one that ended while it waited for its parents: only a retry of its
+flow makes it wait for them again.
 
 A flow that has failed goes on with a requeued node, by a partial retry (flows/lib/retry_flow). A
 flow that still runs does so in place of failing: its field requeued has the node's queue. A
@@ -43,6 +45,7 @@ local function try_requeue(id)
   local is_wanted = string.find(ARG.from, task.state, 1, true)
   local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
   if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then return task.state end
+  if has_flag(task, FLAG.ENDED_WAITING) then return 'unstarted ' .. option(task, OPTION.FLOW) end
   prepare_journal(task)
   requeue_task(task)
   local flow = flow_to_continue(task)

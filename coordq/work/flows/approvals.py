@@ -22,7 +22,7 @@ NAMED_MAX: Final = 5
 """Keys that an error names at most."""
 
 
-async def list_in_flow(
+async def list_flow_approvals(
     engine: AsyncEngine, flow_id: str
 ) -> list[approvals_and_signals.ApprovalRequest]:
     """Returns the pending approvals of a flow's tasks, oldest first; none if it is no flow."""

@@ -65,7 +65,7 @@ async def _admit(
         return
     with skip_replica_wait():  # nothing is written here
         full = await _find_full_queue(engine, sizes, find_accepted.shard)
-        if full is None or await _finds_something(engine, find_accepted):
+        if full is None or await _was_accepted(engine, find_accepted):
             return
         if on_full != "wait":
             raise full
@@ -96,9 +96,9 @@ async def _find_full_queue(
     return None
 
 
-async def _finds_something(engine: AsyncEngine, call: Call[Any]) -> bool:
+async def _was_accepted(engine: AsyncEngine, find_accepted: Call[Any]) -> bool:
     try:
-        await engine.run(call)
+        await engine.run(find_accepted)
     except NotFound:
         return False
     return True

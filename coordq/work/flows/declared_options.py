@@ -14,7 +14,7 @@ from dataclasses import replace
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidFlow
-from coordq.work.flows.model import CompiledNode, with_declared_force
+from coordq.work.flows.model import CompiledNode, inherit_on_full_force
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
@@ -88,7 +88,7 @@ async def _declared(
         )
     delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
     template = _with_spec(template, with_declared_options(spec, declared))
-    template = with_declared_force(template, declared.get("on_full"))
+    template = inherit_on_full_force(template, declared.get("on_full"))
     return template, math.ceil(to_seconds("delay", delay) * 1000)
 
 

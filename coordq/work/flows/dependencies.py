@@ -18,7 +18,12 @@ from coordq.work.flows.backpressure import admit_dependent_tasks
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, id_conflict_error
+from coordq.work.tasks.calls.enqueue import (
+    EnqueueResult,
+    TaskRequest,
+    id_conflict_error,
+    with_refused_ids,
+)
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds
@@ -49,13 +54,15 @@ async def enqueue_prepared(
     engine: AsyncEngine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
 ) -> list[EnqueueResult]:
     """Enqueues what `prepare` has returned, after the tasks with these ids."""
-    ids = [request.id for request, _delay in checked]
+    requests = [await blobs.store_args(engine, request) for request, _delay in checked]
+    ids = [request.id for request in requests]
     try:
-        await admit_dependent_tasks(engine, [request for request, _delay in checked])
+        await admit_dependent_tasks(engine, requests)
     except QueueFull as error:
-        raise QueueFull(error.message, ids=ids, **error.facts) from None
+        raise with_refused_ids(error, ids) from None
     calls = [
-        _call(await blobs.store_args(engine, request), parents, delay) for request, delay in checked
+        _call(request, parents, delay)
+        for request, (_request, delay) in zip(requests, checked, strict=True)
     ]
     shards = {call.shard for call in calls}
     for parent in parents:

@@ -35,7 +35,7 @@ from coordq.work.flows.edges import (
     links,
     set_condition,
 )
-from coordq.work.flows.model import CompiledFlow, refuse, with_declared_force
+from coordq.work.flows.model import CompiledFlow, inherit_on_full_force, refuse
 from coordq.work.flows.node import (
     ERROR,
     EdgeSpec,
@@ -246,7 +246,7 @@ class Flow:
             "tenant": item_task.template.spec.tenant or None,
         }
         template, _ = self._tasks.template(label, EXPAND, shared)
-        template = with_declared_force(template, item_task.template.on_full)
+        template = inherit_on_full_force(template, item_task.template.on_full)
         inputs = {"over": over.result if isinstance(over, Node) else over}
         node = self._add_node(
             CheckedTask(EXPAND, template, 0, b"{}", inputs),

@@ -104,7 +104,7 @@ class CompiledFlow:
         return shard_of(self.id)
 
 
-def with_declared_force(template: TaskTemplate, on_full: object) -> TaskTemplate:
+def inherit_on_full_force(template: TaskTemplate, on_full: object) -> TaskTemplate:
     """Keeps a task's `on_full="force"`. Its other values give way to that of the flow's start."""
     return replace(template, on_full="force") if on_full == "force" else template
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
-from coordq.work.flows.model import refuse, with_declared_force
+from coordq.work.flows.model import inherit_on_full_force, refuse
 from coordq.work.flows.node import FirstResult, Node, NodeFailure, NodeGroup, NodeResult, Value
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
@@ -124,7 +124,7 @@ class CheckedTaskBuilder:
             not_final = [*inputs, deferred] if deferred else inputs
             options = fill_keys(name, values, options, deferred=not_final)
         template, delay_ms = self.template(key, name, options)
-        template = with_declared_force(template, on_full)
+        template = inherit_on_full_force(template, on_full)
         return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
 
     def builtin(

@@ -170,11 +170,13 @@ local function make_flows()
   end
 
   local function is_failure(parent)
-    if parent.ended ~= ENDING.CANCELLED then return parent.failed end
     local task = parent.task
-    if has_flag(task, FLAG.SPAWNED_IN_FLOW) or option(task, OPTION.CALLBACK) then return false end
     -- A fallback counts only if it was needed.
-    return not option(task, OPTION.FALLBACK_FOR) or has_flag(task, FLAG.RUNS_AS_FALLBACK)
+    if option(task, OPTION.FALLBACK_FOR) and not has_flag(task, FLAG.RUNS_AS_FALLBACK) then
+      return false
+    end
+    if parent.ended ~= ENDING.CANCELLED then return parent.failed end
+    return not has_flag(task, FLAG.SPAWNED_IN_FLOW) and not option(task, OPTION.CALLBACK)
   end
 
   -- Counts a failure as handled or unhandled, unless a child has taken it on.
@@ -210,27 +212,29 @@ local function make_flows()
     end
   end
 
+  local function cancel_fallback(fallback, parent, because)
+    local message = 'task ' .. parent.id .. ', whose fallback it is, ' .. because
+    remove_from_backlog(fallback)
+    end_task(fallback, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')
+  end
+
   -- Returns true when the fallback of a failed task takes over, with all edges.
   local function start_fallback(parent)
     local id = option(parent.task, OPTION.FALLBACK)
     local fallback = id and load_record(id)
     if not fallback or fallback.state ~= STATE.WAITING then return false end
-    if parent.ended == ENDING.FAILED then
+    if parent.ended == ENDING.CANCELLED then
+      cancel_fallback(fallback, parent, 'was cancelled')
+    elseif parent.ended ~= ENDING.FAILED then
+      resolver.skip_task(fallback, 'task ' .. parent.id .. ' did not need it')
+    elseif has_flag(parent.task, FLAG.ENDED_WAITING) then
+      -- The fallback would get ahead of the same parents, and one of them may be an approval.
+      cancel_fallback(fallback, parent, 'failed before it could start')
+    else
       add_flag(fallback, FLAG.RUNS_AS_FALLBACK)
       resolver.release(fallback)
       count_for_flow(parent.flow, 'handled', 1)
       return true
-    end
-    if parent.ended == ENDING.CANCELLED then
-      remove_from_backlog(fallback)
-      end_task(
-        fallback,
-        STATE.CANCELLED,
-        reason_json('cancelled', 'task ' .. parent.id .. ', whose fallback it is, was cancelled'),
-        'cancelled'
-      )
-    else
-      resolver.skip_task(fallback, 'task ' .. parent.id .. ' did not need it')
     end
     return false
   end

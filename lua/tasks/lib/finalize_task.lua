@@ -204,6 +204,8 @@ local function end_task(task, state, outcome, detail)
   local is_skipped = false
   if not is_plain then
     if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
+    local is_waiting_node = task.state == STATE.WAITING and option(task, OPTION.FLOW)
+    if is_waiting_node then add_flag(task, FLAG.ENDED_WAITING) end
     -- These come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from coordq import Agent, Client, Flow
 from coordq.base.ids import new_id
 from coordq.errors import InvalidOption, QueueFull
 from coordq.testing import InProcessWorker, run_burst
+from coordq.work.tasks.blobs.model import INLINE_MAX
 from tests.work.manual_worker import claim_task, succeed
 
 Submit = Callable[..., Any]
@@ -142,3 +144,16 @@ def test_a_dependent_task_that_can_never_fit_is_refused(client: Client) -> None:
 
     with pytest.raises(QueueFull, match="does not fit into the empty queue"):
         client.tasks.enqueue("job", {"text": "x" * 2000}, on_full_timeout="1d", **options)
+
+
+def test_arguments_in_the_blob_store_do_not_count(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As for a task without `depends_on`, only the reference to them is in the queue."""
+    monkeypatch.setenv("COORDQ_BLOB_URL", tmp_path.as_uri())
+    client.queues.set("slow", max_bytes=1000)
+    options: Any = {"queue": "slow", "depends_on": client.tasks.enqueue("parent")}
+
+    handle = client.tasks.enqueue("job", {"text": "x" * INLINE_MAX}, on_full="reject", **options)
+
+    assert handle.get().state == "waiting"

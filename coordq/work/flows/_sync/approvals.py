@@ -21,7 +21,9 @@ NAMED_MAX: Final = 5
 """Keys that an error names at most."""
 
 
-def list_in_flow(engine: Engine, flow_id: str) -> list[approvals_and_signals.ApprovalRequest]:
+def list_flow_approvals(
+    engine: Engine, flow_id: str
+) -> list[approvals_and_signals.ApprovalRequest]:
     """Returns the pending approvals of a flow's tasks, oldest first; none if it is no flow."""
     try:
         view = get_flow_view(engine, flow_id, nodes=True)

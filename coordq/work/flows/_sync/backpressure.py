@@ -62,7 +62,7 @@ def _admit(
         return
     with skip_replica_wait():  # nothing is written here
         full = _find_full_queue(engine, sizes, find_accepted.shard)
-        if full is None or _finds_something(engine, find_accepted):
+        if full is None or _was_accepted(engine, find_accepted):
             return
         if on_full != "wait":
             raise full
@@ -91,9 +91,9 @@ def _find_full_queue(engine: Engine, sizes: Mapping[str, int], shard: int) -> Qu
     return None
 
 
-def _finds_something(engine: Engine, call: Call[Any]) -> bool:
+def _was_accepted(engine: Engine, find_accepted: Call[Any]) -> bool:
     try:
-        engine.run(call)
+        engine.run(find_accepted)
     except NotFound:
         return False
     return True

@@ -17,7 +17,12 @@ from coordq.work.flows._sync.backpressure import admit_dependent_tasks
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, id_conflict_error
+from coordq.work.tasks.calls.enqueue import (
+    EnqueueResult,
+    TaskRequest,
+    id_conflict_error,
+    with_refused_ids,
+)
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds
@@ -48,12 +53,16 @@ def enqueue_prepared(
     engine: Engine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
 ) -> list[EnqueueResult]:
     """Enqueues what `prepare` has returned, after the tasks with these ids."""
-    ids = [request.id for request, _delay in checked]
+    requests = [blobs.store_args(engine, request) for request, _delay in checked]
+    ids = [request.id for request in requests]
     try:
-        admit_dependent_tasks(engine, [request for request, _delay in checked])
+        admit_dependent_tasks(engine, requests)
     except QueueFull as error:
-        raise QueueFull(error.message, ids=ids, **error.facts) from None
-    calls = [_call(blobs.store_args(engine, request), parents, delay) for request, delay in checked]
+        raise with_refused_ids(error, ids) from None
+    calls = [
+        _call(request, parents, delay)
+        for request, (_request, delay) in zip(requests, checked, strict=True)
+    ]
     shards = {call.shard for call in calls}
     for parent in parents:
         if shards - {shard_of(parent)}:  # the calls cannot see that it is missing

@@ -39,7 +39,7 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_refused_ids
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -287,8 +287,7 @@ class TasksAPI(APIBase):
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
-                    ids = [request.id for request in requests]
-                    raise QueueFull(error.message, ids=ids, **error.facts) from None
+                    raise with_refused_ids(error, [request.id for request in requests]) from None
             note(results)
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
@@ -670,14 +669,15 @@ class TasksAPI(APIBase):
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
-            Conflict: The task has another state or version. With `from_step`, also if another task
-                or a flow has used its outcome.
+            Conflict: The task has another state or version, or it is a node that its parents have
+                not let start. With `from_step`, also if another task or a flow has used its
+                outcome.
             InvalidOption: `budget` is given, but the task has no budget of its own; or `from_step`
                 does not name exactly one step.
         """
         with features.loading:
             from coordq.work.tasks._sync import budgets
-            from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
+            from coordq.work.tasks.dead_letters._sync.api import explain_unstarted, requeue_and_warn
             from coordq.work.tasks.dead_letters.calls import RETRYABLE
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
@@ -691,7 +691,13 @@ class TasksAPI(APIBase):
             _log.warning("Task %s may only fail again. %s", task_id, advice)
         if budget is not None:
             budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
-        (answer,) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
+        ((answer, flow_id),) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
+        if answer == "unstarted":
+            raise Conflict(
+                f"Task {task_id} cannot be retried: {explain_unstarted(flow_id)}",
+                id=task_id,
+                flow=flow_id,
+            )
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 with features.loading:
@@ -815,8 +821,8 @@ class TasksAPI(APIBase):
         requests = operations.list_approvals(self._engine, task_id)
         if task_id and not requests:
             with features.loading:
-                from coordq.work.flows._sync.approvals import list_in_flow
-            requests = list_in_flow(self._engine, task_id)
+                from coordq.work.flows._sync.approvals import list_flow_approvals
+            requests = list_flow_approvals(self._engine, task_id)
         return requests
 
     def approve(

@@ -135,6 +135,11 @@ def queue_full_error(reply: Any) -> QueueFull:
     )
 
 
+def with_refused_ids(error: QueueFull, ids: list[str]) -> QueueFull:
+    """Returns the error with the ids of all tasks of a call, with which it can be repeated."""
+    return QueueFull(error.message, ids=ids, **error.facts)
+
+
 def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
     if reply == _CREATED:
         return EnqueueResult(request.id)

@@ -97,7 +97,9 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
             answers = await requeue_and_warn(
                 self._engine, group, states=frozenset({TaskState.FAILED})
             )
-            done += answers.count("ok")
+            done += sum(answer == "ok" for answer, _ in answers)
+            for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "unstarted"):
+                _log.warning("A dead letter was not requeued: %s", explain_unstarted(flow_id))
         return done
 
     async def purge(
@@ -149,12 +151,23 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
 
 async def requeue_and_warn(
     engine: AsyncEngine, ids: Sequence[str], states: frozenset[TaskState]
-) -> list[str]:
-    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
+) -> list[tuple[str, str]]:
+    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now.
+
+    Returns the answers of `calls.requeue_tasks`.
+    """
     answers = await engine.run(calls.requeue_tasks(ids, states=states))
-    for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
+    for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "ok" and flow):
         await warn_about_flow(engine, flow_id)
-    return [answer for answer, _ in answers]
+    return answers
+
+
+def explain_unstarted(flow_id: str) -> str:
+    """Says why a node that its parents have not let start cannot be retried by itself."""
+    return (
+        "it ended while it waited for other nodes of its flow, and would run without them. "
+        f"Once the flow has ended, run `coordq flow retry {flow_id}`."
+    )
 
 
 async def warn_about_flow(engine: AsyncEngine, flow_id: str) -> None:

@@ -19,7 +19,8 @@ def requeue_tasks(
     """Makes a page of tasks of one shard ready again, with no attempts and crashes counted.
 
     The reply gives "ok", "missing" or "foreign" for each id, or the state from which it is not
-    allowed. Each answer comes with the flow that does not go on at once, or "".
+    allowed. It gives "unstarted" for a node that its parents have not let start. Each answer comes
+    with the flow that does not go on at once, or "".
     """
     letters = "".join(sorted(state.letter for state in states))
 

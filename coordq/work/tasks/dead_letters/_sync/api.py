@@ -94,7 +94,9 @@ class DeadLettersAPI(APIBase):
         done = 0
         for group in by_shard(chosen, SMALL_PAGE):
             answers = requeue_and_warn(self._engine, group, states=frozenset({TaskState.FAILED}))
-            done += answers.count("ok")
+            done += sum(answer == "ok" for answer, _ in answers)
+            for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "unstarted"):
+                _log.warning("A dead letter was not requeued: %s", explain_unstarted(flow_id))
         return done
 
     def purge(
@@ -144,12 +146,25 @@ class DeadLettersAPI(APIBase):
         return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]
 
 
-def requeue_and_warn(engine: Engine, ids: Sequence[str], states: frozenset[TaskState]) -> list[str]:
-    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
+def requeue_and_warn(
+    engine: Engine, ids: Sequence[str], states: frozenset[TaskState]
+) -> list[tuple[str, str]]:
+    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now.
+
+    Returns the answers of `calls.requeue_tasks`.
+    """
     answers = engine.run(calls.requeue_tasks(ids, states=states))
-    for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
+    for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "ok" and flow):
         warn_about_flow(engine, flow_id)
-    return [answer for answer, _ in answers]
+    return answers
+
+
+def explain_unstarted(flow_id: str) -> str:
+    """Says why a node that its parents have not let start cannot be retried by itself."""
+    return (
+        "it ended while it waited for other nodes of its flow, and would run without them. "
+        f"Once the flow has ended, run `coordq flow retry {flow_id}`."
+    )
 
 
 def warn_about_flow(engine: Engine, flow_id: str) -> None:
