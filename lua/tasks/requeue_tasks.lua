@@ -32,6 +32,14 @@ local function prepare_journal(task)
   if has_flag(task, FLAG.HAS_JOURNAL) then restart_journal(task) end
 end
 
+-- Whether a node would run although its flow has not let it. A callback may, after the matching end.
+local function is_ahead_of_its_flow(task)
+  if not has_flag(task, FLAG.ENDED_WAITING) then return false end
+  local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. option(task, OPTION.FLOW), 'state')
+  -- A CALLBACK is the first letter of the state at which it runs.
+  return type(state) ~= 'string' or option(task, OPTION.CALLBACK) ~= string.sub(state, 1, 1)
+end
+
 local continued = {} -- flow -> whether it goes on at once
 
 -- Requeues a task if that is allowed, and returns its result.
@@ -45,7 +53,7 @@ local function try_requeue(id)
   local is_wanted = string.find(ARG.from, task.state, 1, true)
   local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
   if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then return task.state end
-  if has_flag(task, FLAG.ENDED_WAITING) then return 'unstarted ' .. option(task, OPTION.FLOW) end
+  if is_ahead_of_its_flow(task) then return 'unstarted ' .. option(task, OPTION.FLOW) end
   prepare_journal(task)
   requeue_task(task)
   local flow = flow_to_continue(task)

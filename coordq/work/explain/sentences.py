@@ -159,6 +159,8 @@ def _how_to_retry(task: Task) -> str:
     if (task.error or {}).get("reason") == "budget-exceeded":
         return ""  # its error names the command, and a plain retry would fail again
     flow = task.spec.flow
+    if task.ended_waiting:
+        return f" It never started. If its flow has failed, run `coordq flow retry {flow}`."
     with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
     return f" Retry it with `coordq retry {task.id}`{with_flow}."
 

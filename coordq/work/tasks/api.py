@@ -679,8 +679,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         with features.loading:
             from coordq.work.tasks import budgets
-            from coordq.work.tasks.dead_letters.api import explain_unstarted, requeue_and_warn
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE
+            from coordq.work.tasks.dead_letters.api import requeue_and_warn
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted
             from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
@@ -698,7 +698,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         ((answer, flow_id),) = await requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer == "unstarted":
             raise Conflict(
-                f"Task {task_id} cannot be retried: {explain_unstarted(flow_id)}",
+                f"Task {task_id} cannot be retried: {describe_unstarted(flow_id)}.",
                 id=task_id,
                 flow=flow_id,
             )

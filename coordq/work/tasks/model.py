@@ -61,7 +61,7 @@ TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CA
 class Task(JSONFields):
     """A task at the moment when it was read."""
 
-    JSON_HIDDEN: ClassVar = ("spec", "raw")
+    JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting")
     JSON_PROPERTIES: ClassVar = ("priority", "max_attempts")
 
     id: str
@@ -97,6 +97,8 @@ class Task(JSONFields):
     """Whether only the history knows it, so that it has no `args` and no `result` any more."""
     raw: str | None = field(default=None, repr=False)
     """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
+    ended_waiting: bool = False
+    """Whether it is a node that ended before the other nodes of its flow had let it start."""
 
     @property
     def uuid(self) -> UUID:
@@ -225,6 +227,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         outcome = BlobReference({"$result": task_id})
     arguments = inline if inline != b"@" else args
     worker = _text_at(fields, StatusWord.WORKER)
+    flags = _text_at(fields, StatusWord.FLAGS)
     return Task(
         id=task_id,
         name=spec.name,
@@ -238,7 +241,8 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         created_ms=created_ms(task_id),
         since_ms=read_ms(_int_at(fields, StatusWord.SINCE_MS)) or created_ms(task_id),
         worker=None if worker == "-" else worker,
-        cancel_requested=FLAG.CANCEL_REQUESTED in _text_at(fields, StatusWord.FLAGS),
+        cancel_requested=FLAG.CANCEL_REQUESTED in flags,
+        ended_waiting=FLAG.ENDED_WAITING in flags,
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,
         error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),

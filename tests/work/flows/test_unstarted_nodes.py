@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from coordq import Agent, Client, Flow
+from coordq import Agent, Client, Context, Flow
 from coordq.engine.codes import DUE
 from coordq.errors import Conflict
 from coordq.testing import run_burst
+from coordq.work.flows.status.causes import causing_nodes
+from tests.fixtures.commands import Shell
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
@@ -17,6 +19,12 @@ agent = Agent("payments")
 @agent.task
 def pay() -> None:
     pass
+
+
+@agent.task(max_attempts=1)
+async def refund(ctx: Context) -> None:
+    await ctx.step("look up", lambda: None)
+    raise ValueError("declined")
 
 
 def states(client: Client, flow_id: str) -> dict[str, str]:
@@ -59,7 +67,10 @@ def test_a_fallback_does_not_pass_an_approval(client: Client, flow_id: str) -> N
         "tip": "cancelled",
     }
     client.tasks.reject(id_of(client, flow_id, "approval"))
-    assert client.flows.get(flow_id).state == "failed"
+    failed = client.flows.get(flow_id)
+    assert failed.state == "failed"
+    assert {node.key for node in causing_nodes(failed)} == {"approval", "card"}
+    assert "coordq retry" not in client.tasks.why(id_of(client, flow_id, "card"))
 
     client.flows.retry(flow_id)
     run_burst(client, agent)
@@ -78,7 +89,8 @@ def test_the_timeout_of_an_unused_fallback_starts_nothing(client: Client, flow_i
     assert states(client, flow_id)["cash"] == "cancelled"
     client.tasks.approve(id_of(client, flow_id, "approval"))
     run_burst(client, agent)
-    assert client.flows.get(flow_id).state == "succeeded"
+    ended = client.flows.get(flow_id)
+    assert (ended.state, ended.failures()) == ("succeeded", ())
     assert run_audit(ShardClient(client.engine), dry_run=True).findings == []
 
 
@@ -104,3 +116,43 @@ def test_requeueing_all_dead_letters_does_not_pass_an_approval(
 
     assert states(client, flow_id)["card"] == "failed"
     assert f"coordq flow retry {flow_id}" in caplog.text
+
+
+def test_the_command_says_which_dead_letter_it_has_kept(
+    client: Client, flow_id: str, shell: Shell
+) -> None:
+    """It does not claim that the id is no dead letter."""
+    card = id_of(client, flow_id, "card")
+    time_out(client, card)
+
+    assert shell.json("queue", "dead-letter", "requeue", card)["kept"] == {card: flow_id}
+
+
+def test_a_rewind_does_not_pass_an_approval(client: Client) -> None:
+    """The node has steps from before the retry of its flow."""
+    flow = Flow("order")
+    flow.task(refund, after=flow.approval("approval"), on="failure")
+    flow_id = client.flows.run(flow).id
+    client.tasks.reject(id_of(client, flow_id, "approval"))
+    run_burst(client, agent)
+    client.flows.retry(flow_id)
+    client.tasks.cancel(id_of(client, flow_id, "refund"))
+
+    with pytest.raises(Conflict, match="coordq flow retry"):
+        client.tasks.retry(id_of(client, flow_id, "refund"), from_step="look up")
+
+
+def test_a_callback_can_be_retried_once_its_flow_has_succeeded(client: Client) -> None:
+    """Its total timeout has passed before that."""
+    flow = Flow("order")
+    flow.approval("approval")
+    flow.on_success(pay, total_timeout="1d")
+    flow_id = client.flows.run(flow).id
+    callback = id_of(client, flow_id, "pay")
+    time_out(client, callback)
+    with pytest.raises(Conflict):
+        client.tasks.retry(callback)
+
+    client.tasks.approve(id_of(client, flow_id, "approval"))
+
+    assert client.tasks.retry(callback).state == "ready"

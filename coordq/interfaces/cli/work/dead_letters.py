@@ -83,12 +83,20 @@ def _confirmed(
 @_selection
 def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
     """Run dead letters again, with all their attempts."""
+    from coordq.work.tasks.dead_letters.calls import describe_unstarted
+
     if ids or not sys.stdin.isatty():  # nothing is lost, so scripts may go on
         options["yes"] = True
     selected = _confirmed(cli, "Requeue", ids, **options)
+    kept: dict[str, str] = {}
     with printing_warnings(cli):
-        requeued = cli.client.dead_letters.requeue(*ids, **selected)
-    print_changed(cli, "requeued", requeued, ids)
+        requeued = cli.client.dead_letters.requeue(*ids, on_kept=kept.__setitem__, **selected)
+    if not kept:
+        print_changed(cli, "requeued", requeued, ids)
+        return
+    summary = f"requeued {pluralize(requeued, 'dead letter')}"
+    reasons = [f"kept {task_id}: {describe_unstarted(flow)}" for task_id, flow in kept.items()]
+    cli.print({"requeued": requeued, "kept": kept}, summary, *reasons)
 
 
 @dead_letter_command.command("purge")

@@ -49,8 +49,10 @@ def _ask(verb: str, text: str, visit: Visit) -> Question:
 
 
 def _requeue(visit: Visit) -> str:
-    done = visit.client.dead_letters.requeue(**_filters(visit))
-    return f"Requeued {pluralize(done, 'dead letter')}."
+    kept: dict[str, str] = {}
+    done = visit.client.dead_letters.requeue(**_filters(visit), on_kept=kept.__setitem__)
+    note = f" Kept {len(kept):,} that never started: retry their flows instead." if kept else ""
+    return f"Requeued {pluralize(done, 'dead letter')}.{note}"
 
 
 def _delete(visit: Visit) -> str:

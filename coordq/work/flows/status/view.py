@@ -48,7 +48,7 @@ class EdgeView(JSONFields):
 class NodeView(JSONFields):
     """A node of a flow, with the state of its task."""
 
-    JSON_HIDDEN: ClassVar = ("result", "tenant")
+    JSON_HIDDEN: ClassVar = ("result", "tenant", "ended_waiting")
 
     id: str
     key: str
@@ -74,6 +74,8 @@ class NodeView(JSONFields):
     estimate_ms: int = 0
     """Its option `estimate`; 0: none."""
     tenant: str | None = None
+    ended_waiting: bool = False
+    """Whether it ended before the other nodes had let it start."""
 
     @property
     def ended(self) -> bool:
@@ -165,8 +167,14 @@ class FlowView(JSONFields):
 
     def failures(self) -> tuple[NodeView, ...]:
         """Returns the nodes that have failed, and were not replaced by a fallback."""
-        failed = (node for node in self.nodes if node.state == TaskState.FAILED)
+        failed = (node for node in self.needed_nodes() if node.state == TaskState.FAILED)
         return tuple(node for node in failed if self.effective_node(node) is node)
+
+    def needed_nodes(self) -> tuple[NodeView, ...]:
+        """Returns all nodes but the fallbacks that have ended without being needed."""
+        fallbacks = {node.fallback for node in self.nodes}
+        unused = {node.id for node in self.nodes if node.ended_waiting and node.id in fallbacks}
+        return tuple(node for node in self.nodes if node.id not in unused)
 
     def parents_of(self, task_id: str) -> tuple[NodeView, ...]:
         """Returns the parents of a node, or their fallbacks."""
@@ -194,7 +202,7 @@ class FlowView(JSONFields):
         """Returns the node itself, or the fallback that replaced it."""
         while node.state == TaskState.FAILED and node.fallback is not None:
             other = self.by_id.get(node.fallback)
-            if other is None:
+            if other is None or other.ended_waiting:
                 break
             node = other
         return node
@@ -283,6 +291,7 @@ def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None)
             fallback=_spec_option(spec, OPTION.FALLBACK),
             estimate_ms=read_ms(_spec_option(spec, OPTION.ESTIMATE) or 0),
             tenant=_spec_option(spec, OPTION.TENANT),
+            ended_waiting=FLAG.ENDED_WAITING in flags,
             is_callback=f" {OPTION.CALLBACK}=".encode() in spec,
             callback_on=_CALLBACK_ON.get(_spec_option(spec, OPTION.CALLBACK) or "", ""),
         )

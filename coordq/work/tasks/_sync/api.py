@@ -677,8 +677,8 @@ class TasksAPI(APIBase):
         """
         with features.loading:
             from coordq.work.tasks._sync import budgets
-            from coordq.work.tasks.dead_letters._sync.api import explain_unstarted, requeue_and_warn
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE
+            from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
@@ -694,7 +694,7 @@ class TasksAPI(APIBase):
         ((answer, flow_id),) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer == "unstarted":
             raise Conflict(
-                f"Task {task_id} cannot be retried: {explain_unstarted(flow_id)}",
+                f"Task {task_id} cannot be retried: {describe_unstarted(flow_id)}.",
                 id=task_id,
                 flow=flow_id,
             )

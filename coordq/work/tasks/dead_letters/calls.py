@@ -56,3 +56,11 @@ def describe_kept(kept: Mapping[str, str]) -> str:
         f"kept {pluralize(len(kept), 'dead letter')} for unfinished work ({holders}), "
         "to be deleted when no longer needed"
     )
+
+
+def describe_unstarted(flow_id: str) -> str:
+    """Says why a node that has ended while it waited does not run again by itself."""
+    return (
+        "it ended before the other nodes of its flow had let it start. If the flow has failed or "
+        f"was cancelled, run `coordq flow retry {flow_id}`"
+    )

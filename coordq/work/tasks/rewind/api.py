@@ -65,6 +65,9 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
         raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
     if details.retention.outcome_only:
         raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
+    if task.ended_waiting:  # its steps are from before a retry of its flow
+        advice = f"Retry its flow with `coordq flow retry {task.spec.flow}`"
+        raise cannot_rewind(task, "the other nodes of its flow have not let it start", advice)
     history = await get_history(engine, task_id)
     if (await engine.run(get_task(task_id))).task.version != task.version:
         raise _has_changed(task)  # another rewind may have dropped the step

@@ -80,11 +80,15 @@ class DeadLettersAPI(APIBase):
         *ids: Id,
         everything: bool = False,
         limit: int | None = None,
+        on_kept: Callable[[str, str], object] | None = None,
         **filters: Unpack[DeadLetterFilters],
     ) -> int:
         """Makes dead letters ready again. Returns their number.
 
         A node continues its failed flow. A warning is logged if a flow does not go on at once.
+        A node that failed while it waited for its parents stays a dead letter. `on_kept` is called
+        with its id and that of its flow; by default a warning is logged.
+
         Selects by ids, by the filters of `list`, or takes `everything`; with `limit`, only that
         many of the newest. Raises InvalidOption without any selection, or with ids and filters.
         """
@@ -94,9 +98,11 @@ class DeadLettersAPI(APIBase):
         done = 0
         for group in by_shard(chosen, SMALL_PAGE):
             answers = requeue_and_warn(self._engine, group, states=frozenset({TaskState.FAILED}))
-            done += sum(answer == "ok" for answer, _ in answers)
-            for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "unstarted"):
-                _log.warning("A dead letter was not requeued: %s", explain_unstarted(flow_id))
+            for task_id, (answer, flow_id) in zip(group, answers, strict=True):
+                if answer == "ok":
+                    done += 1
+                elif answer == "unstarted":
+                    (on_kept or _warn_of_unstarted)(task_id, flow_id)
         return done
 
     def purge(
@@ -159,12 +165,8 @@ def requeue_and_warn(
     return answers
 
 
-def explain_unstarted(flow_id: str) -> str:
-    """Says why a node that its parents have not let start cannot be retried by itself."""
-    return (
-        "it ended while it waited for other nodes of its flow, and would run without them. "
-        f"Once the flow has ended, run `coordq flow retry {flow_id}`."
-    )
+def _warn_of_unstarted(task_id: str, flow_id: str) -> None:
+    _log.warning("Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted(flow_id))
 
 
 def warn_about_flow(engine: Engine, flow_id: str) -> None:
