@@ -37,28 +37,34 @@ def coordq_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def coordq_client(
-    coordq_url: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[coordq.Client]:
+def coordq_client(coordq_url: str, request: pytest.FixtureRequest) -> Iterator[coordq.Client]:
     """A client for an empty namespace, which `delay` and `coordq.connect()` use too."""
-    from coordq.base import inline, settings
     from coordq.work.handlers.default_client import forget_clients
 
     if "coordq_runner" in request.fixturenames:
         yield request.getfixturevalue("coordq_runner").client
         return
+    # The fixture `monkeypatch` may be undone only after a runner has ended, and would put it back.
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        _redirect_clients(monkeypatch, coordq_url)
+        forget_clients()
+        with coordq.connect() as client:
+            yield client
+        forget_clients()
+
+
+def _redirect_clients(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    """Makes new clients use an empty namespace at this URL, and no other servers."""
+    from coordq.base import inline, settings
+
     _set_django_settings_aside(monkeypatch)
     monkeypatch.setattr(inline, "runner", None)  # one for the whole session would take the tasks
-    address, _, query = coordq_url.partition("?")
+    address, _, query = url.partition("?")
     query = "&".join(part for part in query.split("&") if not part.startswith("ns="))
     monkeypatch.setenv("COORDQ_URL", f"{address}?{query}" if query else address)
     monkeypatch.setenv("COORDQ_NAMESPACE", f"test-{secrets.token_hex(6)}")
     for name in settings.OTHER_SERVERS:
         monkeypatch.delenv(f"COORDQ_{name}", raising=False)
-    forget_clients()
-    with coordq.connect() as client:
-        yield client
-    forget_clients()
 
 
 def _set_django_settings_aside(monkeypatch: pytest.MonkeyPatch) -> None:

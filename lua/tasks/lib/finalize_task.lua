@@ -166,6 +166,13 @@ local function note_for_dependents(task, outcome)
   return true
 end
 
+-- Marks a node that ends while it waits, so that neither a fallback nor a requeue skips its parents.
+local function mark_if_unstarted(task)
+  if task.state == STATE.WAITING and option(task, OPTION.FLOW) then
+    add_flag(task, FLAG.ENDED_WAITING)
+  end
+end
+
 -- Writes the record of an ended task, and decides how long it lives.
 local function write_ended_record(task, text)
   local is_in_flow = has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
@@ -204,8 +211,7 @@ local function end_task(task, state, outcome, detail)
   local is_skipped = false
   if not is_plain then
     if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
-    local is_waiting_node = task.state == STATE.WAITING and option(task, OPTION.FLOW)
-    if is_waiting_node then add_flag(task, FLAG.ENDED_WAITING) end
+    mark_if_unstarted(task)
     -- These come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)

@@ -74,4 +74,4 @@ def test_the_fixtures_for_a_real_worker_override_eager(tmp_path: Path) -> None:
 
     output = project.run("-m", "pytest", *plugins, "--ds=mysite.settings", "checks/fixtures.py")
 
-    assert "4 passed" in output
+    assert "6 passed" in output

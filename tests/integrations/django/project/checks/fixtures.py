@@ -36,3 +36,19 @@ def test_eager_afterwards() -> None:
 @pytest.mark.usefixtures("outer_runner")
 def test_it_also_waits_inside_an_outer_runner(coordq_client: Client) -> None:
     assert coordq_client.tasks.get(nothing.delay().id).state == "ready"
+
+
+@pytest.fixture
+def own_runner(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A runner that ends before `monkeypatch` is undone."""
+    with InlineRunner():
+        yield
+
+
+@pytest.mark.usefixtures("own_runner")
+def test_it_waits_inside_a_runner_of_the_same_test(coordq_client: Client) -> None:
+    assert coordq_client.tasks.get(nothing.delay().id).state == "ready"
+
+
+def test_eager_after_that_runner() -> None:
+    assert nothing.delay().get().state == "succeeded"
