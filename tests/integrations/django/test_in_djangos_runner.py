@@ -71,7 +71,9 @@ def test_the_fixtures_for_a_real_worker_override_eager(tmp_path: Path) -> None:
     """The cases are in `project/checks/fixtures.py`."""
     project = Project(tmp_path, COORDQ={"URL": NO_SERVER, "EAGER": True})
     plugins = ("--disable-plugin-autoload", "-pcoordq.pytest_plugin", "-ppytest_django.plugin")
+    # In the shared folder, it would also have to delete what earlier runs of pytest have left.
+    options = ("--ds=mysite.settings", f"--basetemp={tmp_path / 'inner'}")
 
-    output = project.run("-m", "pytest", *plugins, "--ds=mysite.settings", "checks/fixtures.py")
+    output = project.run("-m", "pytest", *plugins, *options, "checks/fixtures.py")
 
     assert "6 passed" in output
