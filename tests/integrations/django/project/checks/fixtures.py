@@ -39,13 +39,12 @@ def test_it_also_waits_inside_an_outer_runner(coordq_client: Client) -> None:
 
 
 @pytest.fixture
-def own_runner(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A runner that ends before `monkeypatch` is undone."""
+def own_runner() -> Iterator[None]:
     with InlineRunner():
         yield
 
 
-@pytest.mark.usefixtures("own_runner")
+@pytest.mark.usefixtures("monkeypatch", "own_runner")  # the runner ends first
 def test_it_waits_inside_a_runner_of_the_same_test(coordq_client: Client) -> None:
     assert coordq_client.tasks.get(nothing.delay().id).state == "ready"
 
