@@ -32,7 +32,7 @@ async def admit_flow(
     engine: AsyncEngine, flow: CompiledFlow, on_full: str, timeout_s: float
 ) -> None:
     """Returns when no queue of a flow is full. Raises QueueFull, as `on_full` says."""
-    sizes = {node.template.spec.queue: 1 for node in flow.nodes if node.needs_room}
+    sizes = {node.template.spec.queue: 1 for node in flow.nodes if node.is_subject_to_backpressure}
     await _admit(engine, sizes, on_full, timeout_s, find_accepted=get_flow(flow.id))
 
 

@@ -78,7 +78,7 @@ class CompiledNode:
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
     @property
-    def needs_room(self) -> bool:
+    def is_subject_to_backpressure(self) -> bool:
         """Whether a full queue holds back its flow."""
         is_ended_by_redis = self.kind in ("approval", "signal", "timer")
         return not is_ended_by_redis and self.template.on_full != "force"

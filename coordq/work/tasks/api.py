@@ -39,7 +39,7 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_refused_ids
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
@@ -287,7 +287,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
-                    raise with_refused_ids(error, [request.id for request in requests]) from None
+                    raise with_task_ids(error, [request.id for request in requests]) from None
             note(results)
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
@@ -680,7 +680,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         with features.loading:
             from coordq.work.tasks import budgets
             from coordq.work.tasks.dead_letters.api import requeue_and_warn
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted_node
             from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
@@ -698,7 +698,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         ((answer, flow_id),) = await requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer == "unstarted":
             raise Conflict(
-                f"Task {task_id} cannot be retried: {describe_unstarted(flow_id)}.",
+                f"Task {task_id} cannot be retried: {describe_unstarted_node(flow_id)}.",
                 id=task_id,
                 flow=flow_id,
             )

@@ -83,7 +83,7 @@ def _confirmed(
 @_selection
 def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
     """Run dead letters again, with all their attempts."""
-    from coordq.work.tasks.dead_letters.calls import describe_unstarted
+    from coordq.work.tasks.dead_letters.calls import describe_unstarted_node
 
     if ids or not sys.stdin.isatty():  # nothing is lost, so scripts may go on
         options["yes"] = True
@@ -95,7 +95,7 @@ def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: 
         print_changed(cli, "requeued", requeued, ids)
         return
     summary = f"requeued {pluralize(requeued, 'dead letter')}"
-    reasons = [f"kept {task_id}: {describe_unstarted(flow)}" for task_id, flow in kept.items()]
+    reasons = [f"kept {task_id}: {describe_unstarted_node(flow)}" for task_id, flow in kept.items()]
     cli.print({"requeued": requeued, "kept": kept}, summary, *reasons)
 
 

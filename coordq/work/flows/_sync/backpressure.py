@@ -29,7 +29,7 @@ from coordq.work.tasks.shards.calls import backlog_share, full_error, size_of
 
 def admit_flow(engine: Engine, flow: CompiledFlow, on_full: str, timeout_s: float) -> None:
     """Returns when no queue of a flow is full. Raises QueueFull, as `on_full` says."""
-    sizes = {node.template.spec.queue: 1 for node in flow.nodes if node.needs_room}
+    sizes = {node.template.spec.queue: 1 for node in flow.nodes if node.is_subject_to_backpressure}
     _admit(engine, sizes, on_full, timeout_s, find_accepted=get_flow(flow.id))
 
 

@@ -21,7 +21,7 @@ from coordq.work.tasks.calls.enqueue import (
     EnqueueResult,
     TaskRequest,
     id_conflict_error,
-    with_refused_ids,
+    with_task_ids,
 )
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -58,10 +58,10 @@ def enqueue_prepared(
     try:
         admit_dependent_tasks(engine, requests)
     except QueueFull as error:
-        raise with_refused_ids(error, ids) from None
+        raise with_task_ids(error, ids) from None
+    delays = [delay for _request, delay in checked]
     calls = [
-        _call(request, parents, delay)
-        for request, (_request, delay) in zip(requests, checked, strict=True)
+        _call(request, parents, delay) for request, delay in zip(requests, delays, strict=True)
     ]
     shards = {call.shard for call in calls}
     for parent in parents:

@@ -175,7 +175,11 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
                 needed.add(parent_id)
             elif edge.on == "success" or edge.policy != "ignore":  # or it has only cleaned up
                 handled.add(parent_id)
-    cancelled = [node for node in view.needed_nodes() if _was_cancelled(node)]
+    cancelled = [
+        node
+        for node in view.nodes
+        if _was_cancelled(node) and node.id not in view.unused_fallback_ids
+    ]
     blamed = [node for node in cancelled if node.id in needed]
     if not blamed and view.outcome == TaskState.FAILED:
         blamed = [node for node in cancelled if node.id not in handled]

@@ -167,14 +167,17 @@ class FlowView(JSONFields):
 
     def failures(self) -> tuple[NodeView, ...]:
         """Returns the nodes that have failed, and were not replaced by a fallback."""
-        failed = (node for node in self.needed_nodes() if node.state == TaskState.FAILED)
-        return tuple(node for node in failed if self.effective_node(node) is node)
+        failed = (node for node in self.nodes if node.state == TaskState.FAILED)
+        unreplaced = (node for node in failed if self.effective_node(node) is node)
+        return tuple(node for node in unreplaced if node.id not in self.unused_fallback_ids)
 
-    def needed_nodes(self) -> tuple[NodeView, ...]:
-        """Returns all nodes but the fallbacks that have ended without being needed."""
-        fallbacks = {node.fallback for node in self.nodes}
-        unused = {node.id for node in self.nodes if node.ended_waiting and node.id in fallbacks}
-        return tuple(node for node in self.nodes if node.id not in unused)
+    @cached_property
+    def unused_fallback_ids(self) -> frozenset[str]:
+        """The ids of the fallbacks that have ended without taking over."""
+        fallback_ids = {node.fallback for node in self.nodes}
+        return frozenset(
+            node.id for node in self.nodes if node.ended_waiting and node.id in fallback_ids
+        )
 
     def parents_of(self, task_id: str) -> tuple[NodeView, ...]:
         """Returns the parents of a node, or their fallbacks."""

@@ -39,7 +39,7 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_refused_ids
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -287,7 +287,7 @@ class TasksAPI(APIBase):
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
-                    raise with_refused_ids(error, [request.id for request in requests]) from None
+                    raise with_task_ids(error, [request.id for request in requests]) from None
             note(results)
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
@@ -678,7 +678,7 @@ class TasksAPI(APIBase):
         with features.loading:
             from coordq.work.tasks._sync import budgets
             from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted_node
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
@@ -694,7 +694,7 @@ class TasksAPI(APIBase):
         ((answer, flow_id),) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer == "unstarted":
             raise Conflict(
-                f"Task {task_id} cannot be retried: {describe_unstarted(flow_id)}.",
+                f"Task {task_id} cannot be retried: {describe_unstarted_node(flow_id)}.",
                 id=task_id,
                 flow=flow_id,
             )

@@ -135,7 +135,7 @@ def queue_full_error(reply: Any) -> QueueFull:
     )
 
 
-def with_refused_ids(error: QueueFull, ids: list[str]) -> QueueFull:
+def with_task_ids(error: QueueFull, ids: list[str]) -> QueueFull:
     """Returns the error with the ids of all tasks of a call, with which it can be repeated."""
     return QueueFull(error.message, ids=ids, **error.facts)
 

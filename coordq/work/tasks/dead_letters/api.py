@@ -96,6 +96,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         chosen = await self._choose(
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
+        report_kept = on_kept or _warn_of_unstarted_node
         done = 0
         for group in by_shard(chosen, SMALL_PAGE):
             answers = await requeue_and_warn(
@@ -105,7 +106,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
                 if answer == "ok":
                     done += 1
                 elif answer == "unstarted":
-                    (on_kept or _warn_of_unstarted)(task_id, flow_id)
+                    report_kept(task_id, flow_id)
         return done
 
     async def purge(
@@ -168,8 +169,10 @@ async def requeue_and_warn(
     return answers
 
 
-def _warn_of_unstarted(task_id: str, flow_id: str) -> None:
-    _log.warning("Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted(flow_id))
+def _warn_of_unstarted_node(task_id: str, flow_id: str) -> None:
+    _log.warning(
+        "Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted_node(flow_id)
+    )
 
 
 async def warn_about_flow(engine: AsyncEngine, flow_id: str) -> None:

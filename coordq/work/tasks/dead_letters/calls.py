@@ -58,7 +58,7 @@ def describe_kept(kept: Mapping[str, str]) -> str:
     )
 
 
-def describe_unstarted(flow_id: str) -> str:
+def describe_unstarted_node(flow_id: str) -> str:
     """Says why a node that has ended while it waited does not run again by itself."""
     return (
         "it ended before the other nodes of its flow had let it start. If the flow has failed or "

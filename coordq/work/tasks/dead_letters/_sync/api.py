@@ -95,6 +95,7 @@ class DeadLettersAPI(APIBase):
         chosen = self._choose(
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
+        report_kept = on_kept or _warn_of_unstarted_node
         done = 0
         for group in by_shard(chosen, SMALL_PAGE):
             answers = requeue_and_warn(self._engine, group, states=frozenset({TaskState.FAILED}))
@@ -102,7 +103,7 @@ class DeadLettersAPI(APIBase):
                 if answer == "ok":
                     done += 1
                 elif answer == "unstarted":
-                    (on_kept or _warn_of_unstarted)(task_id, flow_id)
+                    report_kept(task_id, flow_id)
         return done
 
     def purge(
@@ -165,8 +166,10 @@ def requeue_and_warn(
     return answers
 
 
-def _warn_of_unstarted(task_id: str, flow_id: str) -> None:
-    _log.warning("Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted(flow_id))
+def _warn_of_unstarted_node(task_id: str, flow_id: str) -> None:
+    _log.warning(
+        "Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted_node(flow_id)
+    )
 
 
 def warn_about_flow(engine: Engine, flow_id: str) -> None:
