@@ -40,6 +40,13 @@ class LENGTH:
     """A reply with several values ends with the one that brings it to so many bytes."""
 
 
+class REPEAT:
+    """Measures for the calls that a client repeats after a lost reply."""
+
+    WINDOW_MS: Final = 60_000
+    """For how long Redis remembers that it has applied a call."""
+
+
 # -- Tasks ---------------------------------------------------------------------------------------
 
 
