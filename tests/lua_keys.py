@@ -28,11 +28,19 @@ LUA_KEYS = {
     ),
     "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
+    "blob-owners": "The tasks that have got large arguments from a later call: HASH, by blob.",
     "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
     "blobs-purged": "Deleted tasks whose large values get no retention: SET.",
     "breaker:<subject>": (
         "A circuit breaker: HASH, see lua/breakers/lib/breaker.lua, may expire; shard 0 only."
     ),
+    "last-call:<digest>": (
+        "The last task of a `keep-last` key, while it could be requeued: STRING, its id."
+    ),
+    "remote-tenant:<id>": (
+        "The tenant of a task of another shard that waits for a limit: STRING, expires."
+    ),
+    "replaced:<id>": "The task that a call has replaced, for repeats: STRING, expires.",
     "bucket:<slot>": "When a limit's bucket is full again: STRING, microseconds, expires.",
     "bus:call-nonce:<nonce>": "The reply of a call, for repeated calls: STRING, expires.",
     "bus:capacities": "Capacities of channels and patterns: HASH of `<entries> <bytes>`.",

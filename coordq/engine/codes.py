@@ -142,6 +142,8 @@ class FLAG:
     """A rewind of its parent has dropped it, so a retry of its flow does not run it again."""
     OUTCOME_USED: Final = "U"
     """A plan or a task that needed it has gone on since its end, so it cannot be rewound."""
+    SUPERSEDED: Final = "S"
+    """A later call has taken its unique key, and has to run last. See `tasks/lib/keep_last`."""
     RELEASED_NEEDS: Final = "e"
     """It was purged or has expired. Its outcome can be read, but it cannot be requeued."""
 
@@ -173,6 +175,8 @@ class OPTION:
     """The digest of its unique key."""
     UNIQUE_FOR: Final = "U"
     """How long its unique key is held, in milliseconds."""
+    DELAY: Final = "W"
+    """With a unique key: the delay that its call gave, as `tasks/enqueue` takes it."""
     HEADERS: Final = "h"
     """Its headers, as percent-encoded JSON."""
     SCHEDULE: Final = "c"
@@ -265,7 +269,7 @@ class OUTCOME:
 
 
 class ENQUEUED:
-    """What `tasks/enqueue` has done with a task."""
+    """What has become of a task that asked to enter its queue. See `tasks/lib/admission`."""
 
     CREATED: Final = "+"
     """This call or an earlier one has created it."""
@@ -279,13 +283,19 @@ class ENQUEUED:
     """Its id was enqueued with another name or other arguments."""
     CANNOT_ORDER: Final = "#"
     """It cannot have a place in its ordered key. The reason follows."""
+    UNSTARTED_NODE: Final = "^"
+    """It is a node that ended before its parents let it start. The id of its flow follows."""
+    UNFINISHED_PARENT: Final = "<"
+    """It depends on a task that has not succeeded. That id follows, if it is known."""
+    SUPERSEDED: Final = ">"
+    """It must not run again, because a later call of its unique key was accepted."""
 
 
 class UNIQUE_MODE:
     """What a request does to the task that holds its unique key. Without a mode it is refused."""
 
     REPLACE: Final = "r"
-    """A holder that has not started gets the new arguments."""
+    """A holder that has not started gets the new arguments and options."""
     DEBOUNCE: Final = "d"
     """The holder also begins its delay again, at most until the key expires."""
     KEEP_LAST: Final = "k"

@@ -113,6 +113,11 @@ def unique(root: str, digest: str) -> str:
     return f"{root}unique:{digest}"
 
 
+def earlier_call(root: str, digest: str) -> str:
+    """The task that has to end before the holder of a `keep-last` key starts: STRING, its id."""
+    return f"{root}earlier-call:{digest}"
+
+
 def wakeups(root: str) -> str:
     """Wake-ups for workers with very many queues or task names: STREAM, capped, expires."""
     return f"{root}wakeups"

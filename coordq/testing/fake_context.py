@@ -52,6 +52,7 @@ class FakeContext(Context[Any]):
     Args:
         attempt: What the handler reads as `ctx.attempt`. Defaults to 1.
         headers: What it reads as `ctx.headers`.
+        tenant: What it reads as `ctx.tenant`.
         state: The checkpoint of an earlier run.
         approval: What `wait_approval` returns: a coordq.Approval, or its value. An exception is
             raised.
@@ -67,6 +68,7 @@ class FakeContext(Context[Any]):
         *,
         attempt: int = 1,
         headers: Mapping[str, str] | None = None,
+        tenant: str | None = None,
         state: Any = None,
         approval: Any = NOT_GIVEN,
         signals: Mapping[str, Any] | None = None,
@@ -81,7 +83,7 @@ class FakeContext(Context[Any]):
             version=attempt,
             attempt=attempt,
             crashes=0,
-            spec=TaskSpec("default", "test", headers=dict(headers or {})),
+            spec=TaskSpec("default", "test", headers=dict(headers or {}), tenant=tenant or ""),
             args=b"{}",
             key=f"{task_id}|{attempt}",
             saved_state=SavedState(state),

@@ -16,6 +16,7 @@ ARGV[1]  limit     how many blobs are checked at most
 
 Returns  {how many were checked, {name, ...}}
 ]]
+--- @include blobs/lib/adopt
 --- @include lib/clock
 --- @include tasks/lib/record
 local CHECK_MS = 30000
@@ -56,7 +57,7 @@ end
 redis.call('ZREM', index, unpack(due))
 for _, name in ipairs(due) do
   redis.call('ZADD', index, now + CHECK_MS, name)
-  local id = string.sub(name, 1, LENGTH.ID)
+  local id = owner_of_blob(name)
   local has_continued, is_of_this_round =
     unpack(redis.pcall('HMGET', KEYS[1] .. 'journal:' .. id, 'continued', 'b:' .. name))
   local is_of_earlier_round = has_continued and not is_of_this_round

@@ -7,12 +7,14 @@ ARGV[1]  flow      its id; "" for tasks without a flow that wait for others
 ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside; for ctx.spawn
                    a request of tasks/lib/spawn, and then the replies of tasks/spawn are possible
                    too
-ARGV[3]  force     "!" also while the fleet is read-only, else ""; a running task is not asked
+ARGV[3]  on_full   as in tasks/enqueue, and force for the nodes of a flow; a running task is not
+                   stopped by the read-only mode
 ARGV[4]  mailbox   "" or who is told of the end of each of these tasks, see
                    tasks/notify_on_completion
 ARGV[5]  staged    "" or the id under which flows/stage_page has staged all tasks
 ARGV[6]  graph     JSON as in flows/stage_page, or ""
-ARGV[7...] lists   each begins with the number of its items:
+ARGV[7]  succeeded  ids in a row: parents on other shards that the caller has seen succeed
+ARGV[8...] lists   each begins with the number of its items:
          nodes     see flows/lib/add_flow_tasks; their specs hold no edges
          pending   their pending parents, see there
          edges     each: parent, child, <on><policy>, n, condition; see flows/lib/edge_rules. If the
@@ -23,6 +25,7 @@ ARGV[7...] lists   each begins with the number of its items:
 With `staged`, the first two lists are empty, and `edges` has only those that could not be staged.
 
 Returns  {"ok"}    also for what an earlier call did: tasks and edges that exist are skipped
+         {"ok", ENQUEUED.NO_ROOM}, {"full", ...}  as in tasks/enqueue: nothing was changed
          {"missing"}  there is no such flow
          {"ended", state}  it has ended, is being cancelled, or was not started: nothing was changed
          {"gap"}      nothing is staged under that id any more: nothing was changed
@@ -65,7 +68,7 @@ local function find_refusal()
     if state ~= 'running' and not is_retrying then return { 'ended', state } end
     if outcome and ARG.member == '' then return { 'ended', outcome } end
   end
-  if ARG.member == '' then return ARG.force == '' and read_only_error() or nil end
+  if ARG.member == '' then return read_only_error(ARG.on_full) end
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', string.match(ARG.member, '^%S+')) then
     return { 'stale' }
   end
@@ -465,6 +468,16 @@ local function keep_only_new(addition)
   return path and { 'cycle', unpack(path) }
 end
 
+-- Fires the edges of the `succeeded` parents now. If their shards did it a moment later, other tasks could
+-- take the room that the child was admitted to.
+local function fire_known_successes(edges)
+  for _, edge in ipairs(edges) do
+    local has_succeeded = string.find(ARG.succeeded, edge.parent, 1, true)
+    local text = has_succeeded and get_waits().take_remote(edge.parent, edge.child)
+    if text then get_flows().fire_remote(edge.parent, ENDING.SUCCEEDED, text) end
+  end
+end
+
 -- Stores an addition that has passed all checks, and starts what is ready. Returns the reply.
 local function store_addition(addition)
   complete_nodes(addition.nodes, addition.edges)
@@ -493,6 +506,7 @@ local function store_addition(addition)
     end
   end
   keep_parents(addition.edges)
+  if ARG.succeeded ~= '' then fire_known_successes(addition.edges) end
   return { 'ok' }
 end
 
@@ -512,7 +526,7 @@ local function add_all()
   elseif flow == '' and #addition.nodes > 0 then
     reply = given_id_reply(addition.nodes[1]) -- a task with a given id is added alone
   end
-  reply = reply or keep_only_new(addition) or ordered_key_error(addition.nodes)
+  reply = reply or keep_only_new(addition) or admit_nodes(addition.nodes, ARG.on_full)
   if reply then return reply end
   if #addition.nodes == 0 and #addition.edges == 0 and staged == '' then return { 'ok' } end
   return store_addition(addition)

@@ -6,17 +6,20 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  flow      its id
 ARGV[2]  nonce     new for each retry, the same for all its calls
 ARGV[3]  limit     how many tasks to look at, 1 to 1000
+ARGV[4]  needs     see flows/lib/admit_flow
 
 Returns  {"more"}    the call should be repeated
          {"done", n} the flow is running again; so many tasks have not ended
          {"state", state}  it has not ended, or has succeeded, or runs again by another retry:
                            nothing was changed
          {"missing"}
+         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
 
 flows/lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever
 its nonce; or DUE.FLOW_RETRY does, CALLER_MS after the last call.
 ]]
 --- @include tasks/lib/finalize_task
+--- @include flows/lib/admit_flow
 local CALLER_MS = 5000
 local flow = ARG.flow
 local nonce = ARG.nonce
@@ -35,7 +38,10 @@ end
 -- A full retry replaces a partial one that is still in its first pass.
 local can_begin = state == 'failed' or state == 'cancelled' or (state == 'retrying' and is_partial)
 if can_begin and last_nonce ~= nonce then
+  local refusal = admit_flow(ARG.needs)
+  if refusal then return refusal end
   retry.begin(nonce)
+  reserve_room(flow, ARG.needs)
 elseif not at or is_partial then
   -- No full retry is under way. With the caller's nonce, its retry is complete already.
   if last_nonce ~= nonce then return { 'state', state } end

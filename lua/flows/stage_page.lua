@@ -10,10 +10,11 @@ ARGV[1]  flow      its id
 ARGV[2]  passed    how many pages came before this one
 ARGV[3]  force     "!" also while the fleet is read-only, else ""
 ARGV[4]  into      "" or the flow that these tasks will be added to; their specs name that one
-ARGV[5]  graph     JSON for those who look at the flow later:
+ARGV[5]  needs     see flows/lib/admit_flow; "" after the first page, and for an addition
+ARGV[6]  graph     JSON for those who look at the flow later:
                    {"nodes":[[id,key,name,queue,kind],...],
                    "edges":[[from,to,on,policy,condition text or null],...]}
-ARGV[6...] lists   nodes, pending parents and edge lists, see flows/lib/add_flow_tasks
+ARGV[7...] lists   nodes, pending parents and edge lists, see flows/lib/add_flow_tasks
 
 A task whose parent is the flow waits for nothing else. An edge list comes in the page of its parent
 or later, and the last page has a node. EDGE_MARK.EXISTING ends an edge into a task of the running
@@ -23,16 +24,19 @@ Returns  "ok"      also when the page, or the whole flow, was there already
          "gap"     an earlier page is missing; it may have been deleted, because the flow was not
                    started within an hour
          "taken"   one of the ids is in use: nothing was changed
+         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
          an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
 
-The bounds of queues do not count here. The client has checked them for the whole flow.
+The room is only looked at here, so that a full queue does not fill Redis with staged flows.
+flows/start takes it.
 ]]
 --- @include lib/layout
 --- @include lib/event
 --- @include tasks/lib/ready_lists
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
+--- @include flows/lib/admit_flow
 local UNLAUNCHED_MS = 3600000
 local flow = ARG.flow
 local pages_before = tonumber(ARG.passed)
@@ -54,7 +58,7 @@ local function find_refusal()
   local pages_staged = redis.call('LLEN', key .. ':graph')
   if pages_staged > pages_before then return 'ok' end
   if pages_staged < pages_before then return 'gap' end
-  return nil
+  return admit_flow(ARG.needs)
 end
 
 -- Completes the edges into existing tasks: only Redis knows whether such a task may start early.
@@ -96,7 +100,7 @@ local refusal = find_refusal()
 if refusal then return refusal end
 local next_argument = argument_reader(ARGV, ARG_INDEX.lists)
 local nodes = read_nodes(next_argument)
-refusal = ordered_key_error(nodes)
+refusal = admit_nodes(nodes, 'force')
 if refusal then return refusal end
 if not write_nodes(nodes) then return 'taken' end
 local ids = {}

@@ -10,13 +10,25 @@ ARGV[4]  ttl_s     how long it is kept after its end
 ARGV[5]  mailbox   "" or who is told of its end: "<id>\n<JSON: id, name, state>"
 ARGV[6]  about     JSON: description, labels, milestones
 ARGV[7]  force     "!" also while the fleet is read-only, else ""
+ARGV[8]  needs     see flows/lib/admit_flow
 
 Returns  "ok"      also when an earlier call did it
          "missing" there is no such flow; it may have been deleted
          "gap"     it does not have that many tasks
+         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
 --- @include lib/layout
 --- @include durability/lib/require_replica
 --- @include flows/lib/start_flow
-return start_flow(nil, ARG.flow, ARG.name, ARG.total, ARG.ttl_s, ARG.mailbox, ARG.about, ARG.force)
+return start_flow(
+  nil,
+  ARG.flow,
+  ARG.name,
+  ARG.total,
+  ARG.ttl_s,
+  ARG.mailbox,
+  ARG.about,
+  ARG.force,
+  ARG.needs
+)

@@ -11,11 +11,13 @@ ARGV[4]  from      the number of the step's entry in the journal
 ARGV[5]  entry     the entry "rewind", which tells later runs what no longer counts
 ARGV[6]  dropped   at most 250 ids, with spaces between them: children that their flow must ignore
 ARGV[7]  needed    likewise: tasks that it released when it succeeded, and needs again
+ARGV[8]  changes   other options for the task, see tasks/lib/requeue_task
 
 Returns  "ok"         now or by an earlier call
          "ok <flow>"  for a node whose flow does not go on at once, see tasks/requeue_tasks
          "changed"    one of the versions differs, or the outcome was used: nothing was changed
          "missing"
+         or an ENQUEUED status, as in tasks/requeue_tasks: nothing was changed
 
 The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
 ]]
@@ -55,6 +57,9 @@ if not task or has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end
 if redis.call('HGET', journal_key, 'rewound') == ARG.nonce then return 'ok' end
 if not has_ended(task) or has_any_changed() then return 'changed' end
 if has_flag(task, FLAG.OUTCOME_USED) then return 'changed' end
+begin_admission('wait')
+local refusal = admit_again(task, '')
+if refusal then return refusal end
 
 -- Like a requeue, this works on a full Redis, which allows this first write and all later ones.
 redis.call('PERSIST', journal_key)
@@ -67,7 +72,8 @@ for id in string.gmatch(ARG.dropped, '%S+') do
 end
 task.text = string.sub(task.text, 1, args_end(task)) -- without the old outcome
 redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
-requeue_task(task)
+requeue_task(task, ARG.changes)
+write_admissions()
 for id in string.gmatch(ARG.needed, '%S+') do
   get_retention().need(task, id, false)
 end

@@ -25,8 +25,8 @@ local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
 if refused then return refused end
 local groups = read_groups(ARGV, ARG_INDEX.groups)
 local answer = create_tasks(ARG.on_full, groups)
-if groups[1].order_refusal then
-  return redis.error_reply('CANNOTORDER ' .. groups[1].order_refusal)
+if groups[1].refusal then
+  return redis.error_reply('CANNOTORDER ' .. string.sub(groups[1].refusal, 2))
 end
 if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then
   store_run(ARG.plan, ARG.item, ARG.entry, now)

@@ -14,7 +14,7 @@ ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
 ARGV[10] policy    which missed occurrences run: skip | one | all
 ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see
-                   tasks/lib/create_tasks for reject-now
+                   tasks/lib/admission for reject-now
 ARGV[12...] groups the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it
@@ -153,7 +153,7 @@ local function fire(runs)
     return skip('run ' .. live[1].id .. ' has not ended')
   end
   local enqueued = create_tasks(ARG.on_full, { group })
-  if group.order_refusal then return refuse_order(group.order_refusal) end
+  if group.refusal then return refuse_order(string.sub(group.refusal, 2)) end
   if enqueued[2] == ENQUEUED.NO_ROOM then return refuse_for_room() end
   if enqueued[1] == 'full' then
     if manual then return enqueued end

@@ -4,12 +4,15 @@ tasks/requeue_tasks: makes tasks ready again that have ended, or wait for a retr
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  from      states that may be requeued, as letters of STATE: scheduled or ended
-ARGV[2...] ids     at most 500
+ARGV[2]  mode      requeue | check: change nothing, and only give the results
+ARGV[3]  succeeded  ids in a row: tasks of other shards that the caller has seen succeed
+ARGV[4]  changes   JSON: by id, other options for a task, as in "m=3 y="; see tasks/lib/requeue_task
+ARGV[5...] ids     at most 500
 
 Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not written by coordq),
                         or the letter of the state that does not allow it; "ok <flow>" for a node
-                        whose flow does not go on by it at once; "unstarted <flow>" for a node that
-                        its parents have not let start
+                        whose flow does not go on by it at once; or the ENQUEUED status by which
+                        tasks/lib/admission refuses it
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its
 version grows, and its old fences are refused. Unless it has succeeded, it keeps its journal and its
@@ -32,15 +35,18 @@ local function prepare_journal(task)
   if has_flag(task, FLAG.HAS_JOURNAL) then restart_journal(task) end
 end
 
--- Whether a node would run although its flow has not let it. A callback may, after the matching end.
-local function is_ahead_of_its_flow(task)
-  if not has_flag(task, FLAG.ENDED_WAITING) then return false end
-  local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. option(task, OPTION.FLOW), 'state')
-  -- A CALLBACK is the first letter of the state at which it runs.
-  return type(state) ~= 'string' or option(task, OPTION.CALLBACK) ~= string.sub(state, 1, 1)
-end
-
+local changes = cjson.decode(ARG.changes)
 local continued = {} -- flow -> whether it goes on at once
+
+-- Returns the result for a task whose state does not allow a requeue, or nil.
+local function check_state(task)
+  if has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end -- only its outcome is left
+  if has_flag(task, FLAG.CLEANS_UP) and not has_ended(task) then return STATE.RUNNING end
+  local is_wanted = string.find(ARG.from, task.state, 1, true)
+  local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
+  if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then return task.state end
+  return nil
+end
 
 -- Requeues a task if that is allowed, and returns its result.
 local function try_requeue(id)
@@ -48,14 +54,10 @@ local function try_requeue(id)
   if not task then
     return redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing'
   end
-  if has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end -- only its outcome is left
-  if has_flag(task, FLAG.CLEANS_UP) and not has_ended(task) then return STATE.RUNNING end
-  local is_wanted = string.find(ARG.from, task.state, 1, true)
-  local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
-  if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then return task.state end
-  if is_ahead_of_its_flow(task) then return 'unstarted ' .. option(task, OPTION.FLOW) end
+  local refusal = check_state(task) or admit_again(task, ARG.succeeded)
+  if refusal or ARG.mode == 'check' then return refusal or 'ok' end
   prepare_journal(task)
-  requeue_task(task)
+  requeue_task(task, changes[id] or '')
   local flow = flow_to_continue(task)
   if not flow then return 'ok' end
   if not continued[flow] then continued[flow] = continue_flow(flow, task) end
@@ -63,10 +65,13 @@ local function try_requeue(id)
   return 'ok ' .. flow
 end
 
+begin_admission('wait')
 local results = {}
 for at = ARG_INDEX.ids, #ARGV do
   results[#results + 1] = try_requeue(ARGV[at])
 end
+if ARG.mode == 'check' then return results end
+write_admissions()
 for flow in pairs(continued) do
   get_flows().continue_retry(flow)
 end

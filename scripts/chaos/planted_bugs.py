@@ -52,8 +52,8 @@ BUGS: Final = {
     ),
     "missing-enqueue": PlantedBug(
         "lua/tasks/lib/create_tasks.lua",
-        "  add_record(group, id, args, size)\n  return ENQUEUED.CREATED",
-        "  if now % 10 > 0 then add_record(group, id, args, size) end\n  return ENQUEUED.CREATED",
+        "    add_record(group, id, args)\n",
+        "    if now % 10 > 0 then add_record(group, id, args) end\n",
         frozenset({"lost"}),
     ),
     "early-join": PlantedBug(
@@ -64,14 +64,14 @@ BUGS: Final = {
     ),
     "early-slot-release": PlantedBug(
         "lua/limits/lib/limit_state.lua",
-        "return read_or_nil('ZCARD', key('slots:', slot)) or 0",
-        "return read_or_nil('ZCOUNT', key('slots:', slot), now - 200, '+inf') or 0",
+        "local held = read_or_nil('ZCARD', key('slots:', slot)) or 0",
+        "local held = read_or_nil('ZCOUNT', key('slots:', slot), now - 200, '+inf') or 0",
         frozenset({"limit"}),
     ),
     "lost-slot": PlantedBug(
         "lua/limits/lib/limit_state.lua",
-        "    if not held then return end\n",
-        "    if not held or not keep_paid and task.crashes > 0 then return end\n",
+        "    if not held_slots then return end\n",
+        "    if not held_slots or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
     "retry-frees-key": PlantedBug(

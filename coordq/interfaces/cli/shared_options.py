@@ -25,6 +25,11 @@ AT_ONCE_MAX: Final = 10_000
 
 yes_option = option("--yes -y", "Do not ask for confirmation.", is_flag=True)
 dry_run_option = option("--dry-run", "Only print how many would be changed.", is_flag=True)
+current_options_option = option(
+    "--current-options",
+    "Use the timeouts, attempts and backoff that the task declares now.",
+    is_flag=True,
+)
 ids_argument = click.argument("ids", type=ID, nargs=-1, metavar="[ID]...")
 all_option = option("--all", "All, or all that match the filters.", is_flag=True)
 reason_option = option("--reason TEXT", "Shown to other users.", default="")

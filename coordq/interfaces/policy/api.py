@@ -124,7 +124,6 @@ class CallerPolicy:
         await self.client.catalog.check_arguments(name, args)
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
-        # A tenant's prefix goes before the filled key: as a given option, it is no template.
         declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, {**options, **server_options}, declared)
 

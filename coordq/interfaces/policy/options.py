@@ -120,11 +120,10 @@ def for_enqueue(
         completed["result_ttl"] = RESULT_TTL_S
     key = effective.get("unique")
     if key and isinstance(key, str):
-        if "\0" in key:  # it would pose as the key of a tenant
+        if "\0" in key:  # it would pose as the key of another caller
             raise permission_denied("A unique key cannot contain a NUL character.", option="unique")
-        if caller.tenant:  # or it would get, block or replace the task of another tenant
-            completed["unique"] = f"{caller.tenant}\0{key}"
-        elif effective.get("on_duplicate") in _REPLACING and not declared.get("unique"):
-            # Its arguments must not get into a task with another's budget, tenant and headers.
+        replaces = effective.get("on_duplicate") in _REPLACING
+        if replaces and not caller.tenant and not declared.get("unique"):
+            # Without a tenant to keep them apart, it could replace the task of another caller.
             completed["unique"] = f"\0{caller.name}\0{key}"
     return completed

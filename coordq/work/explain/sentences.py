@@ -359,9 +359,7 @@ def _explain_limit(wait: LimitWait) -> str:
             f"It waited for limit {view.slot!r}, which was removed: it may start at the next claim."
         )
     if view.slot.startswith(f"{UNIQUE_KEY_LIMIT}:"):
-        return (
-            "Another task with the same unique key is running: this one starts when that has ended."
-        )
+        return "An earlier task has the same unique key: this one starts when that has ended."
     allows = f", which allows {limit.describe()}" if limit is not None else ""
     position = f"{wait.position} of the {view.waiting} tasks that wait there are before it"
     if wait.position == 0:

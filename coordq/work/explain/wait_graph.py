@@ -197,6 +197,9 @@ class _GraphReader:
         holders = await self._members(shard, keys.limit_slots(self._root(shard), slot), TASKS_MAX)
         if slot.startswith(f"{UNIQUE_KEY_LIMIT}:"):
             wording = "has the same unique key as"
+            key = keys.earlier_call(self._root(shard), slot.partition(":")[2])
+            if earlier := await self._engine.execute(shard, "GET", key):
+                holders = (earlier.decode(errors="replace"),)
         elif limit.concurrency == 1:
             wording = f"needs the only slot of the limit {name!r}, held by"
         else:

@@ -6,15 +6,15 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 from uuid import UUID
 
 from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
 from coordq.base.durations import Duration
-from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
+from coordq.base.ids import Id, as_id, id_to_uuid, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -24,15 +24,12 @@ from coordq.engine.durability import with_ids
 from coordq.errors import (
     CoordqError,
     FlowFailed,
-    FlowNotFound,
     InvalidFlow,
-    InvalidInput,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
 )
 from coordq.work.flows import calls
-from coordq.work.flows.backpressure import admit_flow
 from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
@@ -41,6 +38,7 @@ from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
+from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
@@ -140,8 +138,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
         Args:
             flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
-            on_full: What happens if a queue of the flow's tasks is full: wait for room, raise
-                QueueFull at once, or submit the flow anyway.
+            on_full: What happens if a queue of the flow's tasks is full, or has no room for those
+                that start at once: wait for room, raise QueueFull, or submit the flow anyway.
             on_full_timeout: How many seconds `on_full="wait"` waits. Defaults to 30.
             force: Also while the fleet is read-only.
 
@@ -160,26 +158,15 @@ class AsyncFlowsAPI(AsyncAPIBase):
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=await prepare_nodes(self._engine, compiled.nodes))
-            await admit_flow(self._engine, compiled, on_full, timeout_s)
-            await self._stage(compiled, force=force)
             note([compiled])
+            start = partial(calls.start, compiled, force=force)
             try:
-                await self._engine.run(calls.start(compiled, force=force))
+                await submit_flow(self._engine, compiled, start, on_full, timeout_s, force=force)
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
         return AsyncFlowHandle(self, compiled.id)
-
-    async def _stage(self, compiled: CompiledFlow, *, force: bool) -> None:
-        try:
-            for call in calls.stage_pages(compiled, force=force):
-                await self._engine.run(call)
-        except InvalidInput as error:
-            if error.code == "cannot-order":  # no repeat can complete the earlier pages
-                with suppress(FlowNotFound):
-                    await delete_flow(self._engine, compiled.id)
-            raise
 
     async def result(self, flow_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
@@ -363,13 +350,10 @@ class AsyncFlowsAPI(AsyncAPIBase):
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
             Conflict: The flow is still running.
+            QueueFull: A queue has no room for the nodes that would start again at once.
         """
         flow_id = check_id(flow_id)
-        nonce = new_id()
-        more = True
-        while more:
-            done = await self._engine.run(calls.retry(flow_id, retry_id=nonce))
-            more = done.more
+        await retry_flow(self._engine, flow_id)
         return await get_flow_view(self._engine, flow_id, nodes=False)
 
     async def delete(self, flow_id: Id) -> None:

@@ -3,30 +3,85 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call
+from coordq.engine.codes import ENQUEUED
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
-from coordq.work.flows.encoding import PAGE_BYTES_MAX, FlowEncoder, StagedAddition, encode_addition
+from coordq.work.flows.encoding import (
+    PAGE_BYTES_MAX,
+    FlowEncoder,
+    StagedAddition,
+    encode_addition,
+    encode_spec,
+)
 from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.flows.status.calls import not_found
-from coordq.work.tasks.calls.enqueue import TaskRequest
-from coordq.work.tasks.model import BY_LETTER
+from coordq.work.flows.status.view import FlowView
+from coordq.work.tasks.calls.enqueue import (
+    EnqueueResult,
+    MakeCall,
+    TaskRequest,
+    id_conflict_error,
+    on_full_argument,
+    queue_full_error,
+)
+from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.shards.calls import RoomNeeded
 
 SHOWN_MAX: Final = 12
 """Tasks of a cycle that an error message names."""
 
 
-def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[None]]:
+def needs_of_start(flow: CompiledFlow) -> str:
+    """Returns the argument `needs` of lua/flows/lib/admit_flow.lua for a new flow."""
+    tasks: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    for node in flow.nodes:
+        if node.is_subject_to_backpressure:
+            queue = node.template.spec.queue
+            tasks[queue] += node.starts_with_flow
+            if node.starts_with_flow:
+                sizes[queue] += len(encode_spec(flow.id, node)) + 1 + len(node.args)
+    return _write_needs(tasks, sizes)
+
+
+def needs_of_retry(flow: FlowView) -> str:
+    """Returns the same for a retry, whose first nodes are those that had started before."""
+    tasks: Counter[str] = Counter()
+    for node in flow.nodes:
+        if node.kind == "task" and node.state in (TaskState.FAILED, TaskState.CANCELLED):
+            tasks[node.queue] += not (node.ended_waiting or node.is_callback)
+    return _write_needs(tasks, Counter())
+
+
+def _write_needs(tasks: Counter[str], sizes: Counter[str]) -> str:
+    return "\n".join(f"{queue} {tasks[queue]} {sizes[queue]}" for queue in tasks)
+
+
+def _read_needed_room(reply: Any, shard: int) -> RoomNeeded | None:
+    match reply:
+        case [b"no-room", queue, tasks, size]:
+            return RoomNeeded(shard, queue.decode(), tasks, size)
+    return None
+
+
+def stage_pages(
+    flow: CompiledFlow, *, force: bool = False, needs: str = ""
+) -> Iterator[Call[RoomNeeded | None]]:
     """Yields the calls that store a flow, to be run in order. `start` starts it afterwards.
 
-    Each call may be repeated. The replies raise FlowNotFound and DuplicateTask.
+    Each call may be repeated. Its result is None, or the room without which it has done nothing.
+    The replies raise FlowNotFound and DuplicateTask.
 
     Args:
         force: Whether to store it even while the fleet is read-only.
+        needs: From `needs_of_start`.
     """
     for number, (graph, *lists) in enumerate(FlowEncoder(flow)):
         args: NamedArguments = {
@@ -34,6 +89,7 @@ def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[Non
             "passed": number,
             "force": "!" if force else "",
             "into": "",
+            "needs": "" if number else needs,
             "graph": graph,
             "lists": lists,
         }
@@ -42,12 +98,15 @@ def stage_pages(flow: CompiledFlow, *, force: bool = False) -> Iterator[Call[Non
         )
 
 
-def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call[None]:
-    """Starts a flow after all its pages were stored. The reply raises FlowNotFound.
+def start(
+    flow: CompiledFlow, *, mailbox: str = "", force: bool = False, needs: str = ""
+) -> Call[RoomNeeded | None]:
+    """Starts a flow after all its pages were stored. The result is as for `stage_pages`.
 
     Args:
         mailbox: Where to announce the end of the flow.
         force: Whether to start it even while the fleet is read-only.
+        needs: From `needs_of_start`.
     """
     about = json.dumps(flow.about, separators=(",", ":"), ensure_ascii=False)
     args: NamedArguments = {
@@ -58,13 +117,16 @@ def start(flow: CompiledFlow, *, mailbox: str = "", force: bool = False) -> Call
         "mailbox": mailbox,
         "about": about,
         "force": "!" if force else "",
+        "needs": needs,
     }
     return named_call("flows/start", flow.shard, args, lambda reply: _check_reply(reply, flow))
 
 
-def _check_reply(reply: Any, flow: CompiledFlow) -> None:
+def _check_reply(reply: Any, flow: CompiledFlow) -> RoomNeeded | None:
     if reply == b"ok":
-        return
+        return None
+    if needed := _read_needed_room(reply, flow.shard):
+        return needed
     if reply == b"taken":
         raise DuplicateTask(
             f"Flow {flow.name!r} has a task with the id of another task: create a new flow.",
@@ -114,10 +176,11 @@ def add_tasks(
     args: NamedArguments = {
         "flow": flow_id,
         "member": added_by,
-        "force": "!" if force else "",
+        "on_full": "force!" if force else "force",
         "mailbox": "",
         "staged": staging_id,
         "graph": graph,
+        "succeeded": "",
         "lists": lists,
     }
     yield named_call(
@@ -132,6 +195,7 @@ def _stage_pages(staging: StagedAddition, flow_id: str, force: str) -> Iterator[
             "passed": number,
             "force": force,
             "into": flow_id,
+            "needs": "",
             "graph": graph,
             "lists": lists,
         }
@@ -159,14 +223,21 @@ def _staging_expired(flow_id: str) -> Conflict:
 
 
 def add_dependent_task(
-    task: TaskRequest, parents: Sequence[Edge], *, delay_ms: int = 0, force: bool = False
-) -> Call[None]:
+    task: TaskRequest,
+    parents: Sequence[Edge],
+    *,
+    delay_ms: int = 0,
+    succeeded: Sequence[str] = (),
+    on_full: str | None = None,
+) -> Call[EnqueueResult]:
     """Enqueues a task that waits for other tasks, without a flow.
 
-    The call may be repeated. The reply raises TaskNotFound for a parent that does not exist.
+    The call may be repeated. The reply is that of `enqueue.enqueue`, and also raises TaskNotFound
+    for a parent that does not exist.
 
     Args:
         delay_ms: The time between the end of the last parent and the start.
+        succeeded: The parents on other shards that are known to have succeeded.
     """
     node = CompiledNode(
         id=task.id,
@@ -177,18 +248,35 @@ def add_dependent_task(
         parents=tuple(parents),
     )
     graph, *lists = encode_addition("", [node], ())
+
+    def read(reply: Any) -> EnqueueResult:
+        match reply:
+            case [b"full", *_]:
+                raise queue_full_error(reply)
+            case [b"ok", status] if status == ENQUEUED.NO_ROOM.encode():
+                return EnqueueResult(task.id, created=False, no_room=True)
+            case [b"different", _]:
+                raise id_conflict_error(task.id)
+        _check_addition(reply, "")
+        return EnqueueResult(task.id)
+
     args: NamedArguments = {
         "flow": "",
         "member": "",
-        "force": "!" if force else "",
+        "on_full": on_full_argument(on_full or task.template.on_full, task.template),
         "mailbox": task.mailbox,
         "staged": "",
         "graph": graph,
+        "succeeded": "".join(succeeded),
         "lists": lists,
     }
-    return named_call(
-        "flows/add_tasks", shard_of(task.id), args, lambda reply: _check_addition(reply, "")
-    )
+    return named_call("flows/add_tasks", shard_of(task.id), args, read)
+
+
+def call_after(parents: Sequence[str], delay_ms: int, succeeded: Sequence[str]) -> MakeCall:
+    """Returns `add_dependent_task` as `operations.enqueue` takes it."""
+    edges = tuple(map(Edge, parents))
+    return partial(add_dependent_task, parents=edges, delay_ms=delay_ms, succeeded=succeeded)
 
 
 def _check_addition(reply: Any, flow_id: str) -> None:
@@ -278,16 +366,21 @@ def cancel(
     return Call("flows/cancel", shard_of(flow_id), args, read)
 
 
-def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2) -> Call[PageResult]:
+def retry(
+    flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2, needs: str = ""
+) -> Call[PageResult | RoomNeeded]:
     """Retries a page of the tasks that did not succeed. Repeat it until there are no more.
 
     The reply raises FlowNotFound, and Conflict if the flow neither failed nor was cancelled.
 
     Args:
         retry_id: A new id, which is the same for all calls of one retry.
+        needs: From `needs_of_retry`. Without that room, the first call returns what is missing.
     """
 
-    def read(reply: Any) -> PageResult:
+    def read(reply: Any) -> PageResult | RoomNeeded:
+        if needed := _read_needed_room(reply, shard_of(flow_id)):
+            return needed
         match reply[0]:
             case b"more":
                 return PageResult(more=True)
@@ -302,7 +395,7 @@ def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2) -> Call[
                 )
         raise not_found(flow_id)
 
-    return Call("flows/retry", shard_of(flow_id), (flow_id, retry_id, limit), read)
+    return Call("flows/retry", shard_of(flow_id), (flow_id, retry_id, limit, needs), read)
 
 
 def delete(flow_id: str, *, limit: int = SMALL_PAGE) -> Call[PageResult]:

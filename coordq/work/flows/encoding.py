@@ -268,7 +268,7 @@ class FlowEncoder:
             elif text and self._has_edge_list(edge.parent):
                 lists.setdefault(edge.parent, []).append(text)
         for node in nodes:
-            if not node.parents and not node.is_fallback and not node.callback_on:
+            if node.starts_with_flow:
                 lists.setdefault(self.compiled.id, []).append(f"{node.id}{ROOT}")
             for child, edge in self._joins.get(node.id, ()):
                 lists.setdefault(node.id, []).append(

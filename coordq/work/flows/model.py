@@ -78,6 +78,11 @@ class CompiledNode:
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
     @property
+    def starts_with_flow(self) -> bool:
+        """Whether it waits for nothing but the start of its flow."""
+        return not self.parents and not self.is_fallback and not self.callback_on
+
+    @property
     def is_subject_to_backpressure(self) -> bool:
         """Whether a full queue holds back its flow."""
         is_ended_by_redis = self.kind in ("approval", "signal", "timer")

@@ -23,10 +23,12 @@ from coordq.work.tasks.options import (
     merge_options,
     template_of_call,
     to_seconds,
+    with_tenant_of,
 )
 from coordq.work.tasks.payload import FLAT, dump_args
 from coordq.work.tasks.result_refs import Mark
 from coordq.work.tasks.secret_arguments import reveal
+from coordq.work.tasks.spec import TaskSpec
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -57,10 +59,13 @@ class CheckedTask:
 
 
 class CheckedTaskBuilder:
-    """Checks the tasks of one flow."""
+    """Checks the tasks of one flow. `parent` is the task that spawns them, if any."""
 
-    def __init__(self, flow: str, defaults: Mapping[str, Any]) -> None:
+    def __init__(
+        self, flow: str, defaults: Mapping[str, Any], *, parent: TaskSpec | None = None
+    ) -> None:
         self.flow = flow
+        self._parent = parent
         self._templates = TaskTemplateCache()
         self._defaults = dict(defaults)
         if self._defaults:
@@ -116,6 +121,8 @@ class CheckedTaskBuilder:
             options = mark_undeclared(options)  # see declared_options.py
         if self._defaults:
             options = merge_options(self._defaults, options)
+        if self._parent:
+            options = with_tenant_of(self._parent, options)
         if not FLAT.issuperset(map(type, values.values())):
             values, options = reveal(values, options)
         if AmbiguousValue in map(type, values.values()):

@@ -324,8 +324,12 @@ class Context(Generic[ClientT]):
         belong to it by default, and `past_work` and `assignments` show only its tasks.
         """
         client: Any = self.client
-        tenant = getattr(self._claim.spec, "tenant", "")
-        return client.memory.using(me=self.agent or None, tenant=tenant or None)
+        return client.memory.using(me=self.agent or None, tenant=self.tenant)
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant of this task, which its children inherit. None if it has no tenant."""
+        return getattr(self._claim.spec, "tenant", "") or None
 
     @property
     def cancelled(self) -> bool:

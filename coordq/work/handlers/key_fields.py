@@ -18,13 +18,14 @@ from coordq.work.handlers.decorated import original_of
 from coordq.work.handlers.injection import HintMissing, find_dependency, resolve_hint
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.key_templates import (
+    NO_TENANT,
+    TENANT_FIELD,
     KeyField,
     has_braces,
     key_text,
     split_template,
     with_templates,
 )
-from coordq.work.tasks.options import ON_DUPLICATE
 
 _KINDS: Final = {int: "int", UUID: "uuid", str: "str", Any: "str"}
 
@@ -45,13 +46,9 @@ def with_key_templates(
     in_unique = _field_names(task, unique)
     in_limits = [name for limit in options.get("limits", ()) for name in _field_names(task, limit)]
     fields = {name: _describe(name, signature, names) for name in (*in_unique, *in_limits)}
-    replaces_arguments = unique and ON_DUPLICATE[options.get("on_duplicate", "return")]
     for name in in_limits:
         if is_secret_name(name):
             problem = "it is a secret, and the keys of limits are shown to operators: use an id"
-            raise _invalid_field(task, name, problem)
-        if replaces_arguments and name not in in_unique:
-            problem = "a duplicate could replace it, but not the task's limits: add it to unique="
             raise _invalid_field(task, name, problem)
     return with_templates(options, fields)
 
@@ -73,9 +70,11 @@ def _describe(name: str, signature: Signature, names: Mapping[str, Any]) -> KeyF
     task = signature.task
     parameters = {parameter.name: parameter for parameter in signature.shape.parameters}
     parameter = parameters.get(name)
+    if parameter is None and name == TENANT_FIELD:
+        return KeyField("str", NO_TENANT)
     if parameter is None or parameter.kind is parameter.VAR_POSITIONAL:
         message = f"task {task!r} has no parameter {name!r} to fill its key with"
-        suggestion = did_you_mean(name, parameters.keys() - {name}) or "."
+        suggestion = did_you_mean(name, {TENANT_FIELD, *parameters} - {name}) or "."
         raise invalid_agent(message + suggestion, task=task, parameter=name)
 
     hint = _hint_of(name, parameter.annotation, signature, names)

@@ -27,7 +27,7 @@ from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.shards.api import find_room
-from coordq.work.tasks.shards.calls import full_error
+from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
                     raise
                 # Only this shard's share of the queue may be full.
                 request = view.schedule.task_request(0, shard=shard)
-                if full := await find_room(self._engine, [request]):
+                if full := await find_room(self._engine, room_for([request])):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":

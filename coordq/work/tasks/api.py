@@ -53,14 +53,7 @@ from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
-from coordq.work.tasks.task_builder import (
-    EnqueueCalls,
-    Item,
-    TaskBuilder,
-    batch_calls,
-    split_into_batches,
-    split_items,
-)
+from coordq.work.tasks.task_builder import EnqueueCalls, Item, TaskBuilder, split_items
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -268,7 +261,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> builtins.list[AsyncTaskHandle[Any]]:
         """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
-        Returns the handles in order. With on_full="reject", each batch (500 items or 256 KiB) is
+        Returns the handles in order. Items with an ordered or a unique key reach Redis in the order
+        of the list. With on_full="reject", each batch (500 items or 256 KiB) is
         all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
         QueueFull and NotReplicated have the `ids` of all items in order, to repeat the call with.
         `depends_on` holds for all items.
@@ -320,14 +314,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = await blobs.store_args(self._engine, request)
-        batches = split_into_batches(requests, self._shards)
-        calls = batch_calls(requests, batches)
-        shards = {shard_of(requests[places[0]].id) for _, places in batches}
-        if len(requests) <= enqueue.BULK_MAX and len(shards) < len(batches):
-            replies = [await self._engine.run(call) for call in calls]  # keeps the order
-        else:
-            replies = await self._engine.run_many(calls)
-        return await operations.collect_results(self._engine, requests, batches, replies)
+        return await operations.enqueue_in_batches(self._engine, requests)
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -655,6 +642,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         budget: float | None = None,
         from_step: str | None = None,
         expected_version: int | None = None,
+        current_options: bool = False,
     ) -> Task:
         """Makes a failed, cancelled or scheduled task ready now.
 
@@ -668,40 +656,49 @@ class AsyncTasksAPI(AsyncAPIBase):
                 several steps have that key. The task must have ended, and may have succeeded.
                 Children that were spawned after the step are cancelled first.
             expected_version: With `from_step`, the `version` from `preview_retry`.
+            current_options: Gives the task the `timeout`, `total_timeout`, `expires`,
+                `max_attempts` and `backoff` that it declares now. Otherwise it keeps those with
+                which it was enqueued.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
-            Conflict: The task has another state or version, or it is a node that its parents have
-                not let start. With `from_step`, also if another task or a flow has used its
-                outcome.
+            Conflict: The task has another state or version, it never started and its parents have
+                not succeeded, or a later `keep-last` call has superseded it. With `from_step`, also
+                if another task or a flow has used its outcome.
+            DuplicateTask: Another task holds its unique key.
+            QueueFull: Its queue is at its `max_backlog` or `max_bytes`.
+            NotFound: With `current_options`, no worker has declared the task (`unknown-task`).
             InvalidOption: `budget` is given, but the task has no budget of its own; or `from_step`
                 does not name exactly one step.
         """
         with features.loading:
             from coordq.work.tasks import budgets
-            from coordq.work.tasks.dead_letters.api import requeue_and_warn
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE, describe_unstarted_node
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE
+            from coordq.work.tasks.dead_letters.requeue import read_changes, requeue_one
             from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
+        changes = await read_changes(self._engine, [task_id]) if current_options else {}
         if from_step is not None:
-            await rewind(self._client, task_id, from_step, version=expected_version, budget=budget)
+            await rewind(
+                self._client,
+                task_id,
+                from_step,
+                version=expected_version,
+                budget=budget,
+                changes=changes.get(task_id, ""),
+            )
             return await self.get(task_id, load_blobs=False)
         if expected_version is not None:
             raise InvalidOption("expected_version needs from_step.", option="expected_version")
         if advice := await read_advice(self._engine, task_id):
             _log.warning("Task %s may only fail again. %s", task_id, advice)
         if budget is not None:
+            await requeue_one(self._engine, task_id, RETRYABLE, check_only=True)
             await budgets.set_budget(
                 self._engine, await self.get(task_id, load_blobs=False), budget
             )
-        ((answer, flow_id),) = await requeue_and_warn(self._engine, [task_id], RETRYABLE)
-        if answer == "unstarted":
-            raise Conflict(
-                f"Task {task_id} cannot be retried: {describe_unstarted_node(flow_id)}.",
-                id=task_id,
-                flow=flow_id,
-            )
+        answer = await requeue_one(self._engine, task_id, RETRYABLE, changes=changes)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 with features.loading:

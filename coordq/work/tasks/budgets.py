@@ -16,7 +16,8 @@ from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
 from coordq.work.tasks.calls.budgets import Budget, update_budget
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.dead_letters.api import requeue_and_warn
+from coordq.work.tasks.dead_letters.calls import DEAD, describe_refusal
+from coordq.work.tasks.dead_letters.requeue import requeue
 from coordq.work.tasks.model import Task, TaskState
 
 _log = logging.getLogger("coordq.tasks")
@@ -72,7 +73,9 @@ async def set_budget(
     parents = {child.id: child.spec.parent for child in stopped}
     # children first, or a parent would find them failed again
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
-        await requeue_and_warn(engine, [task_id], frozenset({TaskState.FAILED}))
+        answer = (await requeue(engine, [task_id], DEAD))[task_id]
+        if answer.is_refusal:
+            _log.warning("Task %s stays a dead letter: %s.", task_id, describe_refusal(answer))
 
 
 async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Task]:

@@ -2,6 +2,9 @@
 
 A template has a type of its own, so the plain string that a call gives is never filled. It carries
 what is needed to fill it without the task's code. `work/handlers/key_fields.py` makes templates.
+
+The field `{tenant}` is the task's tenant. A hook, a flow or a parent may choose that after the keys
+were first filled, so such a key remembers its template, and each `fill_keys` fills it again.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cache, cached_property
 from string import Formatter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from coordq.base.json_fields import read_json
@@ -19,6 +22,10 @@ from coordq.base.untrusted_data import check_shape
 from coordq.errors import InvalidArguments, InvalidInput
 from coordq.work.limits.model import KEY_MAX, encode_limit_name
 from coordq.work.tasks.spec import TaskSpec
+
+TENANT_FIELD: Final = "tenant"
+NO_TENANT: Final = "-"
+"""Stands for the tenant in the key of a task that has none. No tenant can have this name."""
 
 
 class KeyField(NamedTuple):
@@ -57,7 +64,18 @@ class KeyTemplate(str):  # noqa: SLOT000 - a subclass of str cannot have slots f
                 previous_value = _escape(previous_value, separator=literal[0])
             key += previous_value + literal
             previous_value = values[name] if name else ""
-        return key + previous_value
+        key += previous_value
+        if TENANT_FIELD not in self.fields:
+            return key
+        tenant_key = TenantKey(key)
+        tenant_key.template = self
+        return tenant_key
+
+
+class TenantKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots for its fields
+    """A key that was filled from a template with `{tenant}`."""
+
+    template: KeyTemplate
 
 
 def split_template(text: str) -> list[tuple[str, str]]:
@@ -96,7 +114,13 @@ def templates_in(options: Mapping[str, Any]) -> list[KeyTemplate]:
     unique = options.get("unique")
     limits = options.get("limits")
     keys = [unique, *limits] if isinstance(limits, tuple | list) else [unique]
-    return [key for key in keys if type(key) is KeyTemplate]
+    return [template for template in map(_template_of, keys) if template]
+
+
+def _template_of(key: object) -> KeyTemplate | None:
+    if type(key) is TenantKey:
+        return key.template
+    return key if type(key) is KeyTemplate else None
 
 
 # -- filling -------------------------------------------------------------------------------------
@@ -121,14 +145,19 @@ def fill_keys(
     if not templates or (deferred and not {"*", *fields}.isdisjoint(deferred)):
         return options
     arguments = args if isinstance(args, Mapping) else {}
+    tenant = options.get("tenant")
     values = {
         name: _text_of_argument(task, name, field, arguments, options.get("headers"))
         for name, field in fields.items()
+        if not (tenant and name == TENANT_FIELD)
     }
+    # The task's own tenant counts, and not an argument of that name, which a caller could choose.
+    values.setdefault(TENANT_FIELD, str(tenant))
     filled = dict(options)
-    if type(unique := options.get("unique")) is KeyTemplate:
+    if unique := _template_of(options.get("unique")):
         filled["unique"] = unique.fill(values)
-    if has_templates(limits := options.get("limits", ())):
+    limits = options.get("limits")
+    if isinstance(limits, tuple | list) and any(map(_template_of, limits)):
         # A transfer from an account to itself names the same limit twice.
         filled["limits"] = tuple(dict.fromkeys(_fill_limit(task, one, values) for one in limits))
     return filled
@@ -143,7 +172,7 @@ def filled_limits(
         InvalidArguments: An argument is missing, or cannot be part of a key.
         Exception: One of READ_ERRORS, if coordq did not write the templates.
     """
-    options = {"limits": _read_limit_templates(spec.limit_templates), "headers": spec.headers}
+    options = _options_for_keys(spec, _read_limit_templates(spec.limit_templates))
     limits = fill_keys(spec.name, args, options, deferred=deferred)["limits"]
     if has_templates(limits):
         return None
@@ -156,7 +185,7 @@ def check_same_limits(spec: TaskSpec, limits: Any, old_args: Any, new_args: Any)
     Args:
         limits: The declared ones, which have templates.
     """
-    options = {"limits": limits, "headers": spec.headers}
+    options = _options_for_keys(spec, limits)
     try:
         old_limits = fill_keys(spec.name, old_args, options)["limits"]
     except InvalidArguments:
@@ -173,9 +202,14 @@ def check_same_limits(spec: TaskSpec, limits: Any, old_args: Any, new_args: Any)
             )
 
 
-def _fill_limit(task: str, limit: str, values: Mapping[str, str]) -> str:
-    if type(limit) is not KeyTemplate:
-        return limit
+def _options_for_keys(spec: TaskSpec, limits: Any) -> dict[str, Any]:
+    return {"limits": limits, "headers": spec.headers, "tenant": spec.tenant}
+
+
+def _fill_limit(task: str, key: str, values: Mapping[str, str]) -> str:
+    limit = _template_of(key)
+    if limit is None:
+        return key
     filled = limit.fill(values)
     try:
         encode_limit_name(filled)

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from coordq.base import inline
 from coordq.base.blocking_waits import waiting
@@ -12,16 +12,13 @@ from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.engine.call import BLOCK_S, blocking
 from coordq.work.tasks.calls import approvals_and_signals, queries
 from coordq.work.tasks.calls import enqueue as enqueue_calls
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest
 from coordq.work.tasks.shards.api import enqueue_one, enqueue_rest, read_backlog
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit
-
-MakeCall = Callable[..., Call[EnqueueResult]]
-"""Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
-
+from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
 
 # -- enqueue -----------------------------------------------------------------------------------
 
@@ -83,16 +80,28 @@ async def enqueue(
     return result
 
 
-async def collect_results(
-    engine: AsyncEngine,
-    requests: Sequence[TaskRequest],
-    batches: Sequence[tuple[str, list[int]]],
-    replies: Sequence[list[EnqueueResult]],
+async def enqueue_in_batches(
+    engine: AsyncEngine, requests: Sequence[TaskRequest]
 ) -> list[EnqueueResult]:
-    """Returns the results in the order of the requests. Tasks that found no room wait for it.
+    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask."""
+    results: dict[int, EnqueueResult] = {}
+    for batches in split_into_rounds(requests, engine.shards):
+        results |= await _enqueue_round(engine, requests, batches)
+    for index, result in results.items():  # last, so that one refusal keeps no other task out
+        if not result.created:
+            enqueue_calls.check_duplicate(requests[index], result)
+    return [results[index] for index in range(len(requests))]
 
-    Raises QueueFull, DuplicateTask.
-    """
+
+async def _enqueue_round(
+    engine: AsyncEngine, requests: Sequence[TaskRequest], batches: Sequence[Batch]
+) -> dict[int, EnqueueResult]:
+    """Sends batches at once, and then waits for room for what is left. Returns results by index."""
+    calls = batch_calls(requests, batches)
+    if len(batches) == 1:
+        replies = [await engine.run(next(calls))]
+    else:
+        replies = await engine.run_many(calls)
     without_room = [
         requests[index]
         for (_, places), reply in zip(batches, replies, strict=True)
@@ -110,10 +119,7 @@ async def collect_results(
             results[index] = result
             if result.no_room:
                 results[index] = await _retry_until_room(engine, requests[index])
-    for index, result in results.items():  # last, so that one refusal keeps no other task out
-        if not result.created:
-            enqueue_calls.check_duplicate(requests[index], result)
-    return [results[index] for index in range(len(requests))]
+    return results
 
 
 # -- inspect -----------------------------------------------------------------------------------

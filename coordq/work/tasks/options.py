@@ -71,8 +71,8 @@ class TaskOptions:
     at: datetime | float | None = None
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
     unique: str | None = None
-    """A deduplication key. Only one task holds it, until that task ends or for `unique_for`. In
-    a decorator, it may name parameters, as in `user:{user_id}`."""
+    """A deduplication key. Only one task of a tenant holds it, until that task ends or for
+    `unique_for`. In a decorator, it may name parameters, as in `user:{user_id}`."""
     unique_for: Duration = 0
     """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
     ended. With 0, it holds the key until it ends."""
@@ -81,7 +81,7 @@ class TaskOptions:
 
     - `return` returns the handle of that task, and `reject` raises DuplicateTask.
     - `throttle` is like `return`, for `unique_for` after the first task.
-    - `replace` gives that task the new arguments, if it has not started.
+    - `replace` gives that task the new arguments and options, if it has not started.
     - `debounce` also restarts its `delay`, for at most `unique_for` in all.
     - `keep-last` is like `replace`, but lets one more task wait while that one runs.
     """
@@ -121,7 +121,7 @@ class TaskOptions:
     limits: tuple[str, ...] = ()
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
     a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
-    may name parameters, as in `openai:{model}`."""
+    may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`."""
     cost: float = 1
     """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None = None
@@ -324,8 +324,11 @@ def to_unix_ms(at: object, option: str = "at") -> int:
     return int(at * 1000)
 
 
-def unique_digest(name: str, key: str) -> str:
+def unique_digest(name: str, key: str, tenant: str | None = None) -> str:
     """Returns the 22 characters that Redis stores for a unique key of tasks called `name`."""
+    # A key with a NUL gets a prefix even without a tenant, or it could pose as a tenant's key.
+    if tenant or "\0" in key:
+        key = f"{tenant or ''}\0{key}"
     text = f"{name}\0{key}".encode(errors="surrogatepass")
     return hashlib.blake2b(text, digest_size=11).hexdigest()
 
@@ -370,6 +373,21 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     if merged.get("unique") is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged
+
+
+def with_tenant_of(parent: TaskSpec, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the options of a child, which has its parent's tenant unless it names its own.
+
+    This comes before its keys are made, because they depend on the tenant.
+    """
+    if parent.tenant and not options.get("tenant"):
+        return {**options, "tenant": parent.tenant}
+    return options
+
+
+def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the options for a task with parents. It takes its room later, so it sheds nothing."""
+    return {**options, "on_full": "reject"} if options.get("on_full") == "shed" else options
 
 
 def warn_of_dropped_limits(
@@ -461,10 +479,9 @@ class TaskTemplate:
         Args:
             inherits: The parent's spec.
         """
-        tenant = self.spec.tenant or inherits.tenant
         owners = inherits.budget_owners(parent)
-        spec = replace(self.spec, parent=parent, tenant=tenant, inherited_budgets=owners)
-        line = self.spec_line + ("" if tenant == self.spec.tenant else f" {OPTION.TENANT}={tenant}")
+        spec = replace(self.spec, parent=parent, inherited_budgets=owners)
+        line = self.spec_line
         line += f" {OPTION.INHERITED_BUDGETS}={','.join(owners)}" if owners else ""
         return replace(self, spec=spec, spec_line=f"{line} S={parent}")
 
@@ -476,6 +493,13 @@ class TaskTemplate:
             return self.spec_line
         others = [word for word in self.spec_line.split(" ") if not word.startswith("h=")]
         return " ".join([*others, f"h={write_headers({**context, **headers})}"])
+
+    @cached_property
+    def depends_on_order(self) -> bool:
+        """Whether it has a unique key, or may have an ordered one now or once it is declared."""
+        spec = self.spec
+        is_undeclared = spec.given_options is not None
+        return bool(spec.unique or spec.limits or spec.limit_templates or is_undeclared)
 
     @cached_property
     def group_args(self) -> tuple[str, ...]:
@@ -518,7 +542,7 @@ def make_template(
         )
     check_name("task", name)
     assert type(options.unique) is not KeyTemplate, "call fill_keys first"
-    unique = unique_digest(name, options.unique) if options.unique is not None else ""
+    unique = "" if options.unique is None else unique_digest(name, options.unique, options.tenant)
     is_unfilled = has_templates(options.limits)
     spec = TaskSpec(
         queue=options.queue,

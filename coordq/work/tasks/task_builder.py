@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Any
 
 from coordq.base import tracing
@@ -27,6 +28,8 @@ Item = (
 )
 Lane = tuple[int, str, bool]
 """The shard, `on_full` and `force`, which all tasks of one call have in common."""
+Batch = tuple[str, list[int]]
+"""The `on_full` of one call, and the positions of its requests."""
 
 
 class TaskBuilder:
@@ -146,15 +149,16 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
     return options_of_item
 
 
-def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
+def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[Batch]:
     """Returns which requests share a call, as mode and positions.
 
     A call has about 256 KiB and 250 requests, or fewer if they have timers or differ in their
     options. With on_full="reject", which refuses a call as a whole, it has up to 500 of any kind.
     """
-    batches: list[tuple[str, list[int]]] = []
+    batches: list[Batch] = []
     # Only requests of one lane can share a call. Each lane has one batch that is still growing.
     open_batches: dict[Lane, list[int]] = {}
+    last_batches: dict[int, list[int]] = {}  # by shard
     sizes: dict[Lane, int] = {}
     costs: dict[Lane, int] = {}
     template = None
@@ -168,8 +172,10 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             lane = shard, on_full, template.force
         positions = open_batches.get(lane)
+        if positions is not last_batches.get(lane[0]) and request.template.depends_on_order:
+            positions = None  # it would get ahead of the batches that were begun since
         if positions is None or costs[lane] >= BULK_MAX or sizes[lane] >= PAGE_BYTES:
-            positions = open_batches[lane] = []
+            positions = open_batches[lane] = last_batches[lane[0]] = []
             sizes[lane] = 0
             costs[lane] = 0
             batches.append((on_full, positions))
@@ -181,6 +187,23 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
         positions.append(position)
         sizes[lane] += len(request.args) + len(request.template.spec_line)
     return batches
+
+
+def split_into_rounds(requests: Sequence[TaskRequest], shards: int) -> list[list[Batch]]:
+    """Returns groups of batches. Those of one group may be sent at the same time.
+
+    A small bulk keeps its order, and so does one in which the order can change what runs. Each of
+    its groups has only one batch for each shard.
+    """
+    batches = split_into_batches(requests, shards)
+    is_small = len(requests) <= BULK_MAX
+    if not is_small and not any(request.template.depends_on_order for request in requests):
+        return [batches]
+    by_shard: dict[int, list[Batch]] = {}
+    for batch in batches:
+        _on_full, positions = batch
+        by_shard.setdefault(shard_of(requests[positions[0]].id), []).append(batch)
+    return [list(filter(None, row)) for row in zip_longest(*by_shard.values())]
 
 
 class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
@@ -222,7 +245,7 @@ def _shared_mode(on_full: str) -> str:
 
 
 def batch_calls(
-    requests: Sequence[TaskRequest], batches: Sequence[tuple[str, list[int]]]
+    requests: Sequence[TaskRequest], batches: Sequence[Batch]
 ) -> Iterator[Call[list[EnqueueResult]]]:
     """Makes a call for each batch."""
     for mode, places in batches:

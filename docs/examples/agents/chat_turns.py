@@ -11,7 +11,7 @@ def query(sql: str, *values: object) -> list[tuple[str]]:
         return database.execute(sql, values).fetchall()
 
 
-@agent.task(limits=["chat:{chat_id}"], backoff=coordq.Backoff.fixed(0.2))
+@agent.task(limits=["chat:{tenant}:{chat_id}"], backoff=coordq.Backoff.fixed(0.2))
 async def answer(ctx: coordq.Context, chat_id: int, message: str) -> str:
     def ask_model() -> str:
         history = query("SELECT turn FROM turns WHERE chat = ? ORDER BY rowid", chat_id)

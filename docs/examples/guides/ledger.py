@@ -4,7 +4,7 @@ agent = coordq.Agent("ledger")
 booked: dict[int, list[str]] = {}
 
 
-@agent.task(limits=["account:{account}"], backoff=coordq.Backoff.fixed(0.2))
+@agent.task(limits=["account:{tenant}:{account}"], backoff=coordq.Backoff.fixed(0.2))
 async def book(ctx: coordq.Context, account: int, entry: str) -> list[str]:
     if entry == "deposit" and ctx.attempt == 1:
         raise ConnectionError("the bank does not answer")

@@ -11,6 +11,7 @@ they are. Declared timeouts begin now, so that a declaration never ends a task.
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
+--- @include tasks/lib/replace_spec
 --- @include tasks/lib/routes
 local declarations_by_name = {}
 
@@ -48,14 +49,11 @@ local function declare_task(task, name, is_counted)
   end
   local declarations = declarations_by_name[name] or read_declarations(name)
   declarations_by_name[name] = declarations
-  local spec, detail = declared_spec(task.queue .. ' ' .. task.name .. task.options, declarations)
+  local spec, detail = declared_spec(spec_of(task), declarations)
   if not spec then return false end
 
   if is_counted then count_in_queue(task, -1) end
-  local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
-  task.text = head .. string.sub(task.text, task.args_start)
-  task.args_start = #head + 1
-  task.queue, task.options = string.match(spec, '^([^ ]+) [^ ]+(.*)$')
+  replace_spec(task, spec)
   remove_flag(task, FLAG.PAID_LIMITS) -- it has not paid the declared ones
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   if is_counted then count_in_queue(task, 1) end

@@ -11,19 +11,10 @@ value is "<stored_ms> <JSON>". The JSON has what the task declares:
 
 coordq/work/tasks/catalog/late_declarations.py writes it.
 ]]
+--- @include tasks/lib/replace_spec
 -- Whether `list`, whose items are joined by `separator`, has an item.
 local function has_item(list, separator, item)
   return string.find(separator .. list .. separator, separator .. item .. separator, 1, true) ~= nil
-end
-
-local function get_word(options, letter)
-  return string.match(options, ' ' .. letter .. '=([^ ]*)')
-end
-
--- Returns the options with another value for one of them. "" removes it.
-local function with_word(options, letter, value)
-  local others = string.gsub(options, ' ' .. letter .. '=[^ ]*', '')
-  return value == '' and others or others .. ' ' .. letter .. '=' .. value
 end
 
 -- Returns the role, and the capabilities with a "+" before each.

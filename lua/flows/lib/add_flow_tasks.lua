@@ -12,6 +12,7 @@ flows/lib/edge_rules explains these fields. A child with one plain edge has no p
 new parent has up to eight edges in its OPTION.EDGES, and an edge list if there are more.
 ]]
 --- @include lib/event
+--- @include tasks/lib/admission
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
 -- Returns a function that returns the next of `arguments` at each call, beginning at `first`.
@@ -44,20 +45,29 @@ local function read_nodes(next_argument)
   return read_list(next_argument, { 'id', 'flags', 'spec', 'args' })
 end
 
--- Returns the error for the first node with an ordered key, or nil. It would hold up that key
--- while it waits for its parents, and these may be behind it.
-local function ordered_key_error(nodes)
-  local has_ordered_limits
+-- Returns the bytes that a task needs, as its client counts them when it looks for room.
+local function size_of_node(node)
+  local OF_PARENTS = ' [' .. OPTION.DEPENDS_ON .. OPTION.DELAY_AFTER_PARENTS .. ']=%S*'
+  local spec = string.gsub(node.spec, OF_PARENTS, '')
+  return #spec + 1 + #node.args
+end
+
+-- Asks tasks/lib/admission about tasks that will wait. Returns nil, or the reply for the first one
+-- that is refused. `mode` is an on_full of tasks/enqueue, and "force" for the nodes of a flow.
+local function admit_nodes(nodes, mode)
+  begin_admission(mode)
+  local candidate = { unique = '', mode = '' }
   for _, node in ipairs(nodes) do
-    if string.find(node.spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then
-      has_ordered_limits = has_ordered_limits
-        or redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 1
-      if not has_ordered_limits then return nil end
-      --- @include limits/lib/ordered_keys
-      local keys = find_ordered_keys(node.spec)
-      local refusal = #keys > 0 and find_order_refusal(node.spec, keys)
-      if refusal then return redis.error_reply('CANNOTORDER ' .. refusal) end
+    candidate.stored_spec = node.spec
+    candidate.queue = string.match(node.spec, '^[^ ]+')
+    prepare_candidate(candidate)
+    local status = admit(candidate, node.id, room_in(candidate.queue) and size_of_node(node))
+    if status == ENQUEUED.NO_ROOM then
+      return reject_or_wait(candidate.queue) or { 'ok', status }
     end
+    -- None can have an ordered key. It would hold that up while it waits for its parents, and these
+    -- may be behind it.
+    if status then return redis.error_reply('CANNOTORDER ' .. string.sub(status, 2)) end
   end
   return nil
 end

@@ -6,7 +6,8 @@ end.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
-local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, force)
+--- @include flows/lib/admit_flow
+local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, force, needs)
   local key = KEYS[1] .. 'flow:' .. flow
   local state = redis.call('HGET', key, 'state')
   if not state or state == 'swept' then return 'missing' end
@@ -14,6 +15,8 @@ local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, fo
   local refused = force == '' and read_only_error()
   if refused then return refused end
   if redis.call('LLEN', key .. ':ids') ~= tonumber(total) then return 'gap' end
+  refused = admit_flow(needs)
+  if refused then return refused end
   -- stylua: ignore
   redis.call(
     'HSET', key,
@@ -30,5 +33,6 @@ local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, fo
   if on_start then on_start() end
   get_flows().start(flow)
   flush_changes()
+  reserve_room(flow, needs)
   return 'ok'
 end

@@ -14,18 +14,9 @@ journal/lib/earlier_rounds removes in pages what cannot be deleted at once.
 --- @include shards/lib/outbox
 --- @include tasks/lib/checkpoints
 --- @include tasks/lib/record
+--- @include tasks/lib/replace_arguments
 --- @include tasks/lib/retention
 --- @include tasks/lib/suspend
--- Replaces the arguments, and removes the error of an earlier attempt.
-local function replace_arguments(task, args)
-  redis.call('UNLINK', KEYS[1] .. 'p:' .. task.id, KEYS[1] .. 'o:' .. task.id)
-  if #args > LENGTH.INLINE_MAX then
-    redis.call('SET', KEYS[1] .. 'p:' .. task.id, args)
-    args = '@'
-  end
-  task.text = string.sub(task.text, 1, task.args_start - 1) .. args
-end
-
 -- Deletes the checkpoint, apart from the positions of signals and edges that are still to go.
 local function reset_checkpoint(task)
   get_waits().withdraw(task)

@@ -6,7 +6,8 @@ waits there, see limits/lib/limit_state, or, if all slots are taken, the limit's
 cancel-oldest and cancel-newest: of the tasks that hold a slot, wait for one or start now, the
 oldest or youngest is cancelled while there are more than the limit has slots; the worker of a
 running one is told to stop it, and its slot is free when it has. skip: the task that would start
-now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
+now is cancelled. Only the tasks of one tenant compete, so a task waits for the slots that other
+tenants hold. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
 
 An ordered key is checked before all that, so that a task which is not its first waits there.
 ]]
@@ -166,29 +167,45 @@ local function get_admission()
     return left
   end
 
-  local function competitors_of(task, slot)
-    local competitors = { task }
-    local holders = redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)
-    for _, id in ipairs(holders) do
-      local competitor = admitted[id] or load_record(id) or limits.shared().load_permit(id)
-      if competitor and not has_flag(competitor, FLAG.CANCEL_REQUESTED) then
-        competitors[#competitors + 1] = competitor
-      end
-    end
+  local function add_waiting_competitors(competitors, slot, tenant)
     local waiting =
       redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, COMPETITORS_MAX - 1)
     for _, entry in ipairs(waiting) do
-      local competitor = load_record(string.sub(entry, 1, LENGTH.ID))
-      if competitor and competitor.state == STATE.READY then
-        competitors[#competitors + 1] = competitor
+      local other = load_record(string.sub(entry, 1, LENGTH.ID))
+      if other and other.state == STATE.READY and option(other, OPTION.TENANT) == tenant then
+        competitors[#competitors + 1] = other
       end
     end
-    local remote = has_shared
-      and redis.call('ZRANGE', KEYS[1] .. 'limit-remote:' .. slot, 0, COMPETITORS_MAX - 1)
-    for _, id in ipairs(remote or {}) do
-      competitors[#competitors + 1] = { id = id, is_remote = true }
+    local remote = {}
+    if has_shared then
+      remote = redis.call('ZRANGE', KEYS[1] .. 'limit-remote:' .. slot, 0, COMPETITORS_MAX - 1)
     end
-    return competitors
+    for _, id in ipairs(remote) do
+      if limits.shared().has_tenant(id, tenant) then
+        competitors[#competitors + 1] = { id = id, is_remote = true }
+      end
+    end
+    spend_checks((#waiting + #remote) / 8)
+  end
+
+  -- Returns the tasks of its tenant that want a slot, itself included; and whether another tenant
+  -- holds one.
+  local function competitors_of(task, slot)
+    local tenant = option(task, OPTION.TENANT)
+    local competitors = { task }
+    local is_held_by_others = false
+    local holders = redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)
+    for _, id in ipairs(holders) do
+      local holder = admitted[id] or load_record(id) or limits.shared().load_permit(id)
+      if holder and option(holder, OPTION.TENANT) ~= tenant then
+        is_held_by_others = true
+      elseif holder and not has_flag(holder, FLAG.CANCEL_REQUESTED) then
+        competitors[#competitors + 1] = holder
+      end
+    end
+    spend_checks((1 + #holders) / 8)
+    add_waiting_competitors(competitors, slot, tenant)
+    return competitors, is_held_by_others
   end
 
   -- The shard in an id says nothing about its age.
@@ -224,14 +241,14 @@ local function get_admission()
   -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
   local function apply_policy(task, slot, limit)
     if limit.is_shared and limits.shared().checks_holders(task, slot) then return nil end
+    write_held_back()
+    local competitors, is_held_by_others = competitors_of(task, slot)
     if limit.policy == LIMIT_POLICY.SKIP then
+      if is_held_by_others and #competitors <= limit.concurrency then return nil end
       if not task.is_remote then cancel_waiting(task, slot, 'skipped') end
       return 'gone'
     end
-    write_held_back()
-    local competitors = competitors_of(task, slot)
     local outcome
-    spend_checks(#competitors / 8)
     table.sort(competitors, is_older)
     -- on several shards more than one may have gathered while the holders were checked
     local cancels_max = limit.is_shared and COMPETITORS_MAX or 1

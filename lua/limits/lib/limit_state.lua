@@ -73,8 +73,10 @@ local function get_limits()
     local names = { 'queue:' .. task.queue, 'task:' .. task.name }
     local tenant = option(task, OPTION.TENANT)
     if tenant then names[3] = 'tenant:' .. tenant end
+    -- A superseded task has the slot of its unique key until it ends, see count_held.
+    local has_once = has_flag(task, FLAG.SUPERSEDED) and not has_flag(task, FLAG.HOLDS_SLOTS)
     for name in string.gmatch(option(task, OPTION.LIMITS) or '', '[^,]+') do
-      names[#names + 1] = name
+      if not (has_once and string.sub(name, 1, 5) == 'once:') then names[#names + 1] = name end
     end
     return names
   end
@@ -132,7 +134,13 @@ local function get_limits()
   end
 
   function limits.count_held(slot)
-    return read_or_nil('ZCARD', key('slots:', slot)) or 0
+    local held = read_or_nil('ZCARD', key('slots:', slot)) or 0
+    local digest = held == 0 and string.match(slot, '^once:(.*)')
+    if not digest then return held end
+    -- An earlier call of the unique key may be between two runs, see tasks/lib/keep_last.
+    local earlier_id = read_or_nil('GET', key('earlier-call:', digest))
+    local earlier = earlier_id and load_record(earlier_id)
+    return earlier and not has_ended(earlier) and 1 or 0
   end
 
   -- Returns the units that a task's start takes from quotas.
@@ -557,18 +565,18 @@ local function get_limits()
 
   -- Releases the slots of a claim that has ended. With `keep_paid`, the next run pays nothing.
   function limits.release(task, keep_paid)
-    local held = has_flag(task, FLAG.HOLDS_SLOTS)
+    local held_slots = has_flag(task, FLAG.HOLDS_SLOTS) and limits.slots_of(task)
     if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
     remove_flag(task, FLAG.HOLDS_SLOTS)
     if not keep_paid then remove_flag(task, FLAG.PAID_LIMITS) end
-    if not held then return end
+    if not held_slots then return end
     if not limits.is_shard_0 then
       send_to_shard(0, 'release', task.id, string.format('%.0f', now_us))
     end
     redis.call('ZREM', KEYS[1] .. 'due', DUE.KEPT_SLOTS .. task.id)
-    for _, slot in ipairs(limits.slots_of(task)) do
+    for _, slot in ipairs(held_slots) do
       if read_or_nil('ZREM', key('slots:', slot), task.id) == 1 then limits.wake(slot) end
     end
   end

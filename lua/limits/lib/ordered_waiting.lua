@@ -135,10 +135,8 @@ local function make_ordered_waiting(limits, internals)
     end
   end
 
-  -- Puts a task that had ended behind all tasks of its key. The caller writes the record.
-  function order.join_again(task)
-    local slot, refusal = ordered_key_of(task)
-    if not slot or refusal then return end -- a claim reports the refusal
+  -- Puts a stored task behind all tasks of a key. The caller writes the record.
+  function order.append(task, slot)
     redis.pcall('ZREM', key('limit-order:', slot), task.id) -- from a late declaration just now
     append_places(slot, { task.id })
     add_flag(task, FLAG.HAS_PLACE)

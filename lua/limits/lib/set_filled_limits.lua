@@ -9,16 +9,12 @@ If the key is ordered, the task takes its place at once. Until then, limits/lib/
 no younger task of any ordered key start.
 ]]
 --- @include limits/lib/ordered_keys
+--- @include tasks/lib/replace_spec
 -- The task must have released its slots. The caller writes the record.
 local function set_filled_limits(task, limits)
-  local both_options = ' [' .. OPTION.LIMITS .. OPTION.LIMIT_TEMPLATES .. ']=[^ ]*'
-  local others = string.gsub(task.options, both_options, '')
   local value = string.match(limits, '^%S*') -- a space or a newline would damage the record
-  task.options = others .. ' ' .. OPTION.LIMITS .. '=' .. value
-  local spec = task.queue .. ' ' .. task.name .. task.options
-  local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
-  task.text = head .. string.sub(task.text, task.args_start)
-  task.args_start = #head + 1
+  local without_templates = with_word(spec_of(task), OPTION.LIMIT_TEMPLATES, '')
+  replace_spec(task, with_word(without_templates, OPTION.LIMITS, value))
 
   redis.pcall('ZREM', KEYS[1] .. 'filling-keys', task.id)
   local ordered_key, refusal = ordered_key_of(task)

@@ -22,6 +22,7 @@ on each permit that holds slots (DUE.PERMIT_CHECK).
   STRING permit:<id>          the request that was granted; FLAG.CANCEL_REQUESTED: the task is being
                               cancelled
   ZSET limit-remote:<slot>    ids of refused tasks, best first
+  STRING remote-tenant:<id>   the tenant of such a task, or "", if its limit has a policy
   STRING holders-checked:<id> one of the holders that a task has just checked, see `checks_holders`
   On other shards
   STRING permit-request:<id>  "<ticket> <entry> <the slot that it waited for, or ->"
@@ -146,7 +147,16 @@ local function make_shared_limits(limits, internals)
   function shared.add_remote(slot, task, wake_ms)
     redis.call('ZADD', key('limit-remote:', slot), task.rank, task.id)
     redis.call('PEXPIRE', key('limit-remote:', slot), KEPT_MS)
+    if (limits.get(slot) or { policy = LIMIT_POLICY.QUEUE }).policy ~= LIMIT_POLICY.QUEUE then
+      local tenant = option(task, OPTION.TENANT) or ''
+      redis.call('SET', key('remote-tenant:', task.id), tenant, 'PX', KEPT_MS)
+    end
     limits.wake_at(slot, wake_ms)
+  end
+
+  -- Returns whether a task in limit-remote:<slot> is known to have this tenant, which may be nil.
+  function shared.has_tenant(id, tenant)
+    return read_or_nil('GET', key('remote-tenant:', id)) == (tenant or '')
   end
 
   -- Wakes a worker to learn of a time that this call has set: shard 0 may have no tasks for it.

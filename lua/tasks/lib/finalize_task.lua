@@ -97,13 +97,16 @@ local function store_plan_outcome(plan, id, state, task)
   )
 end
 
+-- Most tasks have no unique key, so they do not pay for defining this.
+local function get_release_unique_key()
+  --- @include tasks/lib/release_unique_key
+  return release_unique_key
+end
+
 -- Removes the unique key, timers and cancel request of an ended task, and updates its schedule.
 local function clean_up_options(task)
   local unique = option(task, OPTION.UNIQUE)
-  if unique and not option(task, OPTION.UNIQUE_FOR) then
-    local key = KEYS[1] .. 'unique:' .. unique
-    if redis.pcall('GET', key) == task.id then redis.call('DEL', key) end
-  end
+  if unique then get_release_unique_key()(task, unique) end
   if option(task, OPTION.QUEUE_TIMEOUT) then
     redis.call('ZREM', KEYS[1] .. 'due', DUE.QUEUE_TIMEOUT .. task.id)
   end

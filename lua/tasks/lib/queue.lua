@@ -5,6 +5,7 @@ HASH queue:<name>
   settings   "<paused> <strict> <high> <low> <max_bytes>", missing while all are 0, and " 1" behind
              it when tenants do not take turns
   share      on several shards: "<version> <tasks> <bytes> <locked_until>", see shards/backlog_share
+  reserved   room for flows that are starting, see flows/lib/reserved_room
   wanted     when a producer last found the queue full, in milliseconds
   waiting, scheduled, ready, running, suspended, bytes (spec and arguments of ready and scheduled
     tasks): current values
@@ -56,10 +57,15 @@ end
 
 -- Returns how many tasks wait, and how many bytes they take.
 local function backlog_of(name)
-  local ready, scheduled, bytes =
-    unpack(redis.call('HMGET', KEYS[1] .. 'queue:' .. name, 'ready', 'scheduled', 'bytes'))
-  local tasks = (tonumber(ready) or 0) + (tonumber(scheduled) or 0)
-  return tasks, tonumber(bytes) or 0
+  local ready, scheduled, bytes, reserved = unpack(
+    redis.call('HMGET', KEYS[1] .. 'queue:' .. name, 'ready', 'scheduled', 'bytes', 'reserved')
+  )
+  local backlog = (tonumber(ready) or 0) + (tonumber(scheduled) or 0)
+  if reserved then
+    --- @include flows/lib/reserved_room
+    backlog = backlog + count_reserved(name, reserved)
+  end
+  return backlog, tonumber(bytes) or 0
 end
 
 -- Wakes producers that wait for room with one token for each free place, if any of them asked

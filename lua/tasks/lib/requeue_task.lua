@@ -1,33 +1,83 @@
 --[[
 tasks/lib/requeue_task: makes a task ready again, as tasks/requeue_tasks describes.
 
-The caller prepares the journal, and ends with flush_changes().
+The caller asks admit_again, prepares the journal, calls requeue_task, and ends with flush_changes().
 ]]
+--- @include tasks/lib/admission
 --- @include tasks/lib/finalize_task
--- Starts its timeouts again, and takes its unique key back unless another task has it.
-local function reset_options(task)
-  local timers = {
-    [OPTION.QUEUE_TIMEOUT] = DUE.QUEUE_TIMEOUT .. task.id,
-    [OPTION.TOTAL_TIMEOUT] = DUE.TOTAL_TIMEOUT .. task.id,
+--- @include tasks/lib/restart_timers
+--- @include tasks/lib/replace_spec
+-- Whether a node would run although its flow has not let it. A callback may, after the matching end.
+local function is_ahead_of_its_flow(task)
+  if not has_flag(task, FLAG.ENDED_WAITING) then return false end
+  local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. option(task, OPTION.FLOW), 'state')
+  -- A CALLBACK is the first letter of the state at which it runs.
+  return type(state) ~= 'string' or option(task, OPTION.CALLBACK) ~= string.sub(state, 1, 1)
+end
+
+-- Returns the id of a task in OPTION.DEPENDS_ON that is not known to have succeeded, or nil. It
+-- returns "" if the record may not list them all. `succeeded` has ids of other shards in a row.
+local function find_unfinished_parent(task, succeeded)
+  local LISTED_MAX = 100
+  local has_started = task.fence ~= '0' or task.crashes > 0 or has_flag(task, FLAG.BEGUN_BY_WORKER)
+  if has_started then return nil end
+  local listed = 0
+  for id in string.gmatch(option(task, OPTION.DEPENDS_ON) or '', '[^,]+') do
+    local parent = load_record(id)
+    local has_succeeded = parent and get_flows().last_of(parent).state == STATE.SUCCEEDED
+    if not has_succeeded and not string.find(succeeded, id, 1, true) then return id end
+    listed = listed + 1
+  end
+  return listed == LISTED_MAX and '' or nil
+end
+
+-- Returns the status by which an ended task breaks the first rule of tasks/lib/admission, or nil.
+local function find_rerun_refusal(task, succeeded)
+  if is_ahead_of_its_flow(task) then return ENQUEUED.UNSTARTED_NODE .. option(task, OPTION.FLOW) end
+  if has_flag(task, FLAG.SUPERSEDED) then return ENQUEUED.SUPERSEDED end
+  local parent = find_unfinished_parent(task, succeeded)
+  return parent and ENQUEUED.UNFINISHED_PARENT .. parent
+end
+
+-- Returns nil if a task may be requeued, or else an ENQUEUED status. After NO_ROOM, it has the queue
+-- and the bytes that the task needs. begin_admission must have been called.
+local function admit_again(task, succeeded)
+  if not has_ended(task) then return nil end -- a scheduled task still has its room and its keys
+  local candidate = {
+    stored_spec = spec_of(task),
+    queue = task.queue,
+    unique = option(task, OPTION.UNIQUE) or '',
+    mode = '',
+    refusal = find_rerun_refusal(task, succeeded),
+    has_ended = true,
   }
-  for letter, member in pairs(timers) do
-    local limit_ms = option(task, letter)
-    if limit_ms then redis.call('ZADD', KEYS[1] .. 'due', now + limit_ms, member) end
-  end
-  local unique = option(task, OPTION.UNIQUE)
-  if unique and not option(task, OPTION.UNIQUE_FOR) then
-    redis.call('SET', KEYS[1] .. 'unique:' .. unique, task.id, 'NX')
-  end
+  prepare_candidate(candidate)
+  local size = task_bytes(task)
+  local status = admit(candidate, task.id, size)
+  if status == ENQUEUED.NO_ROOM then return string.format('%s%s %d', status, task.queue, size) end
+  return status
 end
 
 -- Puts a task that had ended at the end of its ordered key, if it has one.
 local function join_ordered_key(task)
   apply_declaration(task) -- it may get its limits only now
   if not option(task, OPTION.LIMITS) then return end
-  get_limits().order().join_again(task)
+  local order = get_limits().order()
+  local slot, refusal = order.key_of(task)
+  -- Only such late limits can still be refused here. A claim reports that.
+  if slot and not refusal then order.append(task, slot) end
 end
 
-local function requeue_task(task)
+-- `changes` is "" or has words of a spec line. One without a value removes its option.
+local function change_options(task, changes)
+  local spec = spec_of(task)
+  for letter, value in string.gmatch(changes, '(%a)=(%S*)') do
+    spec = with_word(spec, letter, value)
+  end
+  replace_spec(task, spec)
+end
+
+local function requeue_task(task, changes)
   local had_ended = has_ended(task)
   if task.state == STATE.SCHEDULED then
     redis.call('ZREM', KEYS[1] .. 'due', task.id)
@@ -38,6 +88,7 @@ local function requeue_task(task)
     on_task_keys(task.id, 'PERSIST')
   end
   get_task_runs().revoke_end(task)
+  change_options(task, changes)
   task.state = STATE.READY
   task.version = task.version + 1
   task.since = now
@@ -59,6 +110,7 @@ local function requeue_task(task)
     .. FLAG.HAS_OUTPUT
     .. FLAG.BEGUN_BY_WORKER
     .. FLAG.HAS_PLACE
+    .. FLAG.SUPERSEDED
   remove_flag(task, '[^' .. KEPT_FLAGS .. ']')
   if not option(task, OPTION.FLOW) then
     local edges_done =
@@ -77,7 +129,7 @@ local function requeue_task(task)
   task.mailbox = '-'
   if had_ended then join_ordered_key(task) end
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
-  if task.options ~= '' then reset_options(task) end
+  restart_timers(task, 0)
   redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
   make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
   add_event(task.id, 'requeued', task)

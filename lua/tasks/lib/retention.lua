@@ -190,7 +190,12 @@ local function get_retention()
       key('needed-by:', id),
       key('journal:', id)
     )
-    if task then remember_given_id(task, 0) end
+    if not task then return end
+    remember_given_id(task, 0)
+    local unique = option(task, OPTION.UNIQUE) -- see tasks/lib/keep_last
+    if unique and redis.pcall('GET', key('last-call:', unique)) == id then
+      redis.call('DEL', key('last-call:', unique))
+    end
   end
 
   -- Deletes a task now, or as soon as it is not needed, and takes it off the list of dead letters.

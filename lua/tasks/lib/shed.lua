@@ -121,15 +121,16 @@ local function shed_less_urgent(group)
 end
 
 -- Sheds less urgent tasks until this one fits, and returns nil. Otherwise it returns the task's
--- status: SHED if the task was shed itself, or NO_ROOM if the call has done enough.
+-- status: SHED if the task was shed itself, or NO_ROOM if the call has done enough. `left` is the
+-- room of tasks/lib/admission, or false if no other task may be shed.
 local function shed_for_room(group, id, args, left, size)
   if sheds_left <= 0 then return ENQUEUED.NO_ROOM end
   local max_bytes = get_queue_settings(group.queue).max_bytes
   local can_ever_fit = max_bytes == 0 or size <= max_bytes
-  -- A queue that is above its bounds only has to stay as large as it is.
-  left.tasks = math.max(0, left.tasks)
-  left.bytes = math.max(0, left.bytes)
-  while can_ever_fit do
+  while left and can_ever_fit do
+    -- A queue that is above its bounds only has to stay as large as it is.
+    left.tasks = math.max(0, left.tasks)
+    left.bytes = math.max(0, left.bytes)
     if left.tasks >= 1 and left.bytes >= size then return nil end
     local freed_bytes = shed_less_urgent(group)
     if freed_bytes == nil then return ENQUEUED.NO_ROOM end

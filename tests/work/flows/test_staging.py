@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -45,7 +46,7 @@ def add_calls(
     return [*calls.add_tasks(submitted.id, nodes, edges, added_by=member)]
 
 
-def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
+def run_all(flows: FlowClient, growth: Sequence[Call[Any]]) -> None:
     """Run all calls."""
     for call in growth:
         flows.run(call)

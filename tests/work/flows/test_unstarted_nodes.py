@@ -125,7 +125,9 @@ def test_the_command_says_which_dead_letter_it_has_kept(
     card = id_of(client, flow_id, "card")
     time_out(client, card)
 
-    assert shell.json("queue", "dead-letter", "requeue", card)["kept"] == {card: flow_id}
+    kept = shell.json("queue", "dead-letter", "requeue", card)["kept"]
+
+    assert f"coordq flow retry {flow_id}" in kept[card]
 
 
 def test_a_rewind_does_not_pass_an_approval(client: Client) -> None:

@@ -182,7 +182,6 @@ def _everything(  # noqa: PLR0917
         ({"unique": "{later}"}, "defined before"),
         ({"limits": ["{plan}"]}, "limit name"),
         ({"limits": ["openai:{api_key}"]}, "secret"),
-        ({"limits": ["plan:{plan}"], "unique": "{user}", "on_duplicate": "replace"}, "replace"),
     ],
 )
 def test_a_wrong_template_is_refused_at_import(options: dict[str, Any], words: str) -> None:

@@ -363,10 +363,12 @@ def test_a_task_larger_than_its_queue_is_shed_alone(shard: ShardClient) -> None:
 
 
 def test_a_shed_task_can_be_retried(shard: ShardClient) -> None:
-    """It is a dead letter."""
+    """It is a dead letter, which needs room like any other task."""
     shard.set_queue_options(max_backlog=1)
     (low,) = fill(shard, 1, priority="low")
     shed(shard)
+    assert shard.requeue(low) == ["no-room"]
+    shard.claim_only()
 
     assert shard.requeue(low) == ["ok"]
     assert shard.state(low) == "ready"

@@ -81,7 +81,7 @@ def mailer(**options: Any) -> Agent:
         {"delay": 3600},
         {"queue": "default", "priority": "normal", "limits": (), "cost": 1, "role": ""},
         {"headers": {"kind": "own"}, "tenant": "other", "budget": 7, "expires": 90},
-        {"unique": "key", "on_duplicate": "keep-last"},
+        {"unique": "key", "on_duplicate": "keep-last", "tenant": "other"},
     ],
 )
 def test_the_task_is_stored_as_if_its_client_had_known_the_options(

@@ -172,12 +172,12 @@ def test_a_requeued_task_holds_its_key_again(shard: ShardClient) -> None:
 
 
 def test_a_requeued_task_does_not_take_its_key_from_another(shard: ShardClient) -> None:
-    """An operator may run it again, but the other task keeps the key."""
+    """It stays a dead letter, and the other task keeps the key."""
     first = shard.enqueue("job", unique="u")
     shard.finish_one(shard.claim_only(), "failed")
     second = shard.enqueue("job", unique="u")
 
-    assert shard.requeue(first) == ["ok"]
+    assert shard.requeue(first) == ["duplicate"]
 
     assert shard.execute("GET", key(shard, "u")).decode() == second
 

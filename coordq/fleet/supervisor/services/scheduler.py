@@ -21,6 +21,7 @@ from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.occurrences import MissedOccurrences
 from coordq.work.schedules.operations import with_declared_options
 from coordq.work.tasks.shards.api import find_room
+from coordq.work.tasks.shards.calls import room_for
 
 CHECK_S: Final = 1.0
 """How often to check for a new schedule that is due before all others."""
@@ -112,7 +113,7 @@ class Scheduler(ShardService):
             if outcome == "full" and term.shards > 1:
                 # The queue may have room on other shards.
                 request = view.schedule.task_request(occurrence_ms or 0, shard=shard)
-                is_full = await find_room(term.engine, [request])
+                is_full = await find_room(term.engine, room_for([request]))
                 if is_full:
                     call = calls.with_full_queue(call)
                 outcome = (await term.run(call)).outcome

@@ -13,6 +13,7 @@ from coordq.interfaces.cli.shared_options import (
     all_option,
     check_selection,
     confirm_count,
+    current_options_option,
     dry_run_option,
     ids_argument,
     limit_option,
@@ -81,22 +82,30 @@ def _confirmed(
 
 @dead_letter_command.command("requeue")
 @_selection
-def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
-    """Run dead letters again, with all their attempts."""
-    from coordq.work.tasks.dead_letters.calls import describe_unstarted_node
+@current_options_option
+def dead_letter_requeue(
+    cli: GlobalOptions, *, ids: tuple[str, ...], current_options: bool, **options: Any
+) -> None:
+    """Run dead letters again, with all their attempts.
+
+    A task stays a dead letter if its queue is full, if another task holds its unique key, or if
+    its parents have not let it start. The command says which ones it has kept.
+    """
+    from coordq.work.tasks.dead_letters.calls import summarize_refusals
 
     if ids or not sys.stdin.isatty():  # nothing is lost, so scripts may go on
         options["yes"] = True
     selected = _confirmed(cli, "Requeue", ids, **options)
     kept: dict[str, str] = {}
     with printing_warnings(cli):
-        requeued = cli.client.dead_letters.requeue(*ids, on_kept=kept.__setitem__, **selected)
+        requeued = cli.client.dead_letters.requeue(
+            *ids, current_options=current_options, on_kept=kept.__setitem__, **selected
+        )
     if not kept:
         print_changed(cli, "requeued", requeued, ids)
         return
     summary = f"requeued {pluralize(requeued, 'dead letter')}"
-    reasons = [f"kept {task_id}: {describe_unstarted_node(flow)}" for task_id, flow in kept.items()]
-    cli.print({"requeued": requeued, "kept": kept}, summary, *reasons)
+    cli.print({"requeued": requeued, "kept": kept}, summary, *summarize_refusals(kept))
 
 
 @dead_letter_command.command("purge")

@@ -51,7 +51,10 @@ def _ask(verb: str, text: str, visit: Visit) -> Question:
 def _requeue(visit: Visit) -> str:
     kept: dict[str, str] = {}
     done = visit.client.dead_letters.requeue(**_filters(visit), on_kept=kept.__setitem__)
-    note = f" Kept {len(kept):,} that never started: retry their flows instead." if kept else ""
+    note = ""
+    if kept:
+        task_id, reason = next(iter(kept.items()))
+        note = f" Kept {len(kept):,} that cannot run now, such as {task_id}: {reason}."
     return f"Requeued {pluralize(done, 'dead letter')}.{note}"
 
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 from uuid import UUID
 
 from coordq.base import inline, tracing
 from coordq.base.clock import monotonic
 from coordq.base.durations import Duration
-from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
+from coordq.base.ids import Id, as_id, id_to_uuid, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -23,17 +23,15 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     CoordqError,
     FlowFailed,
-    FlowNotFound,
     InvalidFlow,
-    InvalidInput,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
 )
 from coordq.work.flows import calls
-from coordq.work.flows._sync.backpressure import admit_flow
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
+from coordq.work.flows._sync.submission import retry_flow, submit_flow
 from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
 from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
@@ -139,8 +137,8 @@ class FlowsAPI(APIBase):
         Args:
             flow: A coordq.Flow, which can be run several times; or a compiled one, which has one
                 effect however often it is run.
-            on_full: What happens if a queue of the flow's tasks is full: wait for room, raise
-                QueueFull at once, or submit the flow anyway.
+            on_full: What happens if a queue of the flow's tasks is full, or has no room for those
+                that start at once: wait for room, raise QueueFull, or submit the flow anyway.
             on_full_timeout: How many seconds `on_full="wait"` waits. Defaults to 30.
             force: Also while the fleet is read-only.
 
@@ -159,26 +157,15 @@ class FlowsAPI(APIBase):
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
             compiled = replace(compiled, nodes=prepare_nodes(self._engine, compiled.nodes))
-            admit_flow(self._engine, compiled, on_full, timeout_s)
-            self._stage(compiled, force=force)
             note([compiled])
+            start = partial(calls.start, compiled, force=force)
             try:
-                self._engine.run(calls.start(compiled, force=force))
+                submit_flow(self._engine, compiled, start, on_full, timeout_s, force=force)
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
-
-    def _stage(self, compiled: CompiledFlow, *, force: bool) -> None:
-        try:
-            for call in calls.stage_pages(compiled, force=force):
-                self._engine.run(call)
-        except InvalidInput as error:
-            if error.code == "cannot-order":  # no repeat can complete the earlier pages
-                with suppress(FlowNotFound):
-                    delete_flow(self._engine, compiled.id)
-            raise
 
     def result(self, flow_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
@@ -358,13 +345,10 @@ class FlowsAPI(APIBase):
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
             Conflict: The flow is still running.
+            QueueFull: A queue has no room for the nodes that would start again at once.
         """
         flow_id = check_id(flow_id)
-        nonce = new_id()
-        more = True
-        while more:
-            done = self._engine.run(calls.retry(flow_id, retry_id=nonce))
-            more = done.more
+        retry_flow(self._engine, flow_id)
         return get_flow_view(self._engine, flow_id, nodes=False)
 
     def delete(self, flow_id: Id) -> None:

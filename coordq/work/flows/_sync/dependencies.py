@@ -9,23 +9,22 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, NotReplicated, QueueFull, RedisUnreachable
-from coordq.work.flows._sync.backpressure import admit_dependent_tasks
-from coordq.work.flows.calls import add_dependent_task
-from coordq.work.flows.model import Edge
+from coordq.work.flows.calls import call_after
+from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.enqueue import (
     EnqueueResult,
+    MakeCall,
     TaskRequest,
-    id_conflict_error,
     with_task_ids,
 )
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds, without_shedding
 from coordq.work.tasks.shards._sync.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items
@@ -55,20 +54,19 @@ def enqueue_prepared(
     """Enqueues what `prepare` has returned, after the tasks with these ids."""
     requests = [blobs.store_args(engine, request) for request, _delay in checked]
     ids = [request.id for request in requests]
+    shards = set(map(shard_of, ids))
+    # A script cannot see whether a parent on another shard is missing, or has succeeded.
+    remote = [parent for parent in parents if shards - {shard_of(parent)}]
+    found = [(engine.run(get_task(parent))).task for parent in remote]
+    succeeded = [parent.id for parent in found if parent.state is TaskState.SUCCEEDED]
+    tasks = [
+        (request, call_after(parents, delay_ms, succeeded))
+        for request, (_, delay_ms) in zip(requests, checked, strict=True)
+    ]
     try:
-        admit_dependent_tasks(engine, requests)
+        results = _enqueue_all(engine, tasks)
     except QueueFull as error:
         raise with_task_ids(error, ids) from None
-    delays = [delay for _request, delay in checked]
-    calls = [
-        _call(request, parents, delay) for request, delay in zip(requests, delays, strict=True)
-    ]
-    shards = {call.shard for call in calls}
-    for parent in parents:
-        if shards - {shard_of(parent)}:  # the calls cannot see that it is missing
-            engine.run(get_task(parent))
-    try:
-        results = engine.run_many(calls)
     except NotReplicated as error:
         raise with_ids(error, ids) from None
     # Other shards are told now, since a parent may expire before a worker does it.
@@ -77,6 +75,17 @@ def enqueue_prepared(
             with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
                 flush_outbox(engine, shard, other)
                 flush_outbox(engine, other, shard)
+    return results
+
+
+def _enqueue_all(
+    engine: Engine, tasks: Sequence[tuple[TaskRequest, MakeCall]]
+) -> list[EnqueueResult]:
+    """Sends all tasks at once. Those that find no room then wait for it, one after the other."""
+    results = engine.run_many(make_call(request) for request, make_call in tasks)
+    for index, (request, make_call) in enumerate(tasks):
+        if results[index].no_room:
+            results[index] = operations.enqueue(engine, request, make_call)
     return results
 
 
@@ -95,17 +104,4 @@ def prepare(
     parents = dependency_ids(options[DEPENDS_ON])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
-    return builder.build(name, args, own, near=parents[0]), delay_ms
-
-
-def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:
-    edges = [Edge(parent) for parent in parents]
-    add_call = add_dependent_task(request, edges, delay_ms=delay_ms, force=request.template.force)
-
-    def read(reply: Any) -> EnqueueResult:
-        if reply[0] == b"different":
-            raise id_conflict_error(request.id)
-        add_call.read(reply)
-        return EnqueueResult(request.id)
-
-    return Call(add_call.script, add_call.shard, add_call.args, read)
+    return builder.build(name, args, without_shedding(own), near=parents[0]), delay_ms

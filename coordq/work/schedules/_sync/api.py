@@ -27,7 +27,7 @@ from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.shards._sync.api import find_room
-from coordq.work.tasks.shards.calls import full_error
+from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class SchedulesAPI(APIBase):
                     raise
                 # Only this shard's share of the queue may be full.
                 request = view.schedule.task_request(0, shard=shard)
-                if full := find_room(self._engine, [request]):
+                if full := find_room(self._engine, room_for([request])):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":

@@ -15,7 +15,8 @@ from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
 from coordq.work.tasks.calls.budgets import Budget, update_budget
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
+from coordq.work.tasks.dead_letters._sync.requeue import requeue
+from coordq.work.tasks.dead_letters.calls import DEAD, describe_refusal
 from coordq.work.tasks.model import Task, TaskState
 
 _log = logging.getLogger("coordq.tasks")
@@ -69,7 +70,9 @@ def set_budget(engine: Engine, task: Task, cap: float, *, leave: Collection[str]
     parents = {child.id: child.spec.parent for child in stopped}
     # children first, or a parent would find them failed again
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
-        requeue_and_warn(engine, [task_id], frozenset({TaskState.FAILED}))
+        answer = (requeue(engine, [task_id], DEAD))[task_id]
+        if answer.is_refusal:
+            _log.warning("Task %s stays a dead letter: %s.", task_id, describe_refusal(answer))
 
 
 def _failed_descendants(engine: Engine, task_id: str) -> dict[str, Task]:

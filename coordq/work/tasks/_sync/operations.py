@@ -3,24 +3,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from coordq.base import inline
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.calls import approvals_and_signals, queries
 from coordq.work.tasks.calls import enqueue as enqueue_calls
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest
 from coordq.work.tasks.shards._sync.api import enqueue_one, enqueue_rest, read_backlog
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit
-
-MakeCall = Callable[..., Call[EnqueueResult]]
-"""Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
-
+from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
 
 # -- enqueue -----------------------------------------------------------------------------------
 
@@ -82,16 +79,26 @@ def enqueue(
     return result
 
 
-def collect_results(
-    engine: Engine,
-    requests: Sequence[TaskRequest],
-    batches: Sequence[tuple[str, list[int]]],
-    replies: Sequence[list[EnqueueResult]],
-) -> list[EnqueueResult]:
-    """Returns the results in the order of the requests. Tasks that found no room wait for it.
+def enqueue_in_batches(engine: Engine, requests: Sequence[TaskRequest]) -> list[EnqueueResult]:
+    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask."""
+    results: dict[int, EnqueueResult] = {}
+    for batches in split_into_rounds(requests, engine.shards):
+        results |= _enqueue_round(engine, requests, batches)
+    for index, result in results.items():  # last, so that one refusal keeps no other task out
+        if not result.created:
+            enqueue_calls.check_duplicate(requests[index], result)
+    return [results[index] for index in range(len(requests))]
 
-    Raises QueueFull, DuplicateTask.
-    """
+
+def _enqueue_round(
+    engine: Engine, requests: Sequence[TaskRequest], batches: Sequence[Batch]
+) -> dict[int, EnqueueResult]:
+    """Sends batches at once, and then waits for room for what is left. Returns results by index."""
+    calls = batch_calls(requests, batches)
+    if len(batches) == 1:
+        replies = [engine.run(next(calls))]
+    else:
+        replies = engine.run_many(calls)
     without_room = [
         requests[index]
         for (_, places), reply in zip(batches, replies, strict=True)
@@ -109,10 +116,7 @@ def collect_results(
             results[index] = result
             if result.no_room:
                 results[index] = _retry_until_room(engine, requests[index])
-    for index, result in results.items():  # last, so that one refusal keeps no other task out
-        if not result.created:
-            enqueue_calls.check_duplicate(requests[index], result)
-    return [results[index] for index in range(len(requests))]
+    return results
 
 
 # -- inspect -----------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
@@ -43,12 +43,16 @@ class EnqueueResult(NamedTuple):
     """Why it cannot have its ordered key, if that is so: nothing has happened."""
 
 
+MakeCall = Callable[..., Call[EnqueueResult]]
+"""Makes the call for a request, and takes `on_full`, as `enqueue` does."""
+
+
 def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[EnqueueResult]:
     """Enqueues one task. The reply raises QueueFull when the request asks for that."""
     template = request.template
     mode = on_full or template.on_full
     args: tuple[Argument, ...] = (
-        _mode(mode, template),
+        on_full_argument(mode, template),
         *template.group_args,
         request.mailbox,
         "1",
@@ -64,7 +68,7 @@ def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[Enqueue
     return Call(_script(mode), shard_of(request.id), args, read)
 
 
-def _mode(on_full: str, template: TaskTemplate) -> str:
+def on_full_argument(on_full: str, template: TaskTemplate) -> str:
     """Returns the argument `on_full`. With a "!", it enqueues while the fleet is read-only."""
     return f"{on_full}!" if template.force else on_full
 
@@ -81,7 +85,7 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
         on_full: With "reject", all are enqueued or the reply raises QueueFull. With "wait", as many
             as fit are enqueued, and the others are marked `no_room`.
     """
-    args: list[Argument] = [_mode(on_full, requests[0].template)]
+    args: list[Argument] = [on_full_argument(on_full, requests[0].template)]
     # Neighbours with the same template and mailbox form a group, which begins with its size.
     template = None
     mailbox = ""

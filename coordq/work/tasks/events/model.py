@@ -28,7 +28,7 @@ EVENTS = {
     "crashed": "The process that ran a task died.",
     "lease-expired": "A task was taken from a worker that had stopped renewing its lease.",
     "requeued": "Somebody retried a task by hand.",
-    "replaced": "A waiting task got the arguments of a later one with the same unique key.",
+    "replaced": "A waiting task got the arguments and options of a later call of its unique key.",
     "declared": (
         "A task that was enqueued before its declaration got its declared options. The detail names"
         " those that came too late, such as a unique key."

@@ -20,12 +20,13 @@ from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.budgets import check_new_cap, set_budget
 from coordq.work.tasks.calls.queries import check_task_id, get_task
-from coordq.work.tasks.dead_letters.api import warn_about_flow
+from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.dead_letters.requeue import raise_if_refused, requeue_one, warn_about_flow
 from coordq.work.tasks.journal.api import get_children, get_history
 from coordq.work.tasks.journal.calls import reading_journal
 from coordq.work.tasks.journal.history import JournalHistory, spawned_ids
 from coordq.work.tasks.journal.model import SPAWN, STEP, WAIT, Entry, step_name
-from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
+from coordq.work.tasks.model import TERMINAL, Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.rewind.calls import OTHERS_MAX, rewind_task
 from coordq.work.tasks.rewind.consumers import check_unused
 from coordq.work.tasks.rewind.model import (
@@ -37,6 +38,7 @@ from coordq.work.tasks.rewind.model import (
     rewind_advice,
     wait_name,
 )
+from coordq.work.tasks.shards.api import find_room
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -65,9 +67,9 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
         raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
     if details.retention.outcome_only:
         raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
-    if task.ended_waiting:  # its steps are from before a retry of its flow
-        advice = f"Retry its flow with `coordq flow retry {task.spec.flow}`"
-        raise cannot_rewind(task, "the other nodes of its flow have not let it start", advice)
+    (answer,) = await engine.run(requeue_tasks([task_id], states=TERMINAL, check_only=True))
+    if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
+        await raise_if_refused(engine, task_id, answer)
     history = await get_history(engine, task_id)
     if (await engine.run(get_task(task_id))).task.version != task.version:
         raise _has_changed(task)  # another rewind may have dropped the step
@@ -94,15 +96,23 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
 
 
 async def rewind(
-    client: AsyncClient, task_id: str, name: str, *, version: int | None, budget: float | None
+    client: AsyncClient,
+    task_id: str,
+    name: str,
+    *,
+    version: int | None,
+    budget: float | None,
+    changes: str,
 ) -> None:
-    """Runs a task again from a step. Raises as `plan_rewind` does."""
+    """Runs a task again from a step. Raises as `plan_rewind` does, and QueueFull."""
     engine = client.engine
     plan = await plan_rewind(client, task_id, name)
     if version is not None and version != plan.task.version:
         raise _has_changed(plan.task)
     if budget is not None:
         check_new_cap(plan.task, budget)
+    # A refusal has to come before the children are cancelled.
+    await requeue_one(engine, task_id, TERMINAL, check_only=True)
     await _cancel_children(client, plan)
     if budget is not None:
         dropped = {child.id for child in plan.dropped_children}
@@ -114,14 +124,18 @@ async def rewind(
         versions=plan.versions,
         dropped_nodes=plan.dropped_nodes,
         needed_again=plan.needed_again,
+        changes=changes,
     )
-    status, flow_id = await engine.run(call)
-    if status == "missing":
+    answer = await engine.run(call)
+    while answer.status == "no-room" and not await find_room(engine, answer.room_needed(task_id)):
+        answer = await engine.run(call)
+    await raise_if_refused(engine, task_id, answer)
+    if answer.status == "missing":
         raise await engine.explain_missing(shard_of(task_id), task_not_found(task_id))
-    if status != "ok":
+    if answer.status != "ok":
         raise _has_changed(plan.task)
-    if flow_id:
-        await warn_about_flow(engine, flow_id)
+    if answer.detail:
+        await warn_about_flow(engine, answer.detail)
 
 
 def _has_changed(task: Task) -> Conflict:

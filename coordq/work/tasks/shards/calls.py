@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.errors import QueueFull
 from coordq.work.limits.model import LIMITS_SHARD
@@ -30,6 +31,22 @@ class Backlog(NamedTuple):
         too_many = 0 < self.max_backlog < self.tasks + tasks
         too_large = 0 < self.max_bytes < self.bytes + size
         return not (too_many or too_large)
+
+
+class RoomNeeded(NamedTuple):
+    """The room that a caller needs in a queue, on one shard."""
+
+    shard: int
+    queue: str
+    tasks: int
+    bytes: int
+
+
+def room_for(requests: Sequence[TaskRequest]) -> RoomNeeded:
+    """Returns the room that tasks of one queue and shard need."""
+    first = requests[0]
+    size = sum(map(size_of, requests))
+    return RoomNeeded(shard_of(first.id), first.template.spec.queue, len(requests), size)
 
 
 def size_of(request: TaskRequest) -> int:

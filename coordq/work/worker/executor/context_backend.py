@@ -44,12 +44,12 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
+from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
-from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.options import to_seconds, with_tenant_of, without_shedding
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
@@ -150,13 +150,15 @@ class ContextBackend:
         """Creates a task, and returns its id, which follows from its parent and its key."""
         await _outlast_outage(self.spending.book, claim)
         remote = [task_id for task_id in child.after if shard_of(task_id) != shard_of(claim.id)]
+        succeeded = []
         if remote:
             await self.keep_tasks(claim, remote)
-            await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
+            outcomes = await self.get_outcomes(remote)  # raises TaskNotFound, as no script can
+            succeeded = [one for one, (_, end) in outcomes.items() if end.state == "succeeded"]
         try:
             name = getattr(child.task, "name", child.task)
             with tracing.sending("spawn", _queue_of(child), name) as note:
-                task_id = await _outlast_outage(self._spawn, claim, label, child, entry)
+                task_id = await _outlast_outage(self._spawn, claim, label, child, entry, succeeded)
                 note([task_id])
                 return task_id
         except WritesLost:
@@ -166,7 +168,10 @@ class ContextBackend:
         except TaskCancelled:
             await self._lost(claim, "cancelled")
 
-    async def _spawn(self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry) -> str:
+    async def _spawn(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, succeeded: list[str]
+    ) -> str:
+        """Creates the child. `succeeded` are tasks of other shards that it need not wait for."""
         task_id = child_id(claim.id, child.key)
         journaled: dict[str, Any] = {"label": label, "entry": entry}
         if claim.spec.flow and not child.detached:
@@ -177,14 +182,17 @@ class ContextBackend:
                 return task_id
         name, args, options = _task_without_flow(child)
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
-        options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
+        options = {"result_ttl": SPAWNED_TTL_S, **with_tenant_of(claim.spec, resolved), "id": None}
         if child.after and options.get("unique") is not None:
             raise InvalidOption(
                 "unique= cannot be combined with after=: a task that waits holds no unique key. "
                 "Call ctx.wait_for first, and then spawn.",
                 option="unique",
             )
-        delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
+        delay_s = 0.0
+        if child.after:
+            delay_s = to_seconds("delay", options.pop("delay", 0))
+            options = dict(without_shedding(options))
         # One of its limits may be ordered, and then it must be on their shard.
         near = "" if options.get("limits") else claim.id
         request = self._task_builder.build(name, args, options, near=near)
@@ -194,11 +202,10 @@ class ContextBackend:
         request = request._replace(id=task_id, template=template)
         request = await blobs.store_args(self._engine, request)
         if child.after:
-            from coordq.work.worker.executor.flow_calls import add_waiting_task
+            from coordq.work.flows.calls import call_after
 
-            call = add_waiting_task(request, child, delay_ms=math.ceil(delay_s * 1000))
-            await self._engine.run(as_spawn(call, claim.key, child, task_id, **journaled))
-            return task_id
+            make_call = call_after(child.after, math.ceil(delay_s * 1000), succeeded)
+            return await self._enqueue_child(claim, child, request, make_call, **journaled)
         if shard_of(task_id) == shard_of(claim.id):
             return await self._enqueue_child(claim, child, request, **journaled)
         task_id = await self._spawn_on_other_shard(claim, label, child, request)
@@ -243,12 +250,17 @@ class ContextBackend:
             raise mark_final(error)
 
     async def _enqueue_child(
-        self, claim: Any, child: SpawnRequest, request: TaskRequest, **journaled: Any
+        self,
+        claim: Any,
+        child: SpawnRequest,
+        request: TaskRequest,
+        make_plain_call: MakeCall = enqueue,
+        **journaled: Any,
     ) -> str:
         task_id = request.id
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
-            plain = enqueue(request, on_full=on_full)
+            plain = make_plain_call(request, on_full=on_full)
             strict = request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict, **journaled)
 

@@ -15,7 +15,7 @@ from coordq.errors import QueueFull
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.scheduler import Scheduler
 from coordq.work.tasks.shards.api import rebalance, shed_for
-from coordq.work.tasks.shards.calls import Backlog, check_can_fit, size_of
+from coordq.work.tasks.shards.calls import Backlog, check_can_fit, room_for, size_of
 from coordq.work.tasks.shards.placement import shard_of_schedule
 from coordq.work.tasks.typed_options import Priority
 from tests.stepping import stepped
@@ -57,7 +57,7 @@ def test_a_frozen_producer_neither_keeps_nor_doubles_room(
 ) -> None:
     """It stops after any call, and goes on when another has the room. Each call arrives twice."""
     shards.client.queues.set("default", max_backlog=1)
-    frozen = rebalance(stepped(shards.client.engine), [task_request(shard=2)], 1)
+    frozen = rebalance(stepped(shards.client.engine), room_for([task_request(shard=2)]), 1)
     key = shards[0].key("queue:default")
     call = frozen.send(None)
     with suppress(StopIteration):

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
@@ -31,9 +32,9 @@ from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
-from coordq.work.flows._sync.backpressure import admit_flow
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow
+from coordq.work.flows._sync.submission import submit_flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks._sync import operations
@@ -48,6 +49,7 @@ from coordq.work.tasks.model import StatusWord
 from coordq.work.tasks.options import TaskOptions, template_of_call, to_seconds
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
+from coordq.work.tasks.shards.calls import RoomNeeded
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000
@@ -112,34 +114,32 @@ class ItemRuns:
         """Stages a flow, and starts it unless the item has a run by then."""
         flow = replace(flow, nodes=prepare_nodes(self._engine, flow.nodes))
         timeout_s = to_seconds("on_full_timeout", options.on_full_timeout)
-        admit_flow(self._engine, flow, options.on_full, timeout_s)
-        for call in calls.stage_pages(flow, force=options.force):
-            self._engine.run(call)
-        result = self._engine.run(self.start_flow_call(start, flow, options))
+        start_call = partial(self.start_flow_call, start, flow, options)
+        result = submit_flow(
+            self._engine, flow, start_call, options.on_full, timeout_s, force=options.force
+        )
         if not result.created:
             with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
                 delete_flow(self._engine, flow.id)
         return result
 
     def start_flow_call(
-        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
-    ) -> Call[EnqueueResult]:
+        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions, *, needs: str = ""
+    ) -> Call[EnqueueResult | RoomNeeded]:
         """The last call of `start_flow`."""
         return self._once(
             "plan_runs/start_flow",
-            calls.start(flow, force=options.force),
+            calls.start(flow, force=options.force, needs=needs),
             start,
             f"{flow.id} flow {flow.name} 0",
         )
 
-    def _once(
-        self, script: str, inner: Call[Any], start: ItemStart, entry: str
-    ) -> Call[EnqueueResult]:
-        """Makes `inner` depend on the item having no run."""
+    def _once(self, script: str, inner: Call[Any], start: ItemStart, entry: str) -> Call[Any]:
+        """Makes `inner` depend on the item having no run. A result of None becomes the run."""
         own_id = entry.partition(" ")[0]
         head = start.item, start.replaces, f"{entry} {start.incarnation}"
 
-        def read(reply: Any) -> EnqueueResult:
+        def read(reply: Any) -> Any:
             if reply[0] == b"no-plan":
                 raise NotFound(
                     f"Plan {self.plan!r} was deleted: open it anew.",

@@ -19,6 +19,7 @@ from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import (
     confirm,
     confirm_count,
+    current_options_option,
     dry_run_option,
     ids_argument,
     yes_option,
@@ -108,6 +109,7 @@ def cancel_command(
     "--from", "--from-step", "from_step", metavar="STEP", help="Repeat this step and all after it."
 )
 @option("--dry-run", "With --from, only print what would run again.", is_flag=True)
+@current_options_option
 @yes_option
 def retry_command(
     cli: GlobalOptions,
@@ -116,6 +118,7 @@ def retry_command(
     budget: float | None,
     from_step: str | None,
     dry_run: bool,
+    current_options: bool,
     yes: bool,
 ) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
@@ -132,11 +135,12 @@ def retry_command(
     def retry(client: Client, task_id: str) -> Outcome:
         try:
             with explaining_missing_task(client, task_id, "retry"):
-                state: str = client.tasks.retry(task_id, budget=budget).state.value
+                task = client.tasks.retry(task_id, budget=budget, current_options=current_options)
+            state: str = task.state.value
         except TaskNotFound as error:
             from coordq.interfaces.rq_jobs import find_task_of_job
 
-            if budget is not None:
+            if budget is not None or current_options:
                 raise
             if "flow" in error.facts:
                 state = client.flows.retry(task_id).state
@@ -147,7 +151,8 @@ def retry_command(
 
     change: Callable[[Client, str], Outcome] = retry
     if from_step is not None:
-        change = partial(_rewind, cli=cli, step=from_step, budget=budget, dry_run=dry_run, yes=yes)
+        changes: dict[str, Any] = {"budget": budget, "current_options": current_options}
+        change = partial(_rewind, cli=cli, step=from_step, dry_run=dry_run, yes=yes, **changes)
     with printing_warnings(cli):
         _for_each(cli, ids, change)
 
@@ -158,9 +163,9 @@ def _rewind(
     *,
     cli: GlobalOptions,
     step: str,
-    budget: float | None,
     dry_run: bool,
     yes: bool,
+    **changes: Any,
 ) -> Outcome:
     """Says what will run again, and then retries a task from a step."""
     with explaining_missing_task(client, task_id, "retry"):
@@ -172,9 +177,7 @@ def _rewind(
     if dry_run:
         return "nothing was changed", preview.to_json()
     confirm(f"Retry task {task_id} from step {preview.from_step!r}?", yes=not asks)
-    task = client.tasks.retry(
-        task_id, budget=budget, from_step=step, expected_version=preview.version
-    )
+    task = client.tasks.retry(task_id, from_step=step, expected_version=preview.version, **changes)
     return task.state.value, {"state": task.state.value, "worker": None, **preview.to_json()}
 
 

@@ -5,23 +5,20 @@ from __future__ import annotations
 
 import builtins
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
 
-from coordq.base import features
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import SMALL_PAGE
 from coordq.engine.schema import read_time
-from coordq.engine.sync_engine import Engine
-from coordq.errors import FlowNotFound, UnrecognizedData
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.dead_letters import calls
+from coordq.work.tasks.dead_letters._sync.requeue import read_changes, requeue
 from coordq.work.tasks.dead_letters.calls import describe_kept
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import (
@@ -32,12 +29,7 @@ from coordq.work.tasks.listing.model import (
     group_errors,
     select_dead_letters,
 )
-from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
-
-if TYPE_CHECKING:
-    from coordq.work.flows.status.view import FlowView
-
 
 _log = logging.getLogger("coordq.flows")
 
@@ -80,14 +72,17 @@ class DeadLettersAPI(APIBase):
         *ids: Id,
         everything: bool = False,
         limit: int | None = None,
+        current_options: bool = False,
         on_kept: Callable[[str, str], object] | None = None,
         **filters: Unpack[DeadLetterFilters],
     ) -> int:
-        """Makes dead letters ready again. Returns their number.
+        """Makes dead letters ready again, the oldest first. Returns their number.
 
         A node continues its failed flow. A warning is logged if a flow does not go on at once.
-        A node that failed while it waited for its parents stays a dead letter. `on_kept` is called
-        with its id and that of its flow; by default a warning is logged.
+
+        A task stays a dead letter if `client.tasks.retry` would refuse it, for example because its
+        queue is full or another task holds its unique key. `on_kept` is called with its id and the
+        reason; by default a warning is logged. `current_options` is as for `client.tasks.retry`.
 
         Selects by ids, by the filters of `list`, or takes `everything`; with `limit`, only that
         many of the newest. Raises InvalidOption without any selection, or with ids and filters.
@@ -95,15 +90,22 @@ class DeadLettersAPI(APIBase):
         chosen = self._choose(
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
-        report_kept = on_kept or _warn_of_unstarted_node
+        changes = read_changes(self._engine, chosen) if current_options else None
         done = 0
-        for group in by_shard(chosen, SMALL_PAGE):
-            answers = requeue_and_warn(self._engine, group, states=frozenset({TaskState.FAILED}))
-            for task_id, (answer, flow_id) in zip(group, answers, strict=True):
-                if answer == "ok":
+        kept: dict[str, str] = {}
+        for group in by_shard(list(dict.fromkeys(chosen)), SMALL_PAGE):
+            answers = requeue(self._engine, group, calls.DEAD, changes=changes)
+            for task_id, answer in answers.items():
+                if answer.status == "ok":
                     done += 1
-                elif answer == "unstarted":
-                    report_kept(task_id, flow_id)
+                elif answer.is_refusal:
+                    kept[task_id] = calls.describe_refusal(answer)
+        if on_kept:
+            for task_id, reason in kept.items():
+                on_kept(task_id, reason)
+        else:
+            for sentence in calls.summarize_refusals(kept):
+                _log.warning("The requeue %s.", sentence)
         return done
 
     def purge(
@@ -150,41 +152,6 @@ class DeadLettersAPI(APIBase):
             return [as_id(task_id) for task_id in ids]
         checked_limit = None if limit is None else whole("limit", limit)
         rows = TaskSearch(self._engine, wanted).rows()
-        return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]
-
-
-def requeue_and_warn(
-    engine: Engine, ids: Sequence[str], states: frozenset[TaskState]
-) -> list[tuple[str, str]]:
-    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now.
-
-    Returns the answers of `calls.requeue_tasks`.
-    """
-    answers = engine.run(calls.requeue_tasks(ids, states=states))
-    for flow_id in dict.fromkeys(flow for answer, flow in answers if answer == "ok" and flow):
-        warn_about_flow(engine, flow_id)
-    return answers
-
-
-def _warn_of_unstarted_node(task_id: str, flow_id: str) -> None:
-    _log.warning(
-        "Task %s stays a dead letter: %s.", task_id, calls.describe_unstarted_node(flow_id)
-    )
-
-
-def warn_about_flow(engine: Engine, flow_id: str) -> None:
-    """Logs what becomes of a flow that does not go on with its requeued node at once."""
-    with suppress(FlowNotFound, UnrecognizedData):  # the node is requeued all the same
-        with features.loading:
-            from coordq.work.flows._sync.lookup import get_flow_view
-        flow = get_flow_view(engine, flow_id, nodes=False)
-        _log.warning("A node of flow %r runs again by itself. %s", flow.name, _advice(flow))
-
-
-def _advice(flow: FlowView) -> str:
-    command = f"`coordq flow retry {flow.id}`"
-    if flow.state == TaskState.SUCCEEDED:
-        return f"The flow {flow.id} has succeeded without it, and does not use its result."
-    if flow.ended:
-        return f"The flow stays {flow.state} until you run {command}."
-    return f"Nodes that its failure stopped follow when the rest of flow {flow.id} has ended."
+        newest = sorted(rows, key=lambda row: (row.since_ms, row.id), reverse=True)[:checked_limit]
+        # The tasks of an ordered key have failed in their order, and a requeue has to keep that.
+        return [row.id for row in reversed(newest)]

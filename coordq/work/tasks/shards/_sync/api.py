@@ -9,7 +9,7 @@ outbox, which a client or a worker carries over.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from coordq.base.blocking_waits import waiting
@@ -18,15 +18,17 @@ from coordq.base.ids import new_id, shard_of
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, Call, blocking
 from coordq.engine.sync_engine import Engine
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue_many
+from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue_many
 from coordq.work.tasks.shards.calls import (
     Backlog,
+    RoomNeeded,
     apply_outbox,
     backlog_share,
     check_can_fit,
     full_error,
     read_outbox,
     read_shards,
+    room_for,
     size_of,
 )
 
@@ -39,29 +41,27 @@ PAGE: Final = 50
 _log = logging.getLogger("coordq.worker")
 
 
-def find_room(engine: Engine, requests: Sequence[TaskRequest]) -> Backlog | None:
-    """Moves room to the shard of these tasks of one queue.
+def find_room(engine: Engine, needed: RoomNeeded) -> Backlog | None:
+    """Moves room to the shard that needs it.
 
-    Returns None if they should try again, or the backlog of the queue if they do not fit.
+    Returns None if the caller should try again, or the backlog of the queue if that is full.
     """
-    backlog = read_backlog(engine, requests[0].template.spec.queue)
-    if not backlog.has_room(len(requests), sum(map(size_of, requests))):
+    backlog = read_backlog(engine, needed.queue)
+    if not backlog.has_room(needed.tasks, needed.bytes):
         return backlog
-    if not rebalance(engine, requests, backlog.version):
-        _pause(engine, requests[0], RETRY_S)
+    if engine.shards > 1 and not rebalance(engine, needed, backlog.version):
+        _pause(engine, needed, RETRY_S)
     return None
 
 
-def enqueue_one(
-    engine: Engine, request: TaskRequest, make_call: Callable[..., Call[EnqueueResult]]
-) -> EnqueueResult:
+def enqueue_one(engine: Engine, request: TaskRequest, make_call: MakeCall) -> EnqueueResult:
     """Enqueues a task; its `on_full` applies only if the whole queue is full. Raises QueueFull."""
     template = request.template
     deadline = monotonic() + template.on_full_timeout_s
     result = engine.run(make_call(request))
     while result.no_room:
         mode = None
-        if engine.shards > 1 and (full := find_room(engine, [request])):
+        if engine.shards > 1 and (full := find_room(engine, room_for([request]))):
             if template.on_full == "shed":
                 too_large = 0 < full.max_bytes < size_of(request)
                 if too_large or not shed_for(engine, request):
@@ -72,7 +72,7 @@ def enqueue_one(
                 raise full_error(full, template.spec.queue)
             else:
                 check_can_fit(full, request)
-                _wait(engine, request, min(deadline, monotonic() + BLOCK_S))
+                _wait(engine, room_for([request]), min(deadline, monotonic() + BLOCK_S))
         result = engine.run(make_call(request, on_full=mode))
     return result
 
@@ -90,7 +90,7 @@ def enqueue_rest(
             return results
         for queue in {request.template.spec.queue for request in rest}:
             for_queue = [request for request in rest if request.template.spec.queue == queue]
-            full_backlog = find_room(engine, for_queue)
+            full_backlog = find_room(engine, room_for(for_queue))
             if full_backlog:
                 if mode == "reject":
                     raise full_error(full_backlog, queue)
@@ -99,20 +99,19 @@ def enqueue_rest(
         results = [next(new_results) if result.no_room else result for result in results]
 
 
-def _wait(engine: Engine, request: TaskRequest, until: float) -> None:
-    queue = request.template.spec.queue
-    with waiting(queue):
+def _wait(engine: Engine, needed: RoomNeeded, until: float) -> None:
+    with waiting(needed.queue):
         while (left := until - monotonic()) > 0:
-            _pause(engine, request, min(left, CHECK_S))
-            backlog = read_backlog(engine, queue)
+            _pause(engine, needed, min(left, CHECK_S))
+            backlog = read_backlog(engine, needed.queue)
             is_low = not backlog.max_backlog or backlog.tasks <= backlog.resume_at
-            if is_low and backlog.has_room(1, size_of(request)):
+            if is_low and backlog.has_room(needed.tasks, needed.bytes):
                 return
 
 
-def _pause(engine: Engine, request: TaskRequest, seconds: float) -> Any:
-    shard = shard_of(request.id)
-    space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)
+def _pause(engine: Engine, needed: RoomNeeded, seconds: float) -> Any:
+    shard = needed.shard
+    space = keys.space(keys.root(engine.namespace, shard), needed.queue)
     return engine.execute(shard, "BLPOP", space, blocking(seconds), timeout_s=seconds)
 
 
@@ -122,25 +121,23 @@ def read_backlog(engine: Engine, queue: str) -> Backlog:
     return _total([part for part in parts if part is not None])
 
 
-def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> bool:
-    """Divides the free room anew, first of all for these tasks of one queue and shard.
+def rebalance(engine: Engine, needed: RoomNeeded, version: int) -> bool:
+    """Divides the free room of a queue anew, first of all for the shard that needs it.
 
     Returns False if another caller has come between.
 
     Args:
         version: From `read_backlog`.
     """
-    queue = requests[0].template.spec.queue
-    target = shard_of(requests[0].id)
+    queue = needed.queue
     parts: list[Backlog] = []
     for shard in range(engine.shards):
         if (part := engine.run(backlog_share(shard, "freeze", queue, version + 1))) is None:
             return False
         parts.append(part)
     total = _total(parts)
-    size = sum(map(size_of, requests))
-    tasks = _divide(total.max_backlog, [part.tasks for part in parts], target, len(requests))
-    sizes = _divide(total.max_bytes, [part.bytes for part in parts], target, size)
+    tasks = _divide(total.max_backlog, [part.tasks for part in parts], needed.shard, needed.tasks)
+    sizes = _divide(total.max_bytes, [part.bytes for part in parts], needed.shard, needed.bytes)
     for shard in reversed(range(engine.shards)):
         engine.run(backlog_share(shard, "grant", queue, version + 1, (tasks[shard], sizes[shard])))
     return True

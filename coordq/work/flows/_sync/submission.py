@@ -1,0 +1,86 @@
+# Generated from ../submission.py by scripts/generate_sync_client.py: do not edit.
+"""Starts and retries flows, as soon as their queues have room.
+
+The scripts decide whether there is room; see lua/flows/lib/admit_flow.lua.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from coordq.base import inline
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import new_id
+from coordq.engine.call import Call
+from coordq.engine.sync_concurrency import sleep
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict, InvalidInput, QueueFull, UnrecognizedData
+from coordq.work.flows import calls
+from coordq.work.flows._sync.lookup import delete_flow, get_flow_view
+from coordq.work.flows.model import CompiledFlow
+from coordq.work.tasks.shards._sync.api import CHECK_S, find_room
+from coordq.work.tasks.shards.calls import RoomNeeded, full_error
+
+T = TypeVar("T")
+
+
+def submit_flow(
+    engine: Engine,
+    flow: CompiledFlow,
+    make_start_call: Callable[..., Call[T | RoomNeeded]],
+    on_full: str,
+    timeout_s: float,
+    *,
+    force: bool,
+) -> T:
+    """Stores a flow and starts it. Returns the result of the call that has started it.
+
+    Args:
+        make_start_call: Takes `needs`, as `calls.start` does.
+        force: Also while the fleet is read-only.
+    """
+    # An inline runner makes room only after this call has returned.
+    waits_in_vain = inline.runner is not None and inline.runner.runs_new_tasks_next(engine)
+    is_forced = on_full == "force" or (on_full == "wait" and waits_in_vain)
+    needs = "" if is_forced else calls.needs_of_start(flow)
+    deadline = monotonic() + (timeout_s if on_full == "wait" else 0)
+    is_staged = False
+    try:
+        for call in calls.stage_pages(flow, force=force, needs=needs):
+            _run_when_room(engine, call, deadline)
+            is_staged = True
+        return _run_when_room(engine, make_start_call(needs=needs), deadline)
+    except (QueueFull, InvalidInput) as error:
+        is_refused = isinstance(error, QueueFull) or error.code == "cannot-order"
+        if is_staged and is_refused:
+            with suppress(Conflict):  # another caller has started the same compiled flow
+                delete_flow(engine, flow.id)
+        raise
+
+
+def retry_flow(engine: Engine, flow_id: str) -> None:
+    """Runs again what has not succeeded. Raises FlowNotFound, Conflict, QueueFull."""
+    needs = ""
+    with suppress(UnrecognizedData):  # one damaged node must not keep the others from running
+        needs = calls.needs_of_retry(get_flow_view(engine, flow_id, nodes=True))
+    next_page = partial(calls.retry, flow_id, retry_id=new_id(), needs=needs)
+    more = True
+    while more:
+        more = (_run_when_room(engine, next_page(), deadline=0)).more
+
+
+def _run_when_room(engine: Engine, call: Call[T | RoomNeeded], deadline: float) -> T:
+    """Repeats a call until it has the room that it needs. Raises QueueFull at the deadline."""
+    while isinstance(result := engine.run(call), RoomNeeded):
+        if full := find_room(engine, result):
+            with waiting(result.queue):
+                while full:
+                    if monotonic() >= deadline:
+                        raise full_error(full, result.queue)
+                    sleep(CHECK_S)
+                    full = find_room(engine, result)
+    return result

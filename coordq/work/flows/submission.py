@@ -1,0 +1,87 @@
+"""Starts and retries flows, as soon as their queues have room.
+
+The scripts decide whether there is room; see lua/flows/lib/admit_flow.lua.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from coordq.base import inline
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import new_id
+from coordq.engine.async_concurrency import sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.errors import Conflict, InvalidInput, QueueFull, UnrecognizedData
+from coordq.work.flows import calls
+from coordq.work.flows.lookup import delete_flow, get_flow_view
+from coordq.work.flows.model import CompiledFlow
+from coordq.work.tasks.shards.api import CHECK_S, find_room
+from coordq.work.tasks.shards.calls import RoomNeeded, full_error
+
+T = TypeVar("T")
+
+
+async def submit_flow(
+    engine: AsyncEngine,
+    flow: CompiledFlow,
+    make_start_call: Callable[..., Call[T | RoomNeeded]],
+    on_full: str,
+    timeout_s: float,
+    *,
+    force: bool,
+) -> T:
+    """Stores a flow and starts it. Returns the result of the call that has started it.
+
+    Args:
+        make_start_call: Takes `needs`, as `calls.start` does.
+        force: Also while the fleet is read-only.
+    """
+    # An inline runner makes room only after this call has returned.
+    waits_in_vain = inline.runner is not None and inline.runner.runs_new_tasks_next(engine)
+    is_forced = on_full == "force" or (on_full == "wait" and waits_in_vain)
+    needs = "" if is_forced else calls.needs_of_start(flow)
+    deadline = monotonic() + (timeout_s if on_full == "wait" else 0)
+    is_staged = False
+    try:
+        for call in calls.stage_pages(flow, force=force, needs=needs):
+            await _run_when_room(engine, call, deadline)
+            is_staged = True
+        return await _run_when_room(engine, make_start_call(needs=needs), deadline)
+    except (QueueFull, InvalidInput) as error:
+        is_refused = isinstance(error, QueueFull) or error.code == "cannot-order"
+        if is_staged and is_refused:
+            with suppress(Conflict):  # another caller has started the same compiled flow
+                await delete_flow(engine, flow.id)
+        raise
+
+
+async def retry_flow(engine: AsyncEngine, flow_id: str) -> None:
+    """Runs again what has not succeeded. Raises FlowNotFound, Conflict, QueueFull."""
+    needs = ""
+    with suppress(UnrecognizedData):  # one damaged node must not keep the others from running
+        needs = calls.needs_of_retry(await get_flow_view(engine, flow_id, nodes=True))
+    next_page = partial(calls.retry, flow_id, retry_id=new_id(), needs=needs)
+    more = True
+    while more:
+        more = (await _run_when_room(engine, next_page(), deadline=0)).more
+
+
+async def _run_when_room(engine: AsyncEngine, call: Call[T | RoomNeeded], deadline: float) -> T:
+    """Repeats a call until it has the room that it needs. Raises QueueFull at the deadline."""
+    while isinstance(result := await engine.run(call), RoomNeeded):
+        if full := await find_room(engine, result):
+            with waiting(result.queue):
+                while full:
+                    if monotonic() >= deadline:
+                        raise full_error(full, result.queue)
+                    await sleep(CHECK_S)
+                    full = await find_room(engine, result)
+    return result

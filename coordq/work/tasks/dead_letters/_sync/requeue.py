@@ -1,0 +1,179 @@
+# Generated from ../requeue.py by scripts/generate_sync_client.py: do not edit.
+"""Runs tasks again for an operator. A script decides whether they may enter their queues."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import features
+from coordq.base.ids import shard_of
+from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
+from coordq.errors import (
+    Conflict,
+    DuplicateTask,
+    FlowNotFound,
+    InvalidInput,
+    NotFound,
+    QueueFull,
+    TaskNotFound,
+    UnrecognizedData,
+)
+from coordq.work.tasks.blobs._sync.api import read_records
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
+from coordq.work.tasks.dead_letters import calls
+from coordq.work.tasks.dead_letters.calls import RequeueAnswer
+from coordq.work.tasks.model import TaskState, read_task
+from coordq.work.tasks.shards._sync.api import find_room, read_backlog
+from coordq.work.tasks.shards.calls import full_error
+
+if TYPE_CHECKING:
+    from coordq.work.flows.status.view import FlowView
+
+_log: Final = logging.getLogger("coordq.flows")
+
+
+def requeue(
+    engine: Engine,
+    ids: Sequence[str],
+    states: frozenset[TaskState],
+    *,
+    check_only: bool = False,
+    changes: Mapping[str, str] | None = None,
+) -> dict[str, RequeueAnswer]:
+    """Requeues a page of tasks of one shard, and returns the answer for each.
+
+    A script sees only its own shard. So this looks for room and for parents on the others, and
+    then asks again. It logs a warning for each flow that does not go on at once.
+    """
+    answers: dict[str, RequeueAnswer] = {}
+    succeeded: set[str] = set()
+    own_changes = {task_id: changes[task_id] for task_id in ids if changes and task_id in changes}
+    open_ids = list(ids)
+    while open_ids:
+        call = calls.requeue_tasks(
+            open_ids, states=states, check_only=check_only, succeeded=succeeded, changes=own_changes
+        )
+        latest = dict(zip(open_ids, engine.run(call), strict=True))
+        answers |= latest
+        open_ids = _ask_other_shards(engine, latest, succeeded) if engine.shards > 1 else []
+    flow_ids = (answer.detail for answer in answers.values() if answer.status == "ok")
+    for flow_id in dict.fromkeys(filter(None, flow_ids)):
+        warn_about_flow(engine, flow_id)
+    return answers
+
+
+def _ask_other_shards(
+    engine: Engine, answers: Mapping[str, RequeueAnswer], succeeded: set[str]
+) -> list[str]:
+    """Returns the refused tasks that should ask again. Adds their parents to `succeeded`."""
+    again = []
+    has_room: dict[str, bool] = {}  # by queue
+    for task_id, answer in answers.items():
+        if answer.status == "no-room":
+            needed = answer.room_needed(task_id)
+            if needed.queue not in has_room:
+                has_room[needed.queue] = find_room(engine, needed) is None
+            if has_room[needed.queue]:
+                again.append(task_id)
+        elif answer.status == "unfinished-parent" and answer.detail:
+            is_remote = shard_of(answer.detail) != shard_of(task_id)
+            if is_remote and _has_succeeded(engine, answer.detail):
+                succeeded.add(answer.detail)
+                again.append(task_id)
+    return again
+
+
+def _has_succeeded(engine: Engine, task_id: str) -> bool:
+    """Returns whether a task has succeeded, or a fallback in its place."""
+    with suppress(TaskNotFound, UnrecognizedData):
+        task = (engine.run(get_task(task_id))).task
+        if task.state is TaskState.FAILED and task.spec.fallback:
+            return _has_succeeded(engine, task.spec.fallback)
+        return task.state is TaskState.SUCCEEDED
+    return False
+
+
+def requeue_one(
+    engine: Engine,
+    task_id: str,
+    states: frozenset[TaskState],
+    *,
+    check_only: bool = False,
+    changes: Mapping[str, str] | None = None,
+) -> str:
+    """Requeues a task, and returns the status of its answer. Raises an error for a refusal."""
+    answers = requeue(engine, [task_id], states, check_only=check_only, changes=changes)
+    raise_if_refused(engine, task_id, answers[task_id])
+    return answers[task_id].status
+
+
+def raise_if_refused(engine: Engine, task_id: str, answer: RequeueAnswer) -> None:
+    """Raises QueueFull, DuplicateTask, InvalidInput (cannot-order) or Conflict for a refusal."""
+    if not answer.is_refusal:
+        return
+    message = f"Task {task_id} cannot be retried: {calls.describe_refusal(answer)}."
+    match answer.status:
+        case "no-room":
+            queue = answer.room_needed(task_id).queue
+            raise QueueFull(message, **full_error(read_backlog(engine, queue), queue).facts)
+        case "duplicate":
+            raise DuplicateTask(message, id=answer.detail)
+        case "cannot-order":
+            raise InvalidInput(message, code="cannot-order")
+        case "unstarted":
+            raise Conflict(message, id=task_id, flow=answer.detail)
+    raise Conflict(message, id=task_id)
+
+
+def read_changes(engine: Engine, ids: Sequence[str]) -> dict[str, str]:
+    """Returns by id what gives tasks the timeouts, attempts and backoff that they declare now.
+
+    Raises:
+        NotFound: No worker has declared one of them (`unknown-task`).
+    """
+    changes = {}
+    declarations: dict[str, list[Declaration]] = {}  # not from the cache, which may be older
+    for page in chunks(ids):
+        for task_id, record in (read_records(engine, page)).items():
+            if record is None:
+                continue
+            try:
+                spec = read_task(task_id, record).spec
+            except UnrecognizedData:  # the script leaves such a task alone too
+                continue
+            if spec.name not in declarations:
+                declarations[spec.name] = engine.run(get_declarations(spec.name))
+            if not declarations[spec.name]:
+                raise NotFound(
+                    f"No worker has declared task {spec.name!r}, so {task_id} cannot get its "
+                    "current options. Start such a worker, or retry with the old options. Nothing "
+                    "was changed.",
+                    code="unknown-task",
+                )
+            routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
+            declared = choose(declarations[spec.name], routing).options
+            changes[task_id] = calls.changes_from(spec.name, declared)
+    return changes
+
+
+def warn_about_flow(engine: Engine, flow_id: str) -> None:
+    """Logs what becomes of a flow that does not go on with its requeued node at once."""
+    with suppress(FlowNotFound, UnrecognizedData):  # the node is requeued all the same
+        with features.loading:
+            from coordq.work.flows._sync.lookup import get_flow_view
+        flow = get_flow_view(engine, flow_id, nodes=False)
+        _log.warning("A node of flow %r runs again by itself. %s", flow.name, _advice(flow))
+
+
+def _advice(flow: FlowView) -> str:
+    command = f"`coordq flow retry {flow.id}`"
+    if flow.state == TaskState.SUCCEEDED:
+        return f"The flow {flow.id} has succeeded without it, and does not use its result."
+    if flow.ended:
+        return f"The flow stays {flow.state} until you run {command}."
+    return f"Nodes that its failure stopped follow when the rest of flow {flow.id} has ended."

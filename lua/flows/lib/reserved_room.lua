@@ -1,0 +1,37 @@
+--[[
+flows/lib/reserved_room: counts the first nodes of flows that were admitted, but are not ready yet.
+
+A large flow starts in pages, and so does each retry of a flow. Until the last page, these nodes
+count as a part of the backlog, or other producers would take the same room.
+
+The field `reserved` of HASH queue:<name> has "<flow>:<tasks> " for each such flow. Nothing has to
+release an entry, because it counts only while its flow is still starting.
+]]
+local RESERVATION = '(%w+):(%d+) '
+
+-- Returns how many of the `tasks` that a flow has reserved may still become ready.
+local function still_reserved(flow, tasks)
+  local is_retrying = redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'at') == 1
+  if is_retrying then return tasks end
+  -- The first nodes are the children of the flow, see flows/lib/propagate_completion.
+  local progress = redis.call('HGET', KEYS[1] .. 'edge-progress', flow)
+  local started = progress and tonumber(string.match(progress, '^%d+'))
+  if not started then return 0 end
+  return math.min(tasks, redis.call('LLEN', KEYS[1] .. 'children:' .. flow) - started)
+end
+
+-- Returns the tasks that are reserved in a queue, and removes the entries that no longer count.
+local function count_reserved(queue, reservations)
+  local total = 0
+  local remaining = string.gsub(reservations, RESERVATION, function(flow, tasks)
+    local left = still_reserved(flow, tonumber(tasks))
+    total = total + left
+    return left == 0 and '' or nil
+  end)
+  if remaining == '' then
+    redis.call('HDEL', KEYS[1] .. 'queue:' .. queue, 'reserved')
+  elseif remaining ~= reservations then
+    redis.pcall('HSET', KEYS[1] .. 'queue:' .. queue, 'reserved', remaining)
+  end
+  return total
+end

@@ -1,0 +1,166 @@
+--[[
+tasks/lib/admission: decides whether a task may enter its queue.
+
+Every way into a queue asks `admit`: tasks/lib/create_tasks for enqueues, spawns, schedules and
+plans, flows/lib/add_flow_tasks for nodes and tasks with parents, and tasks/lib/requeue_task for
+retries by hand, requeues and rewinds. A task that was accepted does not ask again, so an automatic
+retry, a wait that ends and a node whose parents have ended are never refused.
+
+The rules are checked in this order:
+
+  1. A task that had ended may run again, and the tasks that it depends on have succeeded.
+  2. It can have a place in its ordered key, see limits/lib/ordered_keys.
+  3. No other task of its tenant holds its unique key, see tasks/lib/unique_keys.
+  4. Its queue has room. A duplicate adds no task, so it needs none.
+
+`admit` only notes what it has granted. The caller stores its tasks, and then calls
+write_admissions(). So a call that is refused as a whole has nothing to undo.
+
+A *candidate* describes tasks with equal options:
+
+  stored_spec  their spec line
+  queue        the queue in which they need room
+  unique       the digest of their unique key, or ""
+  mode         a UNIQUE_MODE, or ""
+  refusal      nil, or the ENQUEUED status by which they break one of the first two rules
+  ordered_key  nil, or their ordered key. prepare_candidate sets this
+
+A shard that has only a share of a queue's bounds does not know whether the queue is full. It
+neither rejects nor sheds, but answers ENQUEUED.NO_ROOM, until the caller has asked the other shards
+and passes reject-now or shed-now.
+]]
+--- @include lib/clock
+--- @include tasks/lib/queue
+-- The parameters of begin_admission.
+local on_full, has_asked_other_shards, make_room
+local room_left -- by queue, see room_in
+-- The ordered and unique keys of tasks that have found no room. A later task with such a key must
+-- not overtake them, even if it is smaller or has another queue.
+local waiting_keys
+local has_ordered_limits
+local unique_keys_module
+
+-- Few calls have a unique key, so this is made on first use.
+local function get_unique_keys()
+  if unique_keys_module then return unique_keys_module end
+  --- @include tasks/lib/unique_keys
+  unique_keys_module = make_unique_keys()
+  return unique_keys_module
+end
+
+-- Forgets what was granted so far. `mode` is the argument on_full of tasks/enqueue. `room_maker` is
+-- nil, or shed_for_room of tasks/lib/shed.
+local function begin_admission(mode, room_maker)
+  on_full = string.match(mode, '^%l*')
+  has_asked_other_shards = string.find(mode, '-now', 1, true) ~= nil
+  make_room = room_maker
+  room_left = {}
+  waiting_keys = {}
+  unique_keys_module = nil
+end
+
+-- Looks up the ordered key of a candidate. To be called once, before `admit`.
+local function prepare_candidate(candidate)
+  if not string.find(candidate.stored_spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then return end
+  has_ordered_limits = has_ordered_limits or redis.call('EXISTS', KEYS[1] .. 'ordered-limits')
+  if has_ordered_limits == 0 then return end
+  --- @include limits/lib/ordered_keys
+  local keys = find_ordered_keys(candidate.stored_spec)
+  local reason = #keys > 0 and find_order_refusal(candidate.stored_spec, keys)
+  if reason then
+    candidate.refusal = candidate.refusal or ENQUEUED.CANNOT_ORDER .. reason
+  else
+    candidate.ordered_key = keys[1]
+  end
+end
+
+-- Returns how many more tasks and bytes a queue takes, less what this call has granted. Returns
+-- false if nothing limits this call.
+local function room_in(queue)
+  local left = room_left[queue]
+  if left ~= nil then return left end
+  local settings = on_full ~= 'force' and get_queue_settings(queue)
+  left = false
+  if settings and settings.bounded then
+    --- @include shards/lib/backlog_share
+    local tasks, bytes = backlog_of(queue)
+    local share = get_share(queue)
+    local bounds = share or { tasks = settings.high, bytes = settings.max_bytes }
+    left = {
+      tasks = settings.high > 0 and bounds.tasks - tasks or math.huge,
+      bytes = settings.max_bytes > 0 and bounds.bytes - bytes or math.huge,
+      may_grow = share and not has_asked_other_shards,
+    }
+  end
+  room_left[queue] = left
+  return left
+end
+
+-- Takes room for a task from what is `left`. Returns a status if there is none. `holder` is the
+-- task that it replaces, if any.
+local function take_room(left, candidate, id, size, args, holder)
+  local stays_in_queue = holder and holder.queue == candidate.queue
+  local tasks = stays_in_queue and 0 or 1
+  local bytes = stays_in_queue and size - holder.size or size
+  -- A queue may be above its bounds, and must still take what does not add to them.
+  local fits = tasks <= math.max(0, left.tasks) and bytes <= math.max(0, left.bytes)
+  if not fits then
+    if not make_room or left.may_grow then return ENQUEUED.NO_ROOM end
+    -- Nothing else is shed for a replacement, since that could be the holder itself.
+    local refusal = make_room(candidate, id, args, not holder and left, size)
+    if refusal then return refusal end
+  end
+  left.tasks = left.tasks - tasks
+  left.bytes = left.bytes - bytes
+  return nil
+end
+
+-- Returns nil if a task may enter, or else its ENQUEUED status. `size` is what it counts against
+-- max_bytes. `args` are needed only by a new task that can be shed, or can replace another one.
+local function admit(candidate, id, size, args)
+  if candidate.refusal then return candidate.refusal end
+  local unique = candidate.unique ~= '' and candidate.unique
+  local ordered_key = candidate.ordered_key
+  if waiting_keys[unique] or waiting_keys[ordered_key] then return ENQUEUED.NO_ROOM end
+
+  local holder, effect
+  if unique then
+    holder, effect = get_unique_keys().find_holder(candidate, id)
+    if effect == 'refuse' then return ENQUEUED.DUPLICATE .. holder.id end
+  end
+
+  local replaced = effect == 'replace' and holder
+  local left = room_in(candidate.queue)
+  local refusal = left and take_room(left, candidate, id, size, args, replaced)
+  if refusal == ENQUEUED.NO_ROOM then
+    if unique then waiting_keys[unique] = true end
+    if ordered_key then waiting_keys[ordered_key] = true end
+  end
+  if refusal then return refusal end
+
+  if replaced then
+    get_unique_keys().replace(holder, candidate, id, size, args)
+    return ENQUEUED.DUPLICATE .. holder.id
+  end
+  if unique then get_unique_keys().take(candidate, id, size, holder) end
+  return nil
+end
+
+-- Stores the unique keys and the replacements that `admit` has granted.
+local function write_admissions()
+  if unique_keys_module then unique_keys_module.write() end
+end
+
+local function queue_full_reply(name)
+  local settings = get_queue_settings(name)
+  local tasks, bytes = backlog_of(name)
+  return { 'full', name, tasks, settings.high, bytes, settings.max_bytes }
+end
+
+-- To be called when a task has found no room. Returns the reply if the call is rejected for good.
+local function reject_or_wait(queue)
+  if on_full == 'reject' then return not room_left[queue].may_grow and queue_full_reply(queue) end
+  -- Only now do the scripts that free room wake producers, see tasks/lib/queue.
+  redis.call('HSET', KEYS[1] .. 'queue:' .. queue, 'wanted', now)
+  return nil
+end

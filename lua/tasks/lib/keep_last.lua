@@ -1,0 +1,38 @@
+--[[
+tasks/lib/keep_last: makes sure that the last call of a unique key is the one that runs last.
+
+With UNIQUE_MODE.KEEP_LAST, a call that cannot replace the holder creates a task, which takes the
+key. The earlier task gets FLAG.SUPERSEDED. It goes on until it ends, also through retries and waits,
+but it cannot be requeued afterwards. The new task waits for it in the limit once:<digest>.
+
+  STRING earlier-call:<digest>  the superseded task, until it ends. limits/lib/limit_state counts it
+                                as the holder of that limit's only slot, in whatever state it is
+  STRING last-call:<digest>     the last task of the key, if it has ended and could be requeued. It
+                                lives as long as the task, so that the next call can supersede it
+
+tasks/lib/release_unique_key has what happens when a task ends.
+]]
+--- @include tasks/lib/record
+-- Gives a task its flag, and returns its record; nil if there is none.
+local function mark_superseded(id)
+  local task = id and load_record(id)
+  if not task then return nil end
+  add_flag(task, FLAG.SUPERSEDED)
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
+  return task
+end
+
+-- To be called for each call that is accepted. `previous_id` has held the key until now, or is nil.
+local function supersede_earlier_calls(digest, previous_id)
+  local ONE_AT_ONCE = '0 0 0 '
+    .. LIMIT_WINDOW.BUCKET
+    .. ' 1 '
+    .. LIMIT_POLICY.QUEUE
+    .. ' 0 0 {"concurrency":1}'
+  redis.call('HSETNX', KEYS[1] .. 'limits', 'once', ONE_AT_ONCE)
+  mark_superseded(redis.call('GETDEL', KEYS[1] .. 'last-call:' .. digest))
+  local previous = mark_superseded(previous_id)
+  if previous and not has_ended(previous) then
+    redis.call('SET', KEYS[1] .. 'earlier-call:' .. digest, previous_id)
+  end
+end

@@ -1,0 +1,25 @@
+--[[
+tasks/lib/replace_spec: changes the spec line of a task.
+
+The caller writes the record, and corrects the counter `bytes` if the task is in it.
+]]
+local function get_word(options, letter)
+  return string.match(options, ' ' .. letter .. '=([^ ]*)')
+end
+
+-- Returns the options with another value for one of them. "" removes it.
+local function with_word(options, letter, value)
+  local others = string.gsub(options, ' ' .. letter .. '=[^ ]*', '')
+  return value == '' and others or others .. ' ' .. letter .. '=' .. value
+end
+
+local function spec_of(task)
+  return task.queue .. ' ' .. task.name .. task.options
+end
+
+local function replace_spec(task, spec)
+  local head = string.sub(task.text, 1, task.status_end) .. spec .. '\n'
+  task.text = head .. string.sub(task.text, task.args_start)
+  task.args_start = #head + 1
+  task.queue, task.options = string.match(spec, '^([^ ]+) [^ ]+(.*)$')
+end

@@ -1,0 +1,133 @@
+--[[
+tasks/lib/replace_task: gives the holder of a unique key the arguments and options of a newer call.
+
+The task keeps its id, its parent and those who wait for it. Its attempts and its timeouts start
+again. It keeps its place too, unless the call has another queue, priority, requirement or limit.
+
+Its start moves if the call has another OPTION.DELAY. With the same delay it does not, or steady
+calls would postpone the task for ever. Only UNIQUE_MODE.DEBOUNCE asks for that, and it ends when
+the key expires.
+]]
+--- @include blobs/lib/adopt
+--- @include lib/clock
+--- @include lib/event
+--- @include limits/lib/limit_state
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_index
+--- @include tasks/lib/record
+--- @include tasks/lib/replace_arguments
+--- @include tasks/lib/replace_spec
+--- @include tasks/lib/restart_timers
+--- @include tasks/lib/routes
+-- Returns the spec of the call, with the options that say where the old task has come from.
+local function merge_spec(old, spec)
+  for _, letter in ipairs({ OPTION.SPAWNED_BY, OPTION.INHERITED_BUDGETS, OPTION.CONTENT_DIGEST }) do
+    spec = with_word(spec, letter, get_word(old.options, letter) or '')
+  end
+  return spec
+end
+
+-- Applies another OPTION.UNIQUE_FOR, which still counts from the first call. Returns for how many
+-- milliseconds the key is held, or nil if that is until the task ends.
+local function update_key_lifetime(old, task)
+  local key = KEYS[1] .. 'unique:' .. option(task, OPTION.UNIQUE)
+  local new_ms = tonumber(option(task, OPTION.UNIQUE_FOR))
+  if not new_ms then
+    redis.call('PERSIST', key)
+    return nil
+  end
+  local left_ms = redis.call('PTTL', key)
+  local passed_ms = left_ms > 0 and (tonumber(option(old, OPTION.UNIQUE_FOR)) or 0) - left_ms or 0
+  local new_left_ms = math.max(1, new_ms - math.max(0, passed_ms))
+  if new_left_ms ~= left_ms then redis.call('PEXPIRE', key, string.format('%d', new_left_ms)) end
+  return new_left_ms
+end
+
+-- Returns the milliseconds until the task may start.
+local function choose_delay(old, task, candidate, key_left_ms)
+  local is_debounced = candidate.mode == UNIQUE_MODE.DEBOUNCE
+  local is_scheduled = old.state == STATE.SCHEDULED
+  local has_other_delay = option(old, OPTION.DELAY) ~= option(task, OPTION.DELAY)
+  if is_debounced and (is_scheduled or has_other_delay) then
+    return math.min(candidate.delay_ms, key_left_ms or math.huge)
+  end
+  if has_other_delay then return candidate.delay_ms end
+  local due_ms = is_scheduled and tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', old.id))
+  return math.max(0, (due_ms or now) - now)
+end
+
+-- Returns a text that is equal for tasks which wait in the same list, and for the same limits.
+local function place_of(task)
+  local limits = (option(task, OPTION.LIMITS) or '') .. (option(task, OPTION.LIMIT_TEMPLATES) or '')
+  return task.queue .. ' ' .. ready_list_of(task) .. ' ' .. limits
+end
+
+-- Takes a ready task from where it waits. A worker of its old list would still claim it there.
+local function leave_ready_list(task)
+  local limits = get_limits()
+  limits.remove_waiting(task)
+  local list = ready_list_of(task)
+  local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
+  for _, entry in ipairs({ limits.entries_of(task) }) do
+    if redis.call('LREM', key, -1, entry) == 1 then break end
+  end
+  if redis.call('EXISTS', key) == 0 then return remove_from_ready_index(task.queue, list) end
+  update_ready_index(task.queue, string.match(list, '^[^~]*~?'))
+end
+
+-- Gives up what the old options have taken from limits, and takes a place in a new ordered key.
+local function change_limits(old, task, ordered_key)
+  local limits = get_limits()
+  limits.release(old)
+  local order = limits.order()
+  local keeps_key = order.key_of(old) == ordered_key
+  if not keeps_key then order.leave(old) end
+  task.flags = old.flags
+  if not keeps_key and ordered_key then order.append(task, ordered_key) end
+end
+
+local function count_in_backlog(task, sign, bytes)
+  change_counter(task.queue, task.state == STATE.READY and 'ready' or 'scheduled', sign)
+  change_counter(task.queue, 'bytes', sign * bytes)
+end
+
+-- `candidate` is a group of tasks/lib/create_tasks.
+local function replace_task(id, candidate, args)
+  local old, task = load_record(id), load_record(id)
+  if not old then return end
+  local old_bytes = task_bytes(old)
+  replace_spec(task, merge_spec(old, candidate.stored_spec))
+  adopt_blob(id, args)
+  task.version = task.version + 1
+  task.attempt = 0
+  replace_arguments(task, args)
+  if has_ended(old) then -- a later task of the same call has shed it
+    local outcome = cjson.encode({ type = 'shed', reason = 'shed', message = 'its queue was full' })
+    return redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task, outcome))
+  end
+
+  local delay_ms = choose_delay(old, task, candidate, update_key_lifetime(old, task))
+  task.state = delay_ms > 0 and STATE.SCHEDULED or STATE.READY
+  local moves = task.state ~= old.state or place_of(task) ~= place_of(old)
+  if moves then
+    if old.state == STATE.READY then leave_ready_list(old) end
+    change_limits(old, task, candidate.ordered_key)
+    task.since = now
+    redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
+    if option(task, OPTION.REQUIREMENT) or has_flag(task, FLAG.LEFT_TO_WORKERS) then
+      register_route(task.queue, route_of(ready_list_of(task)))
+    end
+  end
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
+  restart_timers(task, delay_ms)
+
+  count_in_backlog(old, -1, old_bytes)
+  if moves and task.state == STATE.READY then
+    make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
+    wake_workers(task.queue, ready_list_of(task), 1) -- the event "replaced" wakes nobody
+  else
+    count_in_backlog(task, 1, task_bytes(task))
+  end
+  add_event(id, 'replaced', task)
+end

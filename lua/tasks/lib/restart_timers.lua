@@ -1,0 +1,18 @@
+--[[
+tasks/lib/restart_timers: starts the timers of a stored task again, from its present options.
+]]
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/record
+--- @include tasks/lib/timers
+local function restart_timers(task, delay_ms)
+  local id = task.id
+  redis.call('ZREM', KEYS[1] .. 'due', id, DUE.QUEUE_TIMEOUT .. id, DUE.TOTAL_TIMEOUT .. id)
+  set_timers({
+    ids = { id },
+    queue = task.queue,
+    list = ready_list_of(task),
+    delay_ms = delay_ms,
+    expires_ms = tonumber(option(task, OPTION.QUEUE_TIMEOUT) or 0),
+    total_ms = tonumber(option(task, OPTION.TOTAL_TIMEOUT) or 0),
+  })
+end

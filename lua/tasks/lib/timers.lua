@@ -1,0 +1,28 @@
+--[[
+tasks/lib/timers: starts the delay and the timeouts of tasks that enter a queue.
+]]
+--- @include lib/clock
+--- @include tasks/lib/ready_lists
+-- `tasks` has the fields ids, queue, list, delay_ms, expires_ms and total_ms, where 0 means none.
+local function set_timers(tasks)
+  if math.max(tasks.delay_ms, tasks.expires_ms, tasks.total_ms) <= 0 then return end
+  local due = {}
+  local function add_timer(ms, member)
+    due[#due + 1] = string.format('%d', now + ms)
+    due[#due + 1] = member
+  end
+  for _, id in ipairs(tasks.ids) do
+    if tasks.delay_ms > 0 then add_timer(tasks.delay_ms, id) end
+    if tasks.expires_ms > 0 then
+      add_timer(tasks.delay_ms + tasks.expires_ms, DUE.QUEUE_TIMEOUT .. id)
+    end
+    if tasks.total_ms > 0 then add_timer(tasks.total_ms, DUE.TOTAL_TIMEOUT .. id) end
+  end
+  redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
+  if tasks.delay_ms <= 0 then return end
+  -- a worker must learn that something is due earlier now
+  local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
+  if string.sub(first, -LENGTH.ID) == tasks.ids[1] then
+    wake_workers(tasks.queue, tasks.list, 1, true)
+  end
+end

@@ -1,0 +1,126 @@
+--[[
+tasks/lib/unique_keys: decides who holds a unique key, for tasks/lib/admission.
+
+STRING unique:<digest> has the id of the holder. With OPTION.UNIQUE_FOR it expires, and otherwise
+tasks/lib/release_unique_key deletes it. The client makes the digest from the task's name, its
+tenant and the key, because the digest also chooses the shard.
+
+STRING replaced:<id> says that the call with this id has replaced the holder, so that a repeat of
+it does nothing. It has the id of the holder, and then the OPTION.CONTENT_DIGEST of the call.
+]]
+--- @include tasks/lib/keep_last
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/record
+-- Most calls replace nothing, so they do not pay for defining this.
+local function get_replace_task()
+  --- @include tasks/lib/replace_task
+  return replace_task
+end
+
+local function make_unique_keys()
+  local unique_keys = {}
+  -- What this call has granted, as holders: {id, queue, size, can_be_replaced}. One that it has
+  -- created has the fields `candidate` and `previous`, and one that it has replaced `replacement`.
+  local granted, digests = {}, {}
+  local receipts = {} -- key of STRING replaced:<id> -> its value
+
+  local function key_of(digest)
+    return KEYS[1] .. 'unique:' .. digest
+  end
+
+  local function spec_option(candidate, letter)
+    return option({ options = candidate.stored_spec }, letter)
+  end
+
+  -- A task with stored progress would go on from what it has done for its old arguments.
+  local function can_be_replaced(task)
+    if task.state ~= STATE.READY and task.state ~= STATE.SCHEDULED then return false end
+    local journal, checkpoint =
+      KEYS[1] .. 'journal:' .. task.id, KEYS[1] .. 'checkpoint:' .. task.id
+    return redis.call('EXISTS', journal, checkpoint) == 0
+  end
+
+  local function load_holder(candidate, own_id)
+    local key = key_of(candidate.unique)
+    local id = redis.call('GET', key)
+    if not id or id == own_id then return nil end
+    local task = load_record(id)
+    -- The digests of version 0.1.0 and of other clients may lack the tenant.
+    if task and option(task, OPTION.TENANT) ~= spec_option(candidate, OPTION.TENANT) then
+      return nil
+    end
+    if not task or has_ended(task) then
+      local is_held_for_a_time = redis.call('PTTL', key) > 0
+      return is_held_for_a_time and { id = id } or nil
+    end
+    if candidate.mode == '' or not can_be_replaced(task) then return { id = id } end
+    return { id = id, queue = task.queue, size = task_bytes(task), can_be_replaced = true }
+  end
+
+  -- Returns the holder of a candidate's key or nil, and what follows from it: "refuse" the new
+  -- task, "replace" the holder with it, or nil if the new task gets the key.
+  function unique_keys.find_holder(candidate, id)
+    local holder = granted[candidate.unique] or load_holder(candidate, id)
+    if not holder then return nil end
+    if candidate.mode == '' then return holder, 'refuse' end
+    if holder.can_be_replaced then return holder, 'replace' end
+    if candidate.mode == UNIQUE_MODE.REPLACE then return holder, 'refuse' end
+    return holder, nil
+  end
+
+  local function grant(candidate, holder, size)
+    if not granted[candidate.unique] then digests[#digests + 1] = candidate.unique end
+    granted[candidate.unique] = holder
+    holder.queue = candidate.queue
+    holder.size = size
+  end
+
+  -- Grants the key to a task. `previous` is the holder that loses it, or nil.
+  function unique_keys.take(candidate, id, size, previous)
+    local holder = { id = id, can_be_replaced = true, candidate = candidate, previous = previous }
+    grant(candidate, holder, size)
+  end
+
+  -- Lets the call `id` replace a holder. Of several such calls only the last one is written.
+  function unique_keys.replace(holder, candidate, id, size, args)
+    grant(candidate, holder, size)
+    holder.replacement = { candidate = candidate, args = args }
+    receipts[KEYS[1] .. 'replaced:' .. id] = holder.id .. (candidate.digest or '')
+  end
+
+  local function write_key(digest, holder)
+    local candidate = holder.candidate
+    local key = key_of(digest)
+    local unique_ms = spec_option(candidate, OPTION.UNIQUE_FOR)
+    if not candidate.has_ended then
+      redis.call('SET', key, holder.id)
+      if unique_ms then redis.call('PEXPIRE', key, unique_ms) end
+    else
+      -- Its OPTION.UNIQUE_FOR counts from its enqueueing. If that time is over, a requeued task
+      -- holds the key only until it ends, or it would keep out the tasks of the next period.
+      redis.call('SET', key, holder.id, 'KEEPTTL')
+      redis.call('DEL', KEYS[1] .. 'last-call:' .. digest)
+    end
+  end
+
+  local function write_holder(digest, holder)
+    local replacement = holder.replacement
+    if holder.candidate then write_key(digest, holder) end
+    if (replacement or holder).candidate.mode == UNIQUE_MODE.KEEP_LAST then
+      supersede_earlier_calls(digest, holder.previous and holder.previous.id)
+    end
+    if replacement then get_replace_task()(holder.id, replacement.candidate, replacement.args) end
+  end
+
+  function unique_keys.write()
+    -- These come first, since a full Redis refuses a script only at its first write.
+    for key, value in pairs(receipts) do
+      redis.call('SET', key, value, 'PX', REPEAT.WINDOW_MS)
+    end
+    for _, digest in ipairs(digests) do
+      write_holder(digest, granted[digest])
+    end
+  end
+
+  return unique_keys
+end

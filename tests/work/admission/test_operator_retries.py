@@ -1,0 +1,223 @@
+"""What an operator's retry is told when a task may not run again, and how it gets new options."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Agent, Backoff, Client, Context, Flow, Reject
+from coordq.errors import Conflict, DuplicateTask, NotFound, QueueFull
+from coordq.testing import run_burst
+from tests.fixtures.commands import Shell
+from tests.work.manual_worker import claim_task, fail, finish_task, succeed
+from tests.work.shard_client import ShardClient
+
+pytestmark = pytest.mark.usefixtures("shard")  # it audits the indexes afterwards
+
+
+def dead_letter(client: Client, **options: Any) -> str:
+    """Returns the id of a task that has failed."""
+    task_id = client.tasks.enqueue("job", **options).id
+    fail(client, claim_task(client))
+    return task_id
+
+
+def fill(client: Client) -> None:
+    """Makes the queue `default` full."""
+    client.queues.set("default", max_backlog=1)
+    client.tasks.enqueue("other", on_full="force")
+
+
+def test_a_retry_names_the_holder_of_its_key(client: Client) -> None:
+    """It is accepted once that task has ended, and then holds the key itself."""
+    dead = dead_letter(client, unique="k")
+    holder = client.tasks.enqueue("job", unique="k").id
+
+    with pytest.raises(DuplicateTask, match=f"task {holder} holds its unique key"):
+        client.tasks.retry(dead)
+
+    succeed(client, claim_task(client))
+    client.tasks.retry(dead)
+    assert client.tasks.enqueue("job", unique="k").id == dead
+
+
+def test_a_retry_does_not_begin_a_new_period_of_its_key(client: Client, shard: ShardClient) -> None:
+    """Retrying yesterday's report must not keep out that of today."""
+    dead = dead_letter(client, unique="report", unique_for="1d")
+    shard.execute("DEL", shard.key(f"unique:{client.tasks.get(dead).spec.unique}"))  # it expires
+
+    client.tasks.retry(dead)
+    assert client.tasks.enqueue("job", unique="report", unique_for="1d").id == dead
+    succeed(client, claim_task(client))
+
+    assert client.tasks.enqueue("job", unique="report", unique_for="1d").created
+
+
+def test_a_requeue_says_what_it_has_kept(client: Client, shell: Shell) -> None:
+    """Many tasks with one reason take one line."""
+    first, second, third = (dead_letter(client) for _ in range(3))
+    client.queues.set("default", max_backlog=1)
+
+    output = shell("queue", "dead-letter", "requeue", first, second, third).stdout
+
+    assert "requeued 1 dead letter\n" in output
+    assert f"kept {second} and 1 more: its queue 'default' is full" in output
+
+
+def test_work_that_was_accepted_needs_no_room(client: Client, shard: ShardClient) -> None:
+    """That is an automatic retry, a wait that ends, and a retry by hand that skips a delay."""
+    retried, waiting, skipping = (client.tasks.enqueue("job").id for _ in range(3))
+    claims = shard.claim(3).claims
+    fill(client)
+    for claim, outcome in zip(claims, ["retry", "suspend", "retry"], strict=True):
+        shard.finish_one(claim, outcome, delay_ms=3_600_000)
+
+    shard.make_due(retried, f"z{waiting}")
+    client.tasks.retry(skipping)
+
+    assert {claim.id for claim in shard.claim(5).claims} == {retried, waiting, skipping}
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_a_task_can_be_retried_once_all_its_parents_have_succeeded(url: str, shards: int) -> None:
+    """The script cannot see the parent on another shard."""
+    with coordq.connect(f"{url}-own&shards={shards}") as client:
+        last = shards - 1
+        near = client.tasks.enqueue("near", id=coordq.new_id(0))
+        far = client.tasks.enqueue("far", id=coordq.new_id(last))
+        child = client.tasks.enqueue("job", depends_on=[near, far])
+        child.cancel()
+
+        for parent, name, shard in [(near, "near", 0), (far, "far", last)]:
+            with pytest.raises(Conflict, match=f"depends on task {parent.id}"):
+                client.tasks.retry(child.id)
+            succeed(client, claim_task(client, name, shard=shard))
+
+        assert client.tasks.retry(child.id).state == "ready"
+
+
+def test_a_refused_rewind_cancels_no_child_and_changes_no_budget(client: Client) -> None:
+    """Nothing is left half done."""
+    agent = Agent("writer")
+
+    @agent.task(budget=5)
+    async def write(ctx: Context) -> None:
+        await ctx.step("draft", str, "text")
+        await ctx.spawn("review", queue="reviews")
+        raise Reject("not good")
+
+    task_id = write.enqueue(client).id
+    run_burst(client, agent)
+    fill(client)
+
+    for how in ({"from_step": "draft"}, {}):
+        with pytest.raises(QueueFull, match=f"Task {task_id} cannot be retried"):
+            client.tasks.retry(task_id, budget=50, **how)  # type: ignore[arg-type]
+
+    assert [task.state for task in client.tasks.list(queue="reviews")] == ["ready"]
+    assert [budget.cap for budget in client.tasks.budgets(task_id)] == [5]
+
+
+# -- the options that a task declares now --------------------------------------------------------
+
+
+def release(**options: Any) -> Agent:
+    """Returns one version of an application, whose task fails after a step."""
+    agent = Agent("reports")
+
+    @agent.task(**options)
+    async def job(ctx: Context) -> None:
+        await ctx.step("query", str, "rows")
+        raise Reject("too slow")
+
+    return agent
+
+
+@pytest.mark.parametrize(
+    "command",
+    [["retry"], ["retry", "--from", "query", "--yes"], ["queue", "dead-letter", "requeue"]],
+    ids=" ".join,
+)
+def test_a_dead_letter_can_get_the_options_that_it_declares_now(
+    client: Client, shell: Shell, command: list[str]
+) -> None:
+    """A timeout that the new release has dropped goes too. Other options stay."""
+    task_id = client.tasks.enqueue("job", headers={"user": "ada"}).id
+    run_burst(client, release(timeout=5, total_timeout="1h", max_attempts=1, priority="low"))
+    run_burst(client, release(timeout=60, expires="2h", backoff=Backoff.fixed(7)))
+
+    assert shell(*command, task_id, "--current-options").exit_code == 0
+
+    spec = client.tasks.get(task_id).spec
+    assert (spec.timeout_ms, spec.expires_ms, spec.total_timeout_ms) == (60_000, 7_200_000, 0)
+    assert (spec.max_attempts, spec.backoff) == (0, Backoff.fixed(7))
+    assert (spec.priority, spec.headers) == ("low", {"user": "ada"})
+
+
+def test_a_plain_retry_keeps_the_options_of_the_enqueue(client: Client) -> None:
+    """Its caller may have chosen them."""
+    task_id = client.tasks.enqueue("job", timeout=5).id
+    run_burst(client, release(timeout=60))
+
+    assert client.tasks.retry(task_id).spec.timeout_ms == 5000
+
+
+def test_a_scheduled_retry_can_get_the_current_options_too(client: Client) -> None:
+    """It is in the counters of its queue, and its old total timeout must not end it."""
+    run_burst(client, release(timeout=60))
+    task_id = client.tasks.enqueue("job", total_timeout="1h").id
+    finish_task(client, claim_task(client), "retry", {"type": "Boom"}, delay_ms=60_000)
+
+    assert client.tasks.retry(task_id, current_options=True).spec.total_timeout_ms == 0
+    succeed(client, claim_task(client))
+
+
+def test_current_options_need_a_declaration(client: Client) -> None:
+    """Otherwise the task would silently lose its timeouts."""
+    dead = dead_letter(client, timeout=5)
+
+    with pytest.raises(NotFound, match="No worker has declared task 'job'"):
+        client.dead_letters.requeue(dead, current_options=True)
+
+    assert client.tasks.get(dead).state == "failed"
+
+
+# -- flows ---------------------------------------------------------------------------------------
+
+
+def wide_flow(first_nodes: int) -> Flow:
+    """Returns a flow in which so many nodes start at once."""
+    flow = Flow("wide")
+    flow.map("job", range(first_nodes), into="n")
+    return flow
+
+
+def test_a_flow_needs_room_for_all_its_first_nodes(client: Client) -> None:
+    """One that has more than the bound needs the empty queue."""
+    client.queues.set("default", max_backlog=5)
+    first = client.flows.run(wide_flow(3), on_full="reject")
+
+    for first_nodes in (3, 9):
+        with pytest.raises(QueueFull):
+            client.flows.run(wide_flow(first_nodes), on_full="reject")
+
+    first.cancel()
+    assert client.flows.run(wide_flow(9), on_full="reject").id
+
+
+def test_nodes_that_become_ready_in_later_pages_have_their_room(
+    client: Client, shard: ShardClient
+) -> None:
+    """Without a worker, only the first page of a large flow is ready."""
+    client.queues.set("default", max_backlog=121)
+    client.flows.run(wide_flow(120))
+    assert shard.queue().ready < 120
+    client.tasks.enqueue("other", on_full="reject")
+
+    with pytest.raises(QueueFull, match="121 of 121"):
+        client.tasks.enqueue("other", on_full="reject")
+
+    assert len(shard.claim_all(120)) >= 100
+    assert client.tasks.enqueue("other", on_full="reject").created

@@ -1,0 +1,121 @@
+"""How the tenant gets into keys when something else than the call chooses it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordq import Agent, Client, Context, Flow, Middleware, OutgoingTask
+from coordq.testing import FakeContext, run_burst
+from tests.work.manual_worker import claim_task, fail
+from tests.work.shard_client import ShardClient
+
+agent = Agent("assistant")
+
+
+@agent.task(limits=["chat:{tenant}:{chat_id}"])
+def answer(ctx: Context, chat_id: str) -> str | None:
+    del chat_id
+    return ctx.tenant
+
+
+def in_bulk(client: Client) -> str:
+    """The item is made before the tenant is known."""
+    return client.tasks.enqueue_many([answer.item("7")], tenant="acme")[0].id
+
+
+def in_schedule(client: Client) -> str:
+    """The schedule stores its options as plain text."""
+    client.schedules.add("daily", answer, {"chat_id": "7"}, every="1d", tenant="acme")
+    return client.schedules.trigger("daily").id
+
+
+def in_flow(client: Client) -> str:
+    """The tenant is a default of the flow."""
+    flow = Flow("chat", tenant="acme")
+    flow.task(answer, {"chat_id": "7"})
+    return client.flows.run(flow).get().node("answer").id
+
+
+def before_its_declaration(client: Client) -> str:
+    """The worker fills the key."""
+    return client.tasks.enqueue("answer", {"chat_id": "7"}, tenant="acme").id
+
+
+@pytest.mark.parametrize("enqueue", [in_bulk, in_schedule, in_flow, before_its_declaration])
+def test_a_key_has_the_tenant_that_the_task_ends_up_with(
+    client: Client, enqueue: Callable[[Client], str]
+) -> None:
+    """The handler reads the same tenant."""
+    task_id = enqueue(client)
+
+    run_burst(client, agent)
+
+    task = client.tasks.get(task_id)
+    assert (task.spec.limits, task.result) == (("chat:acme:7",), "acme")
+
+
+def test_a_hook_may_choose_the_tenant(client: Client) -> None:
+    """That is how a web application passes on the tenant of its request."""
+    tenants = ["acme", "globex"]
+
+    class CurrentTenant(Middleware):
+        def before_enqueue(self, task: OutgoingTask) -> None:
+            task.options["tenant"] = tenants.pop()
+
+    hooked = Agent("hooked", middleware=[CurrentTenant()])
+
+    @hooked.task(unique="user:{user}", limits=["user:{user}:{tenant}"])
+    def load(user: int) -> None:
+        del user
+
+    limits = [load.enqueue(client, 42).get().spec.limits for _ in range(2)]
+
+    assert limits == [("user:42:globex",), ("user:42:acme",)]
+
+
+def test_tasks_without_a_tenant_share_a_key_of_their_own(client: Client) -> None:
+    """So the same code works in an application that has no tenants yet."""
+    assert answer.enqueue(client, "7").get().spec.limits == ("chat:-:7",)
+    assert answer(FakeContext(), "7") is None
+    assert answer(FakeContext(tenant="acme"), "7") == "acme"
+
+
+def test_without_a_tenant_a_parameter_of_that_name_fills_the_key(client: Client) -> None:
+    """In version 0.1.0, that was the only meaning of the field."""
+    older = Agent("older")
+
+    @older.task(limits=["api:{tenant}"])
+    def export(tenant: str) -> None:
+        del tenant
+
+    assert export.enqueue(client, "acme").get().spec.limits == ("api:acme",)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"unique": "acme\0user"},
+        {"unique": "b\0user", "tenant": "a"},
+        {"unique": "user", "tenant": "acme:"},
+    ],
+)
+def test_no_key_can_pose_as_that_of_a_tenant(client: Client, other: dict[str, Any]) -> None:
+    """Keys are made from arguments, which a caller may choose."""
+    own = client.tasks.enqueue("job", unique="user", tenant="acme").get()
+
+    assert client.tasks.enqueue("job", **other).get().spec.unique != own.spec.unique
+
+
+def test_a_task_of_an_older_client_is_not_given_to_another_tenant(
+    client: Client, shard: ShardClient
+) -> None:
+    """Version 0.1.0 left the tenant out of the digest."""
+    old = client.tasks.enqueue("job", unique="user", tenant="acme")
+    probe = client.tasks.enqueue("job", unique="user", queue="probe").get()
+    fail(client, claim_task(client, queue="probe"))
+    shard.execute("SET", shard.key(f"unique:{probe.spec.unique}"), old.id)
+
+    assert client.tasks.enqueue("job", unique="user").created
