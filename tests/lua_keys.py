@@ -224,6 +224,9 @@ LUA_KEYS = {
     "reroute:<code_version>": (
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),
+    "schedule-names": "The lists of schedules that live workers declare: HASH, by digest.",
+    "schedule-revision": "When those lists last changed: STRING, see lua/schedules/declare.lua.",
+    "schedule-workers:<digest>": "The workers that declare such a list, and their starts: ZSET.",
     "schedule:<name>": "A schedule and its last runs: HASH, see lua/schedules/set.lua.",
     "shed-nonce:<nonce>": "A call of shards/shed_task that has shed a task: STRING, expires.",
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",

@@ -78,6 +78,11 @@ def schedules(root: str) -> str:
     return f"{root}schedules"
 
 
+def schedule_paused(root: str, name: str) -> str:
+    """Says that a schedule in code was paused when it was deleted: STRING, expires."""
+    return f"{root}schedule-paused:{name}"
+
+
 def due(root: str) -> str:
     """What is due when, such as delayed tasks and timeouts: ZSET, see lua/tasks/lib/promote.lua."""
     return f"{root}due"

@@ -4,10 +4,30 @@ schedules/delete: deletes a schedule; the tasks that it has enqueued stay.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the schedule; also if its key holds somebody else's data
+ARGV[2]  version   delete it only if it still has this version; "": whatever it has
+ARGV[3]  revision  with a version: and only if schedules/declare would still return this revision
 
-Returns  1 when it was there, else 0
+Returns  1 when it was deleted, else 0
+
+A schedule in code comes back when a worker declares it again. If it was paused, STRING
+schedule-paused:<name> says so for a week, so that a rollback and the next deploy do not resume it.
 ]]
+local PAUSE_KEPT_S = 7 * 24 * 3600
+local key = KEYS[1] .. 'schedule:' .. ARG.name
+local paused_key = KEYS[1] .. 'schedule-paused:' .. ARG.name
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
+local version, what, paused = unpack(redis.pcall('HMGET', key, 'version', 'what', 'paused'))
+if ARG.version ~= '' then
+  local revision = redis.call('GET', KEYS[1] .. 'schedule-revision') or ''
+  if version ~= ARG.version or revision ~= ARG.revision then return 0 end
+end
+
+local is_declared = what and string.find(what, '"declared_by":', 1, true)
+if is_declared and paused == '1' then
+  redis.call('SET', paused_key, '1', 'EX', PAUSE_KEPT_S)
+elseif version then
+  redis.call('DEL', paused_key)
+end
 local known = redis.call('ZREM', KEYS[1] .. 'schedules', ARG.name)
-return math.max(known, redis.call('UNLINK', KEYS[1] .. 'schedule:' .. ARG.name))
+return math.max(known, redis.call('UNLINK', key))

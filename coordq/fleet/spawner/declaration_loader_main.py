@@ -21,12 +21,12 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.topics import includes_events
 from coordq.work.process import exit_deadline
 from coordq.work.schedules.declared import declared_schedules
-from coordq.work.worker.executor.agent_summary import describe_agents, task_queues
+from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import served_queues
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
-from coordq.work.worker.schedule_registrar import ScheduleRegistrar
+from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
 
 _log = logging.getLogger("coordq.spawner")
 
@@ -41,9 +41,9 @@ async def _store(
         late_options = LateOptions(engine, agents)
         for shard in range(engine.shards):
             await late_options.apply(shard)
-        registrar = ScheduleRegistrar(engine, incarnation=lambda: 0)
-        registrar.update(declared_schedules(agents), describe_agents(agents))
-        await registrar.store()
+        registrar = ScheduleRegistrar(engine, worker="")
+        registrar.update(LoadedCode(declared_schedules(agents), task_modules(agents)))
+        await registrar.check()
 
 
 async def _subscribe(engine: AsyncEngine, agents: Sequence[Agent]) -> None:

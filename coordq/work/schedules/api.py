@@ -174,6 +174,9 @@ class AsyncSchedulesAPI(AsyncAPIBase):
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Tasks that it has enqueued stay.
 
+        A schedule that a running worker declares in its code comes back within seconds. Pause it
+        instead.
+
         Raises:
             NotFound: There is no such schedule (`schedule-not-found`).
         """

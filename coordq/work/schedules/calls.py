@@ -164,7 +164,13 @@ def set_schedule(
 
 def delete_schedule(shard: int, name: str) -> Call[bool]:
     """Deletes a schedule, but not its tasks. The reply is whether there was one."""
-    return Call("schedules/delete", shard, (name,), lambda reply: reply == 1)
+    return Call("schedules/delete", shard, (name, "", ""), lambda reply: reply == 1)
+
+
+def delete_undeclared(shard: int, view: ScheduleView, *, revision: str) -> Call[bool]:
+    """Deletes a schedule, unless it or the declarations of workers have changed since the read."""
+    args = (view.name, view.version, revision)
+    return Call("schedules/delete", shard, args, lambda reply: reply == 1)
 
 
 class FireResult(NamedTuple):

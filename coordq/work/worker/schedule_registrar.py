@@ -1,7 +1,13 @@
-"""Stores the schedules that the tasks of one worker declare.
+"""Keeps the schedules in Redis in line with the code of the live workers.
 
-It replaces and deletes schedules only when the worker has loaded other declarations: at its start,
-and after a reload. So an old worker that replaces a child during a deploy does not undo the deploy.
+Every few seconds, each worker tells each shard the names of the schedules that it declares, and
+learns those of the others. It then acts only on what its own code says:
+
+- It stores the schedules of which it is the most recently started declarer.
+- It deletes a schedule that no live worker declares, if it has loaded the code in which that
+  schedule used to be. So the workers of other applications delete nothing, and neither does a
+  fleet that has scaled to zero.
+
 The code of schedules is imported only if there are any, in the worker or in Redis.
 """
 
@@ -9,135 +15,227 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from coordq.base import clock
 from coordq.base.background_tasks import wait_for_event
+from coordq.base.content_hash import short_hash
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import Conflict, CoordqError, InvalidInput, suppress_errors
+from coordq.engine.call import Call
+from coordq.engine.durability import skip_replica_wait
+from coordq.errors import CoordqError, InvalidInput
 from coordq.work.process.redis_outages import RefusalBackoff, last_call
+from coordq.work.tasks.catalog.declared_options import get_declarations
+from coordq.work.tasks.shards.placement import shard_of_schedule
 
-CHECK_S: Final = 2.0
-"""How often it checks whether the worker has rejoined the fleet."""
+if TYPE_CHECKING:
+    from coordq.work.schedules.model import Schedule
+
+CHECKS_PER_S: Final = 2
+"""How often all workers together check a shard, within the two bounds below."""
+PAUSE_MIN_S: Final = 2.0
+PAUSE_MAX_S: Final = 30.0
+RENEW_S: Final = 5.0
+"""How often a worker checks that nobody has deleted the schedules that it has stored."""
 
 _log = logging.getLogger("coordq.worker")
 
 
-class Declarations(NamedTuple):
+class LiveDeclarations(NamedTuple):
+    """The reply to `declare_schedules`."""
+
+    started_ms: int
+    """When the caller first declared its schedules."""
+    revision: str
+    """Changes whenever a schedule may have got its first declarer, or lost its last one."""
+    workers: int
+    declarers: dict[str, str]
+    """For each schedule, the most recently started live worker that declares it."""
+
+
+def declare_schedules(
+    shard: int, worker: str, names: list[str], *, started_ms: int = 0
+) -> Call[LiveDeclarations]:
+    """Records which schedules of a shard a worker declares, and reads those of all live workers."""
+
+    def read(reply: Any) -> LiveDeclarations:
+        own_started_ms, revision, workers, lists = reply
+        oldest_first = sorted(lists, key=lambda entry: entry[2])
+        declarers = {
+            name: declarer.decode(errors="replace")
+            for listed, declarer, _ in oldest_first
+            for name in listed.decode(errors="replace").split()
+        }
+        return LiveDeclarations(own_started_ms, revision.decode(), workers, declarers)
+
+    text = " ".join(sorted(names))
+    args = (worker, text, short_hash(text.encode()), started_ms)
+    return Call("schedules/declare", shard, args, read)
+
+
+class LoadedCode(NamedTuple):
     """What a child has loaded."""
 
-    schedules: dict[str, str]
+    schedules: Mapping[str, str]
     """The text of each schedule, by its name."""
-    tasks: dict[str, list[str]]
-    """The task names of each agent."""
+    modules: Mapping[str, Mapping[str, str]]
+    """For each agent, the module of each of its tasks."""
+
+
+@dataclass(slots=True)
+class _ShardProgress:
+    """What a worker has done on one shard since it has loaded its code."""
+
+    code: LoadedCode
+    names: list[str]
+    """The schedules of the code that belong on this shard."""
+    started_ms: int = 0
+    stored: set[str] = field(default_factory=set)
+    """The schedules that it has stored when it last did so."""
+    stored_s: float = 0.0
+    refused: set[str] = field(default_factory=set)
+    """The schedules that cannot be stored, such as those whose end has passed."""
+    revision: str | None = None
+    """The revision at which it has last looked for schedules to delete. None: it has not yet."""
+
+    @property
+    def is_new(self) -> bool:
+        return self.revision is None
 
 
 class ScheduleRegistrar:
     """Keeps the declared schedules in Redis up to date for one worker.
 
     Args:
-        incarnation: Returns how often the worker has joined the fleet. It joins again when Redis no
-            longer knows it.
+        worker: Its name, or "" for a spawner, which stores only what no live worker declares.
     """
 
-    def __init__(self, engine: AsyncEngine, *, incarnation: Callable[[], int]) -> None:
+    def __init__(self, engine: AsyncEngine, *, worker: str) -> None:
         self._engine = engine
-        self._incarnation = incarnation
-        self._loaded = Declarations(schedules={}, tasks={})
-        self._stored = self._loaded
-        self._stored_incarnation = 0
+        self._worker = worker
+        self._code: LoadedCode | None = None
+        self._shards: list[_ShardProgress] = []
+        self._pause_s = PAUSE_MIN_S
         self._changed = asyncio.Event()
 
-    def update(self, declared: Mapping[str, str], agents: Iterable[Mapping[str, Any]]) -> None:
-        """Takes over the schedules and agents that a child has loaded."""
-        tasks = {agent["name"]: agent["tasks"] for agent in agents}
-        self._loaded = Declarations(dict(declared), tasks)
-        if self._loaded != self._stored:
-            self._changed.set()
+    def update(self, code: LoadedCode) -> None:
+        """Takes over what a child has loaded."""
+        if code == self._code:  # replacing a child does not make this the newest worker
+            return
+        self._code = code
+        shards = self._engine.shards
+        self._shards = [_ShardProgress(code, names=[]) for _ in range(shards)]
+        for name in code.schedules:
+            self._shards[shard_of_schedule(name, shards)].names.append(name)
+        self._changed.set()
 
     async def run(self) -> None:
-        """Stores the schedules whenever they have changed, for ever."""
+        """Repeats `check`, for ever."""
         backoff = RefusalBackoff(_log)
         while True:
-            await wait_for_event(self._changed, CHECK_S)
+            await wait_for_event(self._changed, self._pause_s * random.uniform(0.75, 1.25))
             self._changed.clear()
             try:
-                await self.store()
+                await self.check()
                 backoff.reset()
             except CoordqError as error:
                 await backoff.pause("updating the schedules", error)
 
-    async def store(self) -> None:
-        """Stores what has changed. Raises the errors of the engine."""
-        loaded = self._loaded
-        incarnation = self._incarnation()
-        has_changed = loaded != self._stored
-        # A worker without schedules may still have to delete those that its old code declared.
-        if loaded.schedules or (has_changed and await self._any_in_redis()):
-            await self._store(loaded, incarnation)
-        self._stored = loaded
-        self._stored_incarnation = incarnation
-
-    async def _any_in_redis(self) -> bool:
-        engine = self._engine
-        for shard in range(engine.shards):
-            key = keys.schedules(keys.root(engine.namespace, shard))
-            if await engine.execute(shard, "EXISTS", key):
-                return True
-        return False
-
-    async def _store(self, loaded: Declarations, incarnation: int) -> None:
-        declared, tasks = loaded
-        if loaded != self._stored:
-            await self._add(declared, may_replace=True)
-            await self._delete_undeclared(declared, tasks)
-        elif incarnation != self._stored_incarnation:  # Redis may have lost its data
-            await self._add(declared, may_replace=False)
-
     async def flush(self) -> None:
-        """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
-        if self._loaded.schedules != self._stored.schedules:
-            await last_call(self.store(), "the schedules could not be stored", log=_log)
+        """Makes the first check if a short-lived worker has not yet. Waits for a moment only."""
+        if any(state.is_new for state in self._shards):
+            await last_call(self.check(), "the schedules could not be stored", log=_log)
 
-    async def _add(self, declared: dict[str, str], *, may_replace: bool) -> None:
-        from coordq.work.schedules import operations
-        from coordq.work.schedules.model import read_schedule
+    async def check(self) -> None:
+        """Stores and deletes what is up to this worker. Raises the errors of the engine."""
+        for shard, state in enumerate(self._shards):
+            call = declare_schedules(shard, self._worker, state.names, started_ms=state.started_ms)
+            with skip_replica_wait():  # the next check restores what a failover loses
+                live = await self._engine.run(call)
+            state.started_ms = live.started_ms
+            self._pause_s = min(max(live.workers / CHECKS_PER_S, PAUSE_MIN_S), PAUSE_MAX_S)
+            await self._store_own(shard, state, live)
+            if live.revision != state.revision:
+                await self._delete_undeclared(shard, state.code, live)
+                state.revision = live.revision
 
-        for name, text in declared.items():
+    async def _store_own(self, shard: int, state: _ShardProgress, live: LiveDeclarations) -> None:
+        """Stores the schedules that no more recently started worker declares."""
+        own = {name for name in state.names if live.declarers.get(name, "") == self._worker}
+        if own == state.stored and clock.monotonic() - state.stored_s < RENEW_S:
+            return
+        for name in sorted(own - state.refused):
             try:
-                schedule = read_schedule(name, text.encode())
-                view = await operations.add(
-                    self._engine, schedule, paused=False, may_replace=may_replace
-                )
+                await self._store(shard, state, name)
             except (InvalidInput, ValueError) as error:
                 _log.warning("schedule %s is not stored: %s", name, error)
-            except Conflict:
-                _log.info("schedule %s was changed by somebody else, and stays so", name)
-            else:
-                _log.info("schedule %s is %s", name, view.change)
+                state.refused.add(name)
+        state.stored = own
+        state.stored_s = clock.monotonic()
+
+    async def _store(self, shard: int, state: _ShardProgress, name: str) -> None:
+        from coordq.work.schedules import calls, operations
+        from coordq.work.schedules.model import read_schedule
+
+        engine = self._engine
+        text = state.code.schedules[name]
+        page = await engine.run(calls.get_schedule(shard, name))
+        was_paused = False
+        if not page.schedules:
+            key = keys.schedule_paused(keys.root(engine.namespace, shard), name)
+            was_paused = bool(await engine.execute(shard, "EXISTS", key))
+        elif not state.is_new:
+            stored = page.schedules[0].schedule
+            # What a client has put in its place stays until a worker starts.
+            if not stored.declared_by or stored.to_text() == text:
+                return
+        schedule = read_schedule(name, text.encode())
+        view = await operations.add(engine, schedule, paused=was_paused, may_replace=True)
+        _log.info("schedule %s is %s", name, view.change)
 
     async def _delete_undeclared(
-        self, declared: dict[str, str], tasks: dict[str, list[str]]
+        self, shard: int, code: LoadedCode, live: LiveDeclarations
     ) -> None:
-        """Deletes the schedules that tasks of this worker have stopped declaring."""
-        from coordq.work.schedules import operations
+        """Deletes the schedules that were removed from this code, unless a live worker has them."""
+        engine = self._engine
+        key = keys.schedules(keys.root(engine.namespace, shard))
+        if not await engine.execute(shard, "EXISTS", key):
+            return
+        from coordq.work.schedules import calls, operations
 
-        for view in await operations.list_schedules(self._engine):
+        for view in await operations.list_on_shard(engine, shard):
             name = view.name
-            agent = view.schedule.declared_by
-            task = view.schedule.task
-            if name in declared or agent not in tasks:
+            schedule = view.schedule
+            is_declared = name in live.declarers or name in code.schedules
+            if is_declared or schedule.declared_by not in code.modules:
                 continue
-            if task in tasks[agent]:
-                with suppress_errors("schedule-not-found"):
-                    await operations.delete_schedule(self._engine, name)
-                _log.info("schedule %s is deleted: task %s no longer declares it", name, task)
-            else:  # another worker may load more tasks of this agent
+            if not await self._has_code_of(schedule, code):
                 _log.warning(
                     "agent %s has no task %s here; if it was removed, run: "
                     "coordq schedule delete %s",
-                    agent,
-                    task,
+                    schedule.declared_by,
+                    schedule.task,
                     name,
                 )
+            elif await engine.run(calls.delete_undeclared(shard, view, revision=live.revision)):
+                _log.info("schedule %s is deleted: no live worker declares it", name)
+
+    async def _has_code_of(self, schedule: Schedule, code: LoadedCode) -> bool:
+        """Returns whether this worker has the task of a schedule, or the module that had it.
+
+        The catalog has the same rule, since other modules of the agent may belong to a group that
+        has no workers now. A task that the catalog no longer has was removed by that rule.
+        """
+        modules = code.modules[schedule.declared_by]
+        if schedule.task in modules:
+            return True
+        versions = await self._engine.run(get_declarations(schedule.task))
+        return all(
+            version.module in modules.values()
+            for version in versions
+            if version.agent == schedule.declared_by
+        )

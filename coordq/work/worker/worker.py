@@ -45,7 +45,7 @@ from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
-from coordq.work.worker.schedule_registrar import ScheduleRegistrar
+from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
 from coordq.work.worker.schedule_watcher import ScheduleWatcher
 from coordq.work.worker.settings import WorkerSettings, unique_name
 from coordq.work.worker.stall_detector import StallDetector
@@ -153,9 +153,7 @@ class Worker:
         self._registrar = AgentRegistrar(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
-        self._schedules = ScheduleRegistrar(
-            self._engine, incarnation=lambda: self._heartbeat.incarnation
-        )
+        self._schedules = ScheduleRegistrar(self._engine, worker=self._name)
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
         self._engine.limit_only_retries(REDIS_TIMEOUT_S)
@@ -358,7 +356,7 @@ class Worker:
             _log.info("Try: %s", self._example)
         agents_with_profiles = zip(ready["agents"], ready["profiles"], strict=True)
         self._registrar.update(agent | profile for agent, profile in agents_with_profiles)
-        self._schedules.update(ready["schedules"], ready["agents"])
+        self._schedules.update(LoadedCode(ready["schedules"], ready["modules"]))
         self._heartbeat.beat_now()
         if self._settings.burst:
             self._burst.restart(self._child_pool.children)

@@ -39,6 +39,7 @@ from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX
+from coordq.work.worker.schedule_registrar import declare_schedules
 from coordq.work.worker.schedule_watcher import take_turn
 
 durable = coordq.Agent("durable")
@@ -447,6 +448,7 @@ async def schedules(run: ScenarioRun) -> None:
     await run.client.schedules.trigger(run.name)
     await run.client.schedules.list()
     await run.call(take_turn(0, run.name))
+    await run.call(declare_schedules(0, run.name, [run.name]))
     await run.client.schedules.delete(run.name)
 
 

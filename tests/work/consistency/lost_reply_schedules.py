@@ -7,6 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.schedules import calls
 from coordq.work.schedules.model import make_schedule
+from coordq.work.worker.schedule_registrar import declare_schedules
 from coordq.work.worker.schedule_watcher import take_turn
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.schedules.schedule_client import ScheduleClient
@@ -90,3 +91,14 @@ def take_schedules_turn(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert turn.is_mine
 
     return take_turn(0, "w"), check
+
+
+@case
+def declare_own_schedules(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The worker is their declarer."""
+    shard.heartbeat(worker="w")
+
+    def check(live: Any) -> None:
+        assert live.declarers == {"s": "w"}
+
+    return declare_schedules(0, "w", ["s"]), check

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -58,11 +59,16 @@ def test_a_deploy_replaces_and_deletes_and_an_old_worker_does_not_undo_it(
     client.schedules.add("manual", "sweep", every=60)
 
     new = new_worker(targets=targets(tmp_path / "new.py", report=5), queues=(("other", 1),))
-    wait_until(lambda: "schedule sweep is deleted" in new.log())
+    wait_until(lambda: "schedule report is replaced" in new.log())
     for _ in range(2):  # the second is run by a new child of the old worker
         client.tasks.enqueue("sweep").result(timeout=120)
 
     wait_until(lambda: len(old.children()) > 1)
+    assert client.schedules.get("report").schedule.every_ms == 5000
+    assert client.schedules.get("sweep").state == "active"
+
+    old.signal(signal.SIGTERM)
+    wait_until(lambda: "schedule sweep is deleted" in new.log())
     assert [(one.name, one.schedule.every_ms, one.state) for one in client.schedules.list()] == [
         ("manual", 60_000, "active"),
         ("report", 5000, "paused"),

@@ -265,7 +265,8 @@ class RQChildMain:
             "profiles": [{}],
             "release": self._claims.release_name,
             "queues": [task_queue_of(queue) for queue in self._worker.queues],
-            "schedules": [],
+            "schedules": {},
+            "modules": {},
             "groups": {},
             "example": "",
         }

@@ -164,7 +164,10 @@ def schedule_trigger(cli: GlobalOptions, *, name: str) -> None:
 @schedule_command.command("delete")
 @click.argument("name")
 def schedule_delete(cli: GlobalOptions, *, name: str) -> None:
-    """Delete a schedule; the tasks that it has enqueued stay."""
+    """Delete a schedule; the tasks that it has enqueued stay.
+
+    A schedule that a running worker declares in its code comes back. Pause it instead.
+    """
     cli.client.schedules.delete(name)
     cli.print({"name": name, "deleted": True}, f"schedule {name} is deleted")
 

@@ -108,14 +108,18 @@ def list_schedules(engine: Engine) -> list[ScheduleView]:
     """Reads all schedules, by name."""
     views: list[ScheduleView] = []
     for shard in range(engine.shards):
-        offset = 0
-        while True:
-            page = engine.run(calls.list_schedules(shard, offset=offset))
-            views += with_warnings(page)
-            offset += len(page.schedules)
-            if len(page.schedules) < calls.PAGE:
-                break
+        views += list_on_shard(engine, shard)
     return sorted(views, key=lambda view: view.name)
+
+
+def list_on_shard(engine: Engine, shard: int) -> list[ScheduleView]:
+    """Reads the schedules of one shard, soonest first."""
+    views: list[ScheduleView] = []
+    while True:
+        page = engine.run(calls.list_schedules(shard, offset=len(views)))
+        views += with_warnings(page)
+        if len(page.schedules) < calls.PAGE:
+            return views
 
 
 def add(

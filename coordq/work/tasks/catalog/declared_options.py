@@ -55,6 +55,8 @@ class Declaration(NamedTuple):
     is_live: bool
     """Whether a worker runs this version."""
     started_ms: int
+    module: str = ""
+    """The name of the module that defines the task."""
 
 
 def get_declarations(name: str) -> Call[list[Declaration]]:
@@ -80,6 +82,7 @@ def _read_declarations(reply: Any) -> list[Declaration]:
                 options=options,
                 is_live=bool(is_live),
                 started_ms=int(started_ms),
+                module=check_shape(stored.get("module", ""), str),
             )
             declarations.append(declaration)
     return sorted(declarations, key=lambda one: (one.is_live, one.started_ms), reverse=True)

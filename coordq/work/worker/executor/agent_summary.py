@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.catalog_entry import module_of
 
 
 def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
@@ -19,6 +20,14 @@ def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
         }
         for agent in agents
     ]
+
+
+def task_modules(agents: Sequence[Agent]) -> dict[str, dict[str, str]]:
+    """Returns for each agent the module of each of its tasks."""
+    return {
+        agent.name: {name: module_of(handler) for name, handler in agent.handlers.items()}
+        for agent in agents
+    }
 
 
 def task_queues(agents: Sequence[Agent]) -> list[str]:

@@ -53,7 +53,7 @@ from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import start_child
 from coordq.work.worker.example_command import example_command
-from coordq.work.worker.executor.agent_summary import describe_agents, task_queues
+from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
 from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
@@ -354,6 +354,7 @@ class ChildMain:
             "code_version": self._code_version,
             "release": self._release,
             "schedules": self._schedules,
+            "modules": task_modules(self._agents),
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
             "example": example_command(self._agents, queues) if self._settings.reload else "",
