@@ -29,6 +29,7 @@ from coordq.work.flows.node import (
     NodeSpec,
     Value,
     inputs_of,
+    is_placeholder,
 )
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.result_refs import Mark, Ref, attach_inputs
@@ -120,13 +121,14 @@ class FlowCompiler:
                 "in groups first",
             )
         has_dynamic_map = any(self.specs[parent].map_args for parent in edges)
-        if spec.need > len(edges) and not has_dynamic_map:
-            refuse(self.flow, key, f"it needs {spec.need} of {len(edges)} parents")
+        counted = sum(not is_placeholder(parent) for parent in edges)
+        if spec.need > counted and not has_dynamic_map:
+            refuse(self.flow, key, f"it needs {spec.need} of {counted} parents")
 
     def _check_fallback(self, spec: NodeSpec, failed: Node) -> None:
         """A fallback has no parents but the task that failed. `_args` checks its inputs."""
         sources = {result.node for value in spec.inputs.values() for result in inputs_of(value)}
-        if not spec.edges.keys() <= sources:
+        if not all(parent in sources or is_placeholder(parent) for parent in spec.edges):
             refuse(
                 self.flow,
                 spec.node.key,
@@ -163,8 +165,8 @@ class FlowCompiler:
         edges = self.edges[node]
         if self._is_skippable(spec, edges):
             self.skippable.add(node)
-        # A dynamic map must succeed in any case: it knows how many tasks there are.
-        maps = [parent for parent in edges if self.specs[parent].map_args] if spec.need else []
+        # The node of a map must succeed in any case: it knows how many tasks there are.
+        maps = [parent for parent in edges if self._stands_for_tasks(parent)] if spec.need else []
         parents = tuple(
             Edge(
                 self.ids[parent], edge.on, "fail" if parent in maps else edge.policy, edge.condition
@@ -188,6 +190,9 @@ class FlowCompiler:
             callback_on=spec.callback_on,
             occurrence=self.occurrences.get(node, 1),
         )
+
+    def _stands_for_tasks(self, node: Node) -> bool:
+        return self.specs[node].map_args is not None or is_placeholder(node)
 
     def _is_skippable(self, spec: NodeSpec, edges: Edges) -> bool:
         return spec.fallback_of is not None or any(

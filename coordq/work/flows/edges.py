@@ -10,7 +10,16 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
 from coordq.work.flows.condition_parser import Condition, parse
 from coordq.work.flows.model import EDGES_INTO_MAX, OUTCOMES, POLICIES, refuse
-from coordq.work.flows.node import EdgeSpec, FlowProtocol, Link, Node, NodeGroup, Value, inputs_of
+from coordq.work.flows.node import (
+    EdgeSpec,
+    FlowProtocol,
+    Link,
+    Node,
+    NodeGroup,
+    Value,
+    inputs_of,
+    is_placeholder,
+)
 from coordq.work.tasks.result_refs import Mark
 
 _IF_FAILED: Final = POLICIES[:3]
@@ -125,9 +134,10 @@ class EdgeBuilder:
     def _condition_parent(self) -> Node:
         """Returns the parent whose result the condition is about."""
         if self.options.of is None:
-            if not self.edges:
+            parents = [node for node in self.edges if not is_placeholder(node)]
+            if not parents:
                 self._refuse("a condition is about a parent's result: give after= or of=")
-            return next(iter(self.edges))
+            return parents[0]
         node = self.options.of
         if not isinstance(node, Node):
             self._refuse(f"of={node!r:.60}: give one node")

@@ -46,6 +46,7 @@ from coordq.work.flows.node import (
     NodeResult,
     NodeSpec,
     Value,
+    is_placeholder,
 )
 from coordq.work.flows.synthesis_node import synthesis_args
 from coordq.work.flows.task_validation import CheckedTask, CheckedTaskBuilder
@@ -221,7 +222,25 @@ class Flow:
         for index, item in enumerate(over):
             item_args = self._map_item_args(prefix, item, args, into)
             nodes.append(self.task(task, item_args, key=f"{prefix}.{index}", **options))
-        return NodeGroup(self, nodes)
+        if nodes:
+            return NodeGroup(self, nodes)
+        if isinstance(over, NodeGroup):  # its nodes would have been inputs
+            args = self._map_item_args(prefix, over, args, into or "item")
+        return self._empty_group(prefix, options, args)
+
+    def _empty_group(self, name: str, options: Mapping[str, Any], args: Any = None) -> NodeGroup:
+        """Returns a group without tasks, for which the arguments and options were meant.
+
+        A placeholder gets the edges that each task would have, and succeeds as soon as they let it
+        start. So failures and conditions reach what comes next, however long a list is.
+        """
+        key = self._unused_key(f"{name}.empty")
+        edge_options, task_options = _split_options(options)
+        fallbacks = as_list(task_options.get("fallback", ()), tuples=False)
+        if any(isinstance(fallback, Node) for fallback in fallbacks):
+            refuse(self.name, name, "a node is the fallback of one task: give (task, args) instead")
+        placeholder = self._tasks.placeholder(key, args, task_options)
+        return NodeGroup(self, [self._add_node(placeholder, key, edge_options, kind="timer")])
 
     def _map_item_args(self, key: str, item: Any, shared: Any, into: str | None) -> dict[str, Any]:
         """Returns the arguments of one task of a map."""
@@ -249,7 +268,7 @@ class Flow:
         template = inherit_on_full_force(template, item_task.template.on_full)
         inputs = {"over": over.result if isinstance(over, Node) else over}
         node = self._add_node(
-            CheckedTask(EXPAND, template, 0, b"{}", inputs),
+            CheckedTask(EXPAND, template, 0, b"{}", inputs, item_task.also_awaited),
             self._map_key(key, task, dynamic=True),
             edge_options,
             map_inputs=item_task.inputs,
@@ -320,6 +339,8 @@ class Flow:
             *parts: Nodes, tasks, (task, args) or (task, args, options).
             **options: For all tasks that are added; `after` is for the first part.
         """
+        if not parts:
+            return self._empty_group("chain", options)
         after = options.pop("after", ())
         nodes: list[Node] = []
         for part in parts:
@@ -337,10 +358,13 @@ class Flow:
 
     def group(self, *parts: Any, **options: Any) -> NodeGroup:
         """Groups nodes that run side by side. Tasks are added as nodes, as in `chain`."""
+        if not parts:
+            return self._empty_group("group", options)
         nodes: list[Node] = []
         for part in parts:
             if isinstance(part, NodeGroup):
-                nodes += part
+                nodes += part  # this refuses a map over a result
+                nodes += filter(is_placeholder, part.awaited_nodes)
             elif isinstance(part, Node):
                 nodes.append(part)
             else:
@@ -398,7 +422,7 @@ class Flow:
             refuse(
                 self.name, target.over.key, "a map over a result cannot be a case: give it when="
             )
-        nodes = list(self.group(target))
+        nodes = list(self.group(target).awaited_nodes)
         for node in nodes:
             edge = self._specs[node].edges.setdefault(parent, EdgeSpec())
             set_condition(self, node.key, parent, edge, condition)
@@ -448,6 +472,8 @@ class Flow:
             other.name,
             lambda name: any(f"{name}.{inner_key}" in self._keys for inner_key in other.keys),
         )
+        if not other.specs:
+            return self._empty_group(prefix, {"after": after})
         copies = copy_nodes(self, prefix, other.specs, tuple(links(self, prefix, after)))
         for spec in copies:
             self._register(spec)
@@ -609,7 +635,7 @@ class Flow:
         node = Node(self, key, task.name, kind)
         builder = EdgeBuilder(self, key, options)
         shared = {f"{name} of each": value for name, value in (map_inputs or {}).items()}
-        edges = builder.build({**task.inputs, **shared})
+        edges = builder.build({**task.inputs, **shared, "also awaited": list(task.also_awaited)})
         spec = NodeSpec(node, task.template, task.args, task.inputs, task.delay_ms, edges)
         spec.need = builder.need
         spec.early = options.first is not None

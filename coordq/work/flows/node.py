@@ -7,7 +7,7 @@ A Node is a task that has not run yet. As an argument of a later task it stands 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, Protocol, Unpack
 
@@ -15,6 +15,7 @@ from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.flows.model import refuse
 from coordq.work.flows.typed_options import JoinNodeOptionsDict
+from coordq.work.tasks.builtin_names import EMPTY
 from coordq.work.tasks.options import TaskTemplate
 from coordq.work.tasks.result_refs import Mark
 
@@ -175,8 +176,16 @@ class Node:
         return f"<Node {self.key}{named} of flow {self.flow.name}>"
 
 
+def is_placeholder(node: Node) -> bool:
+    """Returns whether a node takes the place of an empty group. It has no result to pass on."""
+    return node.name == EMPTY
+
+
 class NodeGroup(Sequence[Node]):
-    """Nodes in order. As an argument it stands for the list of their results, in this order."""
+    """Nodes in order. As an argument it stands for the list of their results, in this order.
+
+    A group may be empty. What comes after it then waits for the parents that its nodes would have.
+    """
 
     def __init__(
         self,
@@ -187,7 +196,8 @@ class NodeGroup(Sequence[Node]):
         mark: str = Mark.RESULT,
     ) -> None:
         self.flow = flow
-        self._nodes = tuple(nodes)
+        self._all_nodes = tuple(nodes)
+        self._nodes = tuple(node for node in nodes if not is_placeholder(node))
         self.over = over
         """For a map over a result: the node that creates its tasks. The group has no nodes then."""
         self.mark = mark
@@ -196,12 +206,12 @@ class NodeGroup(Sequence[Node]):
     @property
     def awaited_nodes(self) -> tuple[Node, ...]:
         """The nodes that must end before the group has ended."""
-        return self._nodes if self.over is None else (self.over,)
+        return self._all_nodes if self.over is None else (self.over,)
 
     @property
     def settled(self) -> NodeGroup:
         """As an argument: how each node ended, {"ok": <result>} or {"error": ...}, in order."""
-        return NodeGroup(self.flow, self._nodes, over=self.over, mark=Mark.SETTLED)
+        return NodeGroup(self.flow, self._all_nodes, over=self.over, mark=Mark.SETTLED)
 
     @property
     def first_result(self) -> FirstResult:
@@ -269,8 +279,21 @@ def inputs_of(value: Value) -> tuple[NodeResult, ...]:
     if isinstance(value, FirstResult):
         return value.inputs
     if isinstance(value, NodeGroup):
-        return tuple(NodeResult(node, value.mark) for node in value.awaited_nodes)
+        nodes = (node for node in value.awaited_nodes if not is_placeholder(node))
+        return tuple(NodeResult(node, value.mark) for node in nodes)
     return tuple(inner for item in value for inner in inputs_of(item))
+
+
+def placeholders_in(values: Iterable[Any]) -> tuple[NodeResult, ...]:
+    """Returns what a task with these arguments waits for in place of empty groups."""
+    return tuple(
+        # `settled` runs after any outcome. An empty list shows no error, so it handles none.
+        NodeResult(node, Mark.OPTIONAL if group.mark == Mark.SETTLED else Mark.RESULT)
+        for group in values
+        if isinstance(group, NodeGroup)
+        for node in group.awaited_nodes
+        if is_placeholder(node)
+    )
 
 
 @dataclass(slots=True)

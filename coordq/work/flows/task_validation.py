@@ -9,11 +9,20 @@ from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
 from coordq.work.flows.model import inherit_on_full_force, refuse
-from coordq.work.flows.node import FirstResult, Node, NodeFailure, NodeGroup, NodeResult, Value
+from coordq.work.flows.node import (
+    FirstResult,
+    Node,
+    NodeFailure,
+    NodeGroup,
+    NodeResult,
+    Value,
+    inputs_of,
+    placeholders_in,
+)
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import RESERVED, VERDICT
+from coordq.work.tasks.builtin_names import EMPTY, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.key_templates import fill_keys, has_templates
 from coordq.work.tasks.options import (
@@ -54,6 +63,8 @@ class CheckedTask:
     delay_ms: int
     args: bytes
     inputs: dict[str, Value]
+    also_awaited: tuple[NodeResult, ...] = ()
+    """Results that it waits for as for its inputs, but does not get."""
 
 
 class CheckedTaskBuilder:
@@ -125,7 +136,19 @@ class CheckedTaskBuilder:
             options = fill_keys(name, values, options, deferred=not_final)
         template, delay_ms = self.template(key, name, options)
         template = inherit_on_full_force(template, on_full)
-        return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
+        placeholders = placeholders_in(args.values()) if args else ()
+        dumped = self.dump(name, values, key)
+        return CheckedTask(name, template, delay_ms, dumped, inputs, placeholders)
+
+    def placeholder(self, key: str, args: Any, options: Mapping[str, Any]) -> CheckedTask:
+        """Returns the task that takes the place of no tasks with these arguments and options."""
+        _, inputs = self._split_args(key, args, None)
+        results = [result for value in inputs.values() for result in inputs_of(value)]
+        placeholders = placeholders_in(args.values()) if args else ()
+        merged = {**self._defaults, **options}
+        shared = {name: value for name, value in merged.items() if name in ("queue", "tenant")}
+        template, _ = self.template(key, EMPTY, shared)
+        return CheckedTask(EMPTY, template, 0, b"{}", {}, (*results, *placeholders))
 
     def builtin(
         self,
@@ -189,7 +212,7 @@ class CheckedTaskBuilder:
         if isinstance(value, list | tuple):
             return self._input_list(key, name, value)
         if isinstance(value, NodeGroup):
-            return value if value.over is not None or value.awaited_nodes else None
+            return value if inputs_of(value) else None
         if isinstance(value, NodeFailure):
             if error_of is None:
                 advice = "use node.error, or in a callback the `cause` of flows.get(ctx.flow_id)"

@@ -115,7 +115,9 @@ local function make_edge_resolver(count_for_flow)
       if outcome then end_task(task, STATE.SUCCEEDED, outcome, '') end
       return
     end
-    local delayed = delay_ms > 0 or waits_for
+    -- The node of an empty group. Its queue may have no worker that would see it come due.
+    if waits_for and delay_ms == 0 then return end_task(task, STATE.SUCCEEDED, 'null', '') end
+    local delayed = delay_ms > 0
     task.state = delayed and STATE.SCHEDULED or STATE.READY
     task.version = task.version + 1
     task.since = now

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.ids import child_id
 from coordq.work.flows.compiler import layers, ordered
-from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE, VERDICT
+from coordq.work.tasks.builtin_names import EMPTY, EXPAND, RESERVED, SYNTHESIZE, VERDICT
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledFlow
@@ -32,7 +32,7 @@ SIGNS: Final[Mapping[str, str]] = {
     "gone": "?",
 }
 """Each state in one character."""
-_BUILTIN: Final = {EXPAND: "map", SYNTHESIZE: "synthesis", VERDICT: "verdict"}
+_BUILTIN: Final = {EMPTY: "no tasks", EXPAND: "map", SYNTHESIZE: "synthesis", VERDICT: "verdict"}
 """What built-in tasks are called in pictures."""
 _STATE_ORDER: Final = (
     "failed",

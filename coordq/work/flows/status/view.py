@@ -17,7 +17,7 @@ from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_
 from coordq.engine.codes import CALLBACK, FLAG, OPTION
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
-from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.builtin_names import EMPTY, EXPAND
 from coordq.work.tasks.model import BY_LETTER, StatusWord, TaskState
 
 SKIPPED: Final = "skipped"
@@ -187,8 +187,8 @@ class FlowView(JSONFields):
     def last_nodes(self) -> dict[str, NodeView]:
         """Returns the last nodes of the flow, after which no other one runs on success, by key.
 
-        A node that was replaced by its fallback keeps its key. Callbacks and maps over a result are
-        left out.
+        A node that was replaced by its fallback keeps its key. Callbacks, maps over a result and
+        empty groups are left out.
         """
         excluded = {node.id for node in self.nodes if node.is_callback}
         before = {
@@ -196,7 +196,7 @@ class FlowView(JSONFields):
             for edge in self.edges
             if edge.on != "failure" and edge.child not in excluded
         }
-        excluded |= {node.id for node in self.nodes if node.name == EXPAND}
+        excluded |= {node.id for node in self.nodes if node.name in (EXPAND, EMPTY)}
         excluded |= {node.fallback for node in self.nodes if node.fallback is not None}
         ends = (node for node in self.nodes if node.id not in excluded)
         return {node.key: self.effective_node(node) for node in ends if node.id not in before}
