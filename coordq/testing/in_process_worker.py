@@ -58,13 +58,17 @@ class InProcessWorker:
         client: Client | AsyncClient,
         /,
         *agents: Agent,
-        queues: Sequence[str] = (),
+        queues: Sequence[str] | None = None,
         concurrency: int = 16,
         drain_timeout: Duration = 5.0,
     ) -> None:
         _check_arguments(client, agents)
         self._agents = list(dict.fromkeys(agents))
-        queue_names = [queues] if isinstance(queues, str) else queues
+        queue_names = [queues] if isinstance(queues, str) else list(queues or ())
+        if queues is not None and not queue_names:
+            raise InvalidOption(
+                "queues= is empty: name a queue, or leave it out to serve all.", option="queues"
+            )
         self._settings = WorkerSettings(
             targets=(),
             url=client.engine.address.url,
@@ -98,7 +102,7 @@ def run_burst(
     client: Client | AsyncClient,
     /,
     *agents: Agent,
-    queues: Sequence[str] = (),
+    queues: Sequence[str] | None = None,
     concurrency: int = 16,
     timeout: Duration | None = 60.0,
 ) -> None:

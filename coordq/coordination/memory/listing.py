@@ -28,6 +28,8 @@ async def read_page(
 
     Redis is read before the store, so that an entry that moves meanwhile is in at least one.
     """
+    if where.matches_nothing:
+        return MemoryPage([], None)
     row_filter = replace(where, tags=(), with_hidden=True)  # a row's tags and successor may be old
     matches: list[MemoryEntry] = []
     wanted = max(limit + 1, calls.PAGE)  # one more tells whether another page follows

@@ -278,8 +278,8 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             self._replicator.exchange.me,
             role="" if role is None else role,
             capabilities=() if capabilities is None else capabilities,
-            names=(),
-            queues=(),
+            names=None,
+            queues=None,
             lease=lease,
         )
         if not isinstance(item, EllipsisType):

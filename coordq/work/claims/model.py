@@ -100,14 +100,15 @@ def make_claimant(
     check_name("claimant", name)
     if ":" in name:  # a claim stores its holder as `<name>:<nonce>`
         raise invalid_name("claimant", name, "leave out ':'")
+    task_names = _selected_names("names", "task", names)
     return Claimant(
         name,
         "" if role == "" else check_name("role", role),
         _names("capabilities", "capability", capabilities),
-        _names("names", "task", names),
-        _names("queues", "queue", queues) or ("default",),
+        task_names,
+        _selected_names("queues", "queue", queues) or ("default",),
         check_lease(lease),
-        check_patterns(names if allow_declared is None else allow_declared),
+        check_patterns(task_names if allow_declared is None else allow_declared),
     )
 
 
@@ -117,6 +118,18 @@ def check_patterns(patterns: Any) -> tuple[str, ...]:
     examples = [str(pattern).replace("*", "_") for pattern in patterns] if is_list else patterns
     _names("allow_declared", "task", examples)
     return tuple(map(str, patterns))
+
+
+def _selected_names(option: str, kind: str, names: object) -> tuple[str, ...]:
+    """Checks the names to which a claim is limited; None, for no limit, gives an empty tuple."""
+    if names is None:
+        return ()
+    if selected := _names(option, kind, names):
+        return selected
+    raise InvalidOption(
+        f"{option}= is empty, so no task could be claimed: name a {kind}, or leave it out.",
+        option=option,
+    )
 
 
 def _names(option: str, kind: str, names: object) -> tuple[str, ...]:

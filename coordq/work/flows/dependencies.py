@@ -96,7 +96,7 @@ def prepare(
     parents = dependency_ids(options[DEPENDS_ON])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
-    return builder.build(name, args, own, near=parents[0]), delay_ms
+    return builder.build(name, args, own, near=parents[0] if parents else ""), delay_ms
 
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:

@@ -47,7 +47,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 # Options of a single task, not of all tasks with one name.
 _NOT_ALLOWED: Final = ("id", "at")
 _HANDLER_DEFAULTS: Final = {
-    "retry_on": (),
+    "retry_on": None,
     "no_retry_on": (),
     "isolation": "none",
     "check_hints": True,
@@ -204,7 +204,8 @@ class Agent:
             schedule: A cron expression in UTC, an interval such as 30 or "5m", a dict of
                 `name`, `args` and the options of `client.schedules.add`, or a list of such dicts. A
                 worker stores it when it starts, under the task's name.
-            retry_on: Try again only after these exceptions; by default after all.
+            retry_on: Try again only after these exceptions; by default after all. With `()`, only
+                `coordq.Retry` leads to another attempt.
             no_retry_on: These exceptions make a dead letter at once.
             check_hints: Whether arguments are checked against the type hints. Defaults to True.
                 With False they are passed as they are, which helps if the hints are wrong. Hints
@@ -334,7 +335,7 @@ class Agent:
         max_deliveries: int | None = None,
         timeout: Duration = 0,
         backoff: Backoff | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = (),
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
     ) -> Callable[[F], F]:
         """Calls a function for messages: `@agent.on("orders.*")`, `@agent.on()` for the mailbox.
@@ -373,7 +374,7 @@ class Agent:
             _check_function(self, fn, "listener")
             where = f"listener {named_layer(fn).__name__!r}"
             errors = {
-                "retry_on": _check_exceptions(where, "retry_on", retry_on),
+                "retry_on": _check_retry_on(where, retry_on),
                 "no_retry_on": _check_exceptions(where, "no_retry_on", no_retry_on),
             }
             names = _local_names(fn, frame, bare=False)
@@ -461,7 +462,8 @@ def _split_defaults(agent: str, defaults: object) -> tuple[dict[str, Any], dict[
         DEFAULTS.merge(**options)
     except InvalidInput as error:
         raise invalid_agent(f"{where}: {error}") from error
-    return options, _check_settings(where, settings)
+    _check_settings(where, settings)
+    return options, settings
 
 
 def _check_settings(where: str, settings: Mapping[str, Any], **facts: str) -> dict[str, Any]:
@@ -473,7 +475,7 @@ def _check_settings(where: str, settings: Mapping[str, Any], **facts: str) -> di
         )
     return {
         "isolation": isolation,
-        "retry_on": _check_exceptions(where, "retry_on", settings["retry_on"], **facts),
+        "retry_on": _check_retry_on(where, settings["retry_on"], **facts),
         "no_retry_on": _check_exceptions(where, "no_retry_on", settings["no_retry_on"], **facts),
         "check_hints": _check_flag(where, "check_hints", settings["check_hints"], **facts),
     }
@@ -552,6 +554,12 @@ def _check_importable(task: str, isolation: Isolation, fn: Callable[..., Any]) -
             " which the fresh process can import.",
             task=task,
         )
+
+
+def _check_retry_on(where: str, value: Any, **facts: str) -> tuple[type[BaseException], ...]:
+    if value is None:
+        return (BaseException,)
+    return _check_exceptions(where, "retry_on", value, **facts)
 
 
 def _check_exceptions(

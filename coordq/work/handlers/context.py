@@ -463,7 +463,7 @@ class Context(Generic[ClientT]):
         options = StepOptions(
             self._max_attempts,
             self._claim.spec.backoff or (handler.backoff if handler else Backoff()),
-            handler.retry_on if handler else (),
+            handler.retry_on if handler else (Exception,),
             handler.no_retry_on if handler else (),
         )
         return StepCaller(self._run_step, options)

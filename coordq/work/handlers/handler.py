@@ -113,7 +113,7 @@ class Handler:
         declared_options: Mapping[str, Any] | None = None,
         isolation: Isolation = "none",
         batch: Batch | None = None,
-        retry_on: tuple[type[Exception], ...] = (),
+        retry_on: tuple[type[BaseException], ...] = (BaseException,),
         no_retry_on: tuple[type[Exception], ...] = (),
         names: Mapping[str, Any] | None = None,
         validate_by: str = "",
@@ -174,7 +174,7 @@ class Handler:
         """Returns whether a task may be tried again after this exception."""
         if isinstance(error, self.no_retry_on):
             return False
-        return not self.retry_on or isinstance(error, self.retry_on)
+        return isinstance(error, self.retry_on)
 
     def errors_in(self, args: bytes) -> list[Any]:
         """Returns the errors of pydantic for which `bind_json` refuses arguments."""

@@ -48,7 +48,7 @@ class Listener(Handler):
         agent: Agent,
         fn: Any,
         *,
-        patterns: Any = (),
+        patterns: Any = None,
         kind: Any = "",
         group: Any = None,
         fanout: Any = False,
@@ -57,7 +57,7 @@ class Listener(Handler):
         visibility: Any = None,
         max_deliveries: Any = None,
         names: Mapping[str, Any] | None = None,
-        retry_on: tuple[type[Exception], ...] = (),
+        retry_on: tuple[type[BaseException], ...] = (BaseException,),
         no_retry_on: tuple[type[Exception], ...] = (),
         **options: Any,
     ) -> None:
@@ -171,6 +171,8 @@ def _check_patterns(patterns: Any) -> tuple[str, ...]:
         raise InvalidInput(
             f"{patterns!r:.80} is neither a pattern such as 'orders.*' nor a list of them"
         )
+    if not listed:
+        raise InvalidInput("the list of patterns is empty: for the mailbox, write @agent.on()")
     if any(isinstance(pattern, str) and pattern[:1] == "@" for pattern in listed):
         raise InvalidInput(f"{patterns!r:.80}: use @agent.on() for the mailbox of the agent")
     return tuple(check_pattern(pattern) for pattern in listed)

@@ -735,9 +735,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         me: str,
         role: str = "",
         capabilities: Collection[str] = (),
-        names: Collection[str] = (),
+        names: Collection[str] | None = None,
         allow_declared: Collection[str] | None = None,
-        queues: Collection[str] = (),
+        queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
     ) -> AsyncClaimedTask | None: ...
@@ -750,9 +750,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         me: str,
         role: str = "",
         capabilities: Collection[str] = (),
-        names: Collection[str] = (),
+        names: Collection[str] | None = None,
         allow_declared: Collection[str] | None = None,
-        queues: Collection[str] = (),
+        queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
     ) -> Claim | AsyncClaimedTask | None:
@@ -777,7 +777,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             wait: Seconds to wait for a task. None means no limit.
 
         Raises:
-            InvalidInput: A name, an option or a time is not valid.
+            InvalidInput: A name, an option or a time is not valid, or `names` or `queues` is empty.
             Conflict: The task with `task_id` is not free, has another version, or was begun by a
                 worker.
             TaskNotFound: There is no such task, or it has expired.

@@ -401,8 +401,6 @@ def dependency_ids(depends_on: Any) -> list[str]:
     for task_id in task_ids:
         if not isinstance(task_id, str) or not is_id(task_id):
             raise InvalidOption(f"depends_on: {task_id!r:.60} is neither a task's id nor a handle.")
-    if not task_ids:
-        raise InvalidOption("depends_on names no task: leave it out.", option=DEPENDS_ON)
     return list(dict.fromkeys(task_ids))
 
 

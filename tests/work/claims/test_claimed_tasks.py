@@ -62,7 +62,12 @@ def test_only_a_task_that_fits_is_claimed(fleet: Client) -> None:
         "a", {"x": "ü" * 3000}, role="r", capabilities=["c", "d"], queue="q", tenant="t"
     )
     fits: dict[str, Any] = {"role": "r", "capabilities": ["c", "d", "e"], "queues": ["p", "q"]}
-    for option, value in (("role", ""), ("capabilities", ["c"]), ("names", ["b"]), ("queues", [])):
+    for option, value in (
+        ("role", ""),
+        ("capabilities", ["c"]),
+        ("names", ["b"]),
+        ("queues", None),
+    ):
         assert fleet.tasks.claim(me="ada", **{**fits, option: value}) is None
 
     task = fleet.tasks.claimed(take(fleet, **fits).token)

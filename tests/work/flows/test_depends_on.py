@@ -104,7 +104,7 @@ def test_a_task_joins_the_shard_of_its_first_dependency(sharded_url: str) -> Non
 
 def test_invalid_dependencies_are_refused(client: Client) -> None:
     """Nothing is enqueued."""
-    for bad in ("x", [], [7], 7, ["0" * 21]):
+    for bad in ("x", [7], 7, ["0" * 21]):
         with pytest.raises(InvalidOption):
             client.tasks.enqueue("job", depends_on=bad)  # type: ignore[arg-type]
     for option in ({"unique": "a"}, {"at": 2_000_000_000}):

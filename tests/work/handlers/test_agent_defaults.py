@@ -30,9 +30,9 @@ def test_a_decorator_overrides_the_defaults_of_its_agent() -> None:
         },
     )
     usual = agent.task(plain)
-    own = agent.task(name="own", timeout=0, headers={"team": "b"}, retry_on=(), isolation="none")(
-        plain
-    )
+    own = agent.task(
+        name="own", timeout=0, headers={"team": "b"}, retry_on=Exception, isolation="none"
+    )(plain)
 
     assert usual.item()[2] == {
         "queue": "mail",

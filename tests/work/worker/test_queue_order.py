@@ -10,7 +10,7 @@ from coordq.testing import run_burst
 from coordq.work.worker.settings import format_queues
 
 
-def order_of_starts(client: Client, *, queues: tuple[str, ...] = ()) -> str:
+def order_of_starts(client: Client, *, queues: tuple[str, ...] | None = None) -> str:
     """Runs four tasks in each of the queues a, b and c, and returns the queue of each start."""
     agent = Agent("sorter")
     starts = []

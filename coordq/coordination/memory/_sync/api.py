@@ -348,11 +348,10 @@ class MemoryAPI(APIBase):
             without_tags=validation.check_tags(without_tags),
         )
         chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
-        return self._search(MemorySearch(text, where, limit, chosen or TIERS, count_use=count_use))
+        return self._search(MemorySearch(text, where, limit, chosen, count_use=count_use))
 
-    def _search(self, search: MemorySearch) -> list[MemoryEntry]:
-        """Collects candidates from each tier, until Redis has confirmed enough of them."""
-        whole("limit", search.limit, 1, LIMIT_MAX)
+    def _embed_question(self, search: MemorySearch) -> None:
+        """Gives a search the vector of its text, if there is an embedder."""
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
             search.vector = run_in_thread(partial(embedder.embed_question, search.text))
@@ -361,6 +360,14 @@ class MemoryAPI(APIBase):
                     self._check_vectors()
             search.embedder = embedder.name
             search.min_similarity = embedder.threshold
+
+    def _search(self, search: MemorySearch) -> list[MemoryEntry]:
+        """Collects candidates from each tier, until Redis has confirmed enough of them."""
+        whole("limit", search.limit, 1, LIMIT_MAX)
+        if search.where.matches_nothing or not search.tiers:
+            return []
+        embedder = self._embedder
+        self._embed_question(search)
         may_embed = True
         while True:
             with self._index.get().current() as index:
@@ -824,7 +831,8 @@ class MemoryAPI(APIBase):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
-        scope = scope or ("*" if self._tenant in {None, "*"} else "tenant")
+        if scope is None:
+            scope = "*" if self._tenant in {None, "*"} else "tenant"
         namespace = None if all_namespaces else self._memory_namespace
         where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
         self._expire()
@@ -894,12 +902,14 @@ class MemoryAPI(APIBase):
 
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
         own = self._own_scopes()
-        scopes = one_or_many(scope) or (GLOBAL, *own)
+        scopes = (GLOBAL, *own) if scope is None else one_or_many(scope)
+        types = tuple(check_choice("type", name, TYPES) for name in one_or_many(type))
         known = {**own, ANY_TEAM: ANY_TEAM}
         named = (known.get(str(name)) or self._scope(name) for name in scopes)
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(named),
             tags=validation.check_tags(tags),
-            types=tuple(check_choice("type", name, TYPES) for name in one_or_many(type)),
+            types=types,
+            matches_nothing=not scopes or (type is not None and not types),
         )

@@ -60,6 +60,8 @@ class RowFilter:
     min_agreement: float | None = None
     without_tags: tuple[str, ...] = ()
     with_hidden: bool = False
+    matches_nothing: bool = False
+    """The caller has given an empty list of types or scopes. No store is asked then."""
 
     @property
     def or_any_owner(self) -> str:

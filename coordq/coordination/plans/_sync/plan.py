@@ -275,8 +275,8 @@ class Plan(PlanView, APIBase):
             self._replicator.exchange.me,
             role="" if role is None else role,
             capabilities=() if capabilities is None else capabilities,
-            names=(),
-            queues=(),
+            names=None,
+            queues=None,
             lease=lease,
         )
         if not isinstance(item, EllipsisType):

@@ -82,7 +82,7 @@ class AsyncSession(AsyncAPIBase):
         body: Any,
         /,
         *,
-        to: Sequence[str] = (),
+        to: str | Sequence[str] | None = None,
         kind: str = "say",
         expected_turn: int | None = None,
         **envelope: Any,
@@ -101,11 +101,12 @@ class AsyncSession(AsyncAPIBase):
                 (`not-participant`), it is another agent's turn (`not-your-turn`), or the session is
                 full (`session-full`).
             Conflict: The last turn is not `expected_turn`.
-            InvalidInput: The message is not valid (`invalid-message`).
+            InvalidInput: The message is not valid, or `to` is empty (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
         arguments.check_turn_fields(envelope)
-        return await self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
+        names = arguments.recipients(to)
+        return await self._say(body, kind=kind, to=names, expected_turn=expected_turn, **envelope)
 
     async def _say(
         self,
@@ -225,7 +226,7 @@ class AsyncSession(AsyncAPIBase):
 
     # -- negotiate -----------------------------------------------------------------------------
 
-    async def offer(self, terms: Any, /, *, to: Sequence[str] = ()) -> SentTurn:
+    async def offer(self, terms: Any, /, *, to: str | Sequence[str] | None = None) -> SentTurn:
         """Makes an offer: any JSON. Others counter, accept or decline it by its turn."""
         return await self.say(terms, to=to, kind="offer")
 

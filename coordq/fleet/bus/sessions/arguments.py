@@ -32,6 +32,16 @@ TURN_FIELDS: Final = (
 """The fields of a message that the speaker of a turn may set."""
 
 
+def recipients(to: str | Sequence[str] | None) -> list[str]:
+    """Returns the names in `to`; none stands for all. Raises InvalidInput (invalid-message)."""
+    if to is None:
+        return []
+    names = [to] if isinstance(to, str) else list(to)
+    if not names:
+        raise invalid_message("to= names nobody. Leave it out to address all other participants.")
+    return names
+
+
 def check_turn_fields(envelope: Mapping[str, Any]) -> None:
     """Raises InvalidInput (invalid-message) for a field that a turn does not have."""
     for name in envelope:

@@ -47,7 +47,8 @@ def claim_command(
     With --role or --capability, a task that requires nothing is taken only by its NAME. So is a
     task that workers declare. One that a worker has begun is never taken.
     """
-    task = cli.client.tasks.claim(capabilities=capability, queues=queue, **options)
+    options["names"] = options["names"] or None
+    task = cli.client.tasks.claim(capabilities=capability, queues=queue or None, **options)
     if task is None:
         raise TaskNotFound(
             "No task is ready for this agent. Use --wait; if tasks are queued, give the --role, "

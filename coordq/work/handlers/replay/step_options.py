@@ -27,7 +27,7 @@ class StepOptions(NamedTuple):
 
     max_attempts: int
     backoff: Backoff
-    retry_on: tuple[type[Exception], ...] = ()
+    retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry_on: tuple[type[Exception], ...] = ()
     timeout_s: float | None = None
 
@@ -37,7 +37,7 @@ class StepOptions(NamedTuple):
             return None
         if isinstance(error, Retry):
             return self.backoff.delay(attempt) if error.after is None else error.after
-        if isinstance(error, self.no_retry_on) or not isinstance(error, self.retry_on or Exception):
+        if isinstance(error, self.no_retry_on) or not isinstance(error, self.retry_on):
             return None
         return self.backoff.delay(attempt)
 
@@ -114,7 +114,7 @@ class StepCaller(Generic[ClientT]):
             max_attempts: How often the function is called before the handler gets its error. The
                 attempts count for this step alone.
             backoff: The delays between the attempts.
-            retry_on: Only these exceptions are retried. With `()`, all are.
+            retry_on: Only these exceptions are retried. With `()`, only `coordq.Retry` is.
             no_retry_on: These exceptions reach the handler at once.
             timeout: The time after which an attempt fails with TimeoutError. A
                 plain function then runs in another thread. That cannot be interrupted, so the

@@ -729,9 +729,9 @@ class TasksAPI(APIBase):
         me: str,
         role: str = "",
         capabilities: Collection[str] = (),
-        names: Collection[str] = (),
+        names: Collection[str] | None = None,
         allow_declared: Collection[str] | None = None,
-        queues: Collection[str] = (),
+        queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
     ) -> ClaimedTask | None: ...
@@ -744,9 +744,9 @@ class TasksAPI(APIBase):
         me: str,
         role: str = "",
         capabilities: Collection[str] = (),
-        names: Collection[str] = (),
+        names: Collection[str] | None = None,
         allow_declared: Collection[str] | None = None,
-        queues: Collection[str] = (),
+        queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
     ) -> Claim | ClaimedTask | None:
@@ -771,7 +771,7 @@ class TasksAPI(APIBase):
             wait: Seconds to wait for a task. None means no limit.
 
         Raises:
-            InvalidInput: A name, an option or a time is not valid.
+            InvalidInput: A name, an option or a time is not valid, or `names` or `queues` is empty.
             Conflict: The task with `task_id` is not free, has another version, or was begun by a
                 worker.
             TaskNotFound: There is no such task, or it has expired.

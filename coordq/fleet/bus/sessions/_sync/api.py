@@ -81,7 +81,7 @@ class Session(APIBase):
         body: Any,
         /,
         *,
-        to: Sequence[str] = (),
+        to: str | Sequence[str] | None = None,
         kind: str = "say",
         expected_turn: int | None = None,
         **envelope: Any,
@@ -100,11 +100,12 @@ class Session(APIBase):
                 (`not-participant`), it is another agent's turn (`not-your-turn`), or the session is
                 full (`session-full`).
             Conflict: The last turn is not `expected_turn`.
-            InvalidInput: The message is not valid (`invalid-message`).
+            InvalidInput: The message is not valid, or `to` is empty (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
         arguments.check_turn_fields(envelope)
-        return self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
+        names = arguments.recipients(to)
+        return self._say(body, kind=kind, to=names, expected_turn=expected_turn, **envelope)
 
     def _say(
         self,
@@ -224,7 +225,7 @@ class Session(APIBase):
 
     # -- negotiate -----------------------------------------------------------------------------
 
-    def offer(self, terms: Any, /, *, to: Sequence[str] = ()) -> SentTurn:
+    def offer(self, terms: Any, /, *, to: str | Sequence[str] | None = None) -> SentTurn:
         """Makes an offer: any JSON. Others counter, accept or decline it by its turn."""
         return self.say(terms, to=to, kind="offer")
 

@@ -69,7 +69,7 @@ def session_say(cli: GlobalOptions, *, session_id: str, join: bool, **options: A
     session = cli.client.sessions.get(session_id, agent=name)
     if join:
         session.join()
-    turn = session.say(content, **options, **envelope)
+    turn = session.say(content, to=options.pop("to") or None, **options, **envelope)
     cli.print({"turn": turn.turn, "id": turn.id}, str(turn.turn))
 
 
