@@ -288,6 +288,7 @@ ENTRANCES = [
     Entrance("spawn in a flow", spawn(in_flow=True), refuses="order unique", lacks="room"),
     Entrance("addition to a flow", one_by_one(add_to_flow), refuses="order unique", lacks="room"),
     Entrance("flow", run_flow(), refuses="order unique"),
+    Entrance("flow with an empty map", run_flow(through_empty_map=True), refuses="order unique"),
     Entrance("schedule", one_by_one(run_schedule), "unique", "order", lacks="parents"),
     Entrance("task of a plan", start_plan_item(), "unique", "order", lacks="parents"),
     Entrance("flow of a plan", start_plan_item(as_flow=True), refuses="order unique"),
