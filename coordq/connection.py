@@ -39,7 +39,8 @@ def connect(
             "main".
         redis_timeout: Seconds after which a call to Redis raises RedisUnreachable, with all its
             retries. A silent Redis gets at least one second, and a call that waits on purpose gets
-            its own wait on top. None waits for ever. Defaults to 10.
+            its own wait on top. None waits for ever, except that a write which may have been
+            applied is repeated for at most 50 seconds. Defaults to 10.
         consensus: The etcd for `client.consensus`, as in etcd://a,b,c; it is contacted on first
             use. By default COORDQ_CONSENSUS. Without both, `client.consensus` uses this Redis.
         gossip: Members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. By default

@@ -2,12 +2,14 @@
 
 A case prepares a shard, and returns a call and a check that the call had exactly one effect. The
 proxy drops the reply once; the sync and the async engine both repeat the call by themselves.
+That repeat comes at once. With `late_repeat`, time passes and others go on before it comes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from coordq.engine import scripts
@@ -37,6 +39,33 @@ def drop_next_reply(shard: ShardProtocol, proxy: LossyProxy, call: Call[Any]) ->
     script = scripts.load(call.script)
     shard.execute("SCRIPT", "LOAD", script.source)
     proxy.drop_reply(script.sha.encode())
+
+
+def age_keys(shard: ShardProtocol, by_ms: int) -> None:
+    """Bring the expiry of all keys closer, as if that time had passed."""
+    for key in list(shard.keys_of_shard()):
+        left_ms = shard.execute("PTTL", key)
+        if left_ms >= 0:
+            shard.execute("PEXPIRE", key, left_ms - by_ms)
+
+
+@contextmanager
+def late_repeat(
+    shard: ShardProtocol, proxy: LossyProxy, script: str, meanwhile: Callable[[], object]
+) -> Iterator[None]:
+    """Lose the script's next reply in the block. Before the repeat, `meanwhile` and 10 s go by."""
+    is_done = False
+
+    def go_on() -> None:
+        nonlocal is_done
+        meanwhile()
+        age_keys(shard, 10_000)
+        is_done = True
+
+    shard.execute("SCRIPT", "LOAD", scripts.load(script).source)
+    proxy.drop_reply(scripts.load(script).sha.encode(), meanwhile=go_on)
+    yield
+    assert is_done
 
 
 def run_sync(url: str, namespace: str, call: Call[Any]) -> Any:
@@ -69,6 +98,26 @@ def assert_one_effect(
 
     assert proxy.dropped == 1
     check(answer)
+
+
+def assert_receipts_suffice(cases: Cases, shard: ShardProtocol, proxy: LossyProxy) -> None:
+    """Check the scripts that run once: a late repeat writes nothing, even if all data has gone."""
+
+    def data_keys() -> list[Any]:
+        kept = ("receipt:", "meta", "marks")  # the engine's own
+        return [key for key in shard.keys_of_shard() if not any(kind in str(key) for kind in kept)]
+
+    def delete_data() -> None:
+        shard.execute("UNLINK", "-", *data_keys())
+
+    with open_engine(proxy.url, namespace=shard.engine.namespace) as engine:
+        for call in all_calls(cases, shard):
+            if scripts.load(call.script).runs_once:
+                engine.greet()  # or the lost reply could be the complaint about an empty shard
+                first_page = Call(call.script, call.shard, call.args, lambda reply: reply)
+                with late_repeat(shard, proxy, call.script, delete_data):
+                    engine.run(first_page)
+                assert data_keys() == [], call.script
 
 
 def all_calls(cases: Cases, shard: ShardProtocol) -> Iterator[Call[Any]]:

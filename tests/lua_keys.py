@@ -106,6 +106,10 @@ LUA_KEYS = {
     "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
     "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
     "known-id:<task_id>": "An id that its caller chose, until a day after its record: STRING.",
+    "gone": "Exists while any `gone:<task_id>` does: STRING, expires.",
+    "gone:<task_id>": "A task whose record went soon after its end, for repeats: STRING, expires.",
+    "log-nonce:<task_id>": "The last call that has added to a task's log: STRING, expires.",
+    "receipt:<nonce>": "The reply of a call, for its repeats: STRING, expires.",
     "catalog-agent:<name>": "The versions of an agent in the catalog: SET on shard 0.",
     "catalog-versions": "The versions of all agents, by when they were started: ZSET on shard 0.",
     "catalog-workers:<version>": "The workers that run a version of an agent: SET on shard 0.",
@@ -131,7 +135,7 @@ LUA_KEYS = {
     "epoch-server": (
         "The server that stored the epoch, by its run id and its last promotion: STRING."
     ),
-    "event-nonce:<nonce>": "Events of the leader that were written already: STRING, expires.",
+    "event-nonce:<nonce>": "Calls that a circuit breaker has counted already: STRING, expires.",
     "agent-owner:<name>": "The MCP client that acts as this agent: STRING, expires; shard 0.",
     "expired-lease-seen": (
         "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
@@ -225,7 +229,6 @@ LUA_KEYS = {
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),
     "schedule:<name>": "A schedule and its last runs: HASH, see lua/schedules/set.lua.",
-    "shed-nonce:<nonce>": "A call of shards/shed_task that has shed a task: STRING, expires.",
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
     "signal:<name>": (
         "Signals that are kept for tasks that wait later: ZSET of their numbers, expires."

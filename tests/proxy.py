@@ -15,7 +15,7 @@ import random
 import socket
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self, TypeVar
 
@@ -59,6 +59,7 @@ class _Rule:
     loss: Loss
     match: bytes
     times: int
+    meanwhile: Callable[[], object] | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -102,12 +103,15 @@ class LossyProxy:
 
     # ------------------------------------------------------------ faults
 
-    def drop_reply(self, match: bytes, *, times: int = 1) -> None:
+    def drop_reply(
+        self, match: bytes, *, times: int = 1, meanwhile: Callable[[], object] | None = None
+    ) -> None:
         """Let the next command that contains `match` be carried out, lose its reply, and cut.
 
         A NOSCRIPT answer is passed on: nothing was carried out, so nothing was lost.
+        `meanwhile` is called in a thread before the cut, so the client's repeat comes after it.
         """
-        self._do(self._add(_Rule("reply", match, times)))
+        self._do(self._add(_Rule("reply", match, times, meanwhile)))
 
     def drop_request(self, match: bytes, *, times: int = 1) -> None:
         """Cut the connection before the next command that contains `match` reaches the server."""
@@ -246,6 +250,8 @@ class LossyProxy:
             rule = link.awaited.popleft() if link.awaited and frame[:1] not in b">|" else None
             if rule is not None and rule.times > 0 and not frame.startswith(b"-NOSCRIPT"):
                 self._count(rule)
+                if rule.meanwhile:
+                    await asyncio.to_thread(rule.meanwhile)
                 return
             if self._delay_s[1]:
                 await asyncio.sleep(random.uniform(*self._delay_s))

@@ -23,7 +23,12 @@ from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.loop_local import LoopLocal
-from coordq.engine.reconnect import raise_unreachable, retry_until_connected_async
+from coordq.engine.reconnect import (
+    check_may_repeat,
+    note_sent,
+    raise_unreachable,
+    retry_until_connected_async,
+)
 from coordq.engine.redis_errors import (
     REPLACED,
     ConnectionLost,
@@ -501,6 +506,7 @@ class DedicatedConnection:
 
     async def _run_script(self, call: Call[Any], packed: bytes) -> Any:
         """Runs a script, after checking the user's rights and, if Redis asks, the layout."""
+        check_may_repeat(call, self._engine.address)
         if self.shard not in self._engine.rights_checked:
             check = acl.check_rights(self._engine.namespace, self.shard)
             check.read(await self._run_by_sha_or_source(check, self._engine.encoder.pack(check)))
@@ -508,6 +514,7 @@ class DedicatedConnection:
             self._engine.loss_detector.checked.discard(self.shard)
         if self.shard not in self._engine.loss_detector.checked:
             await self._look_for_loss()
+        note_sent(call)
         try:
             return await self._run_by_sha_or_source(call, packed)
         except SchemaMismatch:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, Final, Generic, TypeVar
 
@@ -50,6 +50,10 @@ class Call(Generic[T]):
     paged: bool = False
     """Whether the script works in pages. Its last argument and first result are then a cursor, ""
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
+    nonce: str = field(default="", init=False, compare=False)
+    """What all copies of the call share until one is answered, if its script runs once."""
+    first_sent_at: float | None = field(default=None, init=False, compare=False)
+    """When the oldest copy without a reply was sent, by the monotonic clock; see `reconnect`."""
 
 
 def named_call(script: str, shard: int, args: NamedArguments, read: Callable[[Any], T]) -> Call[T]:
@@ -90,12 +94,12 @@ def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
     return Call(call.script, call.shard, (*args_before_cursor, cursor), join)
 
 
-def trim_history(shard: int, *settings: Argument) -> Call[int]:
+def trim_history(shard: int) -> Call[int]:
     """Returns the call that deletes old pages of the history. Its result is how many.
 
     It is here because the engines make it when Redis is full, before they give up on a script.
     """
-    return Call("history/trim", shard, settings, int)
+    return Call("history/trim", shard, (), int)
 
 
 def sum_of_pages(reply: list[Any]) -> int:

@@ -2,21 +2,67 @@
 
 The waits between attempts grow from 20 ms to a second. Each is drawn at random below that, so that
 the clients of a fleet do not all come back at once.
+
+Reads, and writes that a fence or a version guards, can be repeated at any time. Redis recognizes
+other writes only for `REPEAT.WINDOW_MS`, so their repeats end before that, whatever the timeout is.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
+from coordq.base.clock import monotonic
+from coordq.engine import scripts
+from coordq.engine.call import Call
+from coordq.engine.codes import REPEAT
 from coordq.engine.deadline import WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import ConnectionLost
+from coordq.engine.redis_url import RedisURL
+from coordq.engine.wire import REPLY_TIMEOUT_S
 from coordq.errors import RedisUnreachable
 
 T = TypeVar("T")
 FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
+REPEAT_MAX_S: Final = REPEAT.WINDOW_MS / 1000 - REPLY_TIMEOUT_S
+"""The last copy also needs time to reach Redis."""
+_WITH_OWN_MEMORY: Final = frozenset(
+    {
+        "breakers/record_calls",
+        "bus/publish",
+        "bus/reply",
+        "memory/add",
+        "memory/forget",
+        "memory/import",
+        "tasks/enqueue",
+        "tasks/enqueue_shedding",
+        "tasks/resolve_approval",
+        "tasks/send_signal",
+    }
+)
+"""The scripts that remember a call for a limited time, but not with lua/lib/receipt.lua."""
+
+
+def note_sent(call: Call[Any]) -> None:
+    """Notes that a copy of the call may reach Redis from now on."""
+    if call.first_sent_at is None:
+        call.first_sent_at = monotonic()
+
+
+def check_may_repeat(call: Call[Any], address: RedisURL) -> None:
+    """Raises RedisUnreachable if Redis might take another copy of the call for a new one."""
+    if call.first_sent_at is None or monotonic() - call.first_sent_at < REPEAT_MAX_S:
+        return
+    if call.script in _WITH_OWN_MEMORY or scripts.load(call.script).runs_once:
+        call.first_sent_at = None  # a caller that runs it again has decided to take the risk
+        raise RedisUnreachable(
+            f"Redis at {address.shown} did not answer {call.script} within {REPEAT_MAX_S:g} s. "
+            "The call may have been applied, and a later repeat could apply it twice. "
+            "Check that Redis runs, and whether the call has had its effect.",
+            url=address.shown,
+        )
 
 
 def _retry_options(redis_timeout_s: float | None, deadline: Deadline) -> dict[str, object]:

@@ -4,6 +4,7 @@
 a header comment, which lists KEYS, ARGV and the result. Before a script is sent to Redis:
 
 - `--- @include tasks/lib/record` is replaced with that library, the first time it occurs.
+- `--- @once` makes the whole script a function, which `lib/receipt` runs once for each call.
 - `ARG.queue` becomes `ARGV[2]`, and `ARG_INDEX.queue` becomes `2`, as the header says.
 - `FLAG.HOLDS_SLOTS` and the other names in `codes.py` become strings. One that `..` joins with a
   string or with another name becomes part of that string, so names cost Redis nothing.
@@ -26,6 +27,7 @@ from coordq.engine import codes
 from coordq.errors import CoordqError
 
 _INCLUDE: Final = re.compile(r"^( *)--- @include (\S+)", re.MULTILINE)
+_ONCE: Final = re.compile(r"^--- @once$", re.MULTILINE)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
 _ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
 _ARGUMENT_NAME: Final = re.compile(r"(ARG|ARG_INDEX)\.(\w+)")
@@ -49,6 +51,8 @@ class Script:
     """The name of the list of arguments that may follow the fixed ones, if there is one."""
     checks_layout: bool
     """Whether it takes the caller's number of shards; see lua/lib/layout.lua."""
+    runs_once: bool
+    """Whether it takes a nonce after its arguments; see lua/lib/receipt.lua."""
 
     def check(self, amount: int) -> None:
         """Raises CoordqError (script-error) if this number of arguments cannot be right."""
@@ -206,6 +210,9 @@ def load(name: str) -> Script:
     declared = _ARGUMENT_LINE.findall(header[1])
     included: set[str] = set()
     source = _assemble(name, text, [argument for _, argument in declared], included)
+    runs_once = _ONCE.search(text) is not None
+    if runs_once:
+        source = f"{library_source('lib/receipt')}return run_once(ARGV, function()\n{source}end)\n"
     return Script(
         name=name,
         source=source,
@@ -214,6 +221,7 @@ def load(name: str) -> Script:
         args=tuple(argument for dots, argument in declared if not dots),
         rest=next((argument for dots, argument in declared if dots), None),
         checks_layout="lib/layout" in included,
+        runs_once=runs_once,
     )
 
 

@@ -27,7 +27,12 @@ from coordq.engine.call import Argument, Call, next_page, trim_history
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
-from coordq.engine.reconnect import raise_unreachable, retry_until_connected
+from coordq.engine.reconnect import (
+    check_may_repeat,
+    note_sent,
+    raise_unreachable,
+    retry_until_connected,
+)
 from coordq.engine.redis_errors import (
     REPLACED,
     ConnectionLost,
@@ -263,7 +268,9 @@ class Engine(EngineBase):
 
     def _run_script(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
         """Runs a script, after checking the user's rights and, if Redis asks, the layout."""
+        check_may_repeat(call, self.address)
         self._check_shard(call.shard, deadline)
+        note_sent(call)
         try:
             return self._run_by_sha_or_source(call, packed, deadline)
         except SchemaMismatch:
@@ -416,6 +423,7 @@ class Engine(EngineBase):
             connection = self._get_connection(call.shard, deadline)
         except ConnectionLost:
             return None
+        note_sent(call)
         try:
             connection.set_timeout(deadline.limit_attempt(self._reply_timeout_s))
             connection.send(packed)

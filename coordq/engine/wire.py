@@ -7,6 +7,7 @@ hard: TLS, sentinels, clusters and blocking sockets. See also `async_socket.py`.
 
 from __future__ import annotations
 
+import os
 import socket
 from typing import Any, Final
 
@@ -59,14 +60,22 @@ class CommandEncoder:
 
     def pack(self, call: Call[Any]) -> bytes:
         """Returns `call` as an EVALSHA. Raises InvalidArguments for text that is not Unicode."""
-        return pack(self._command_start(call.script, call.shard) + call.args)
+        return pack(self._command_start(call.script, call.shard) + _arguments(call))
 
     def pack_eval(self, call: Call[Any]) -> bytes:
         """Returns `call` as an EVAL, for a server that does not have the script."""
         loaded = scripts.load(call.script)
         loaded.check(len(call.args))
         _command, _sha, *count_and_keys = self._command_start(call.script, call.shard)
-        return pack(("EVAL", loaded.source, *count_and_keys, *call.args))
+        return pack(("EVAL", loaded.source, *count_and_keys, *_arguments(call)))
+
+
+def _arguments(call: Call[Any]) -> tuple[Argument, ...]:
+    """Returns ARGV, which ends with a nonce if the script runs once; see lua/lib/receipt.lua."""
+    if not scripts.load(call.script).runs_once:
+        return call.args
+    call.nonce = call.nonce or os.urandom(12).hex()
+    return (*call.args, call.nonce)
 
 
 def pack(command: tuple[Argument, ...]) -> bytes:
@@ -121,6 +130,9 @@ def limit_timeouts(options: dict[str, Any], longest_s: float) -> dict[str, Any]:
 
 def read_reply(call: Call[T], reply: Any) -> T:
     """Reads the reply. Raises the errors of the call, or UnrecognizedData if it cannot."""
+    # The call is complete, so running it again is no repeat.
+    call.nonce = ""
+    call.first_sent_at = None
     try:
         return call.read(reply)
     except CoordqError:

@@ -14,6 +14,7 @@ Returns  {status, number}
          unknown   there is no such agent
          an error WRONGSTORE <url>: that consensus store keeps the overrides
 ]]
+--- @once
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode
 local refused = wrong_store_error('')

@@ -19,6 +19,7 @@ Returns  {status, number}
 Called again with the same profile it returns ok, whatever is expected, because that may be a
 repeated call.
 ]]
+--- @once
 --- @include agents/lib/agents
 local name = ARG.name
 local profile = ARG.profile

@@ -12,6 +12,7 @@ Returns  ok         also when it was so before
          nobody     the second is not known
          circle     the first already stands in for the second, perhaps through others
 ]]
+--- @once
 --- @include agents/lib/agents
 local name = ARG.name
 local by = ARG.by

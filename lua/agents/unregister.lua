@@ -13,6 +13,7 @@ Returns  {status, number}
          an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus
          store
 ]]
+--- @once
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode
 local name = ARG.name

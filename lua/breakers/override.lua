@@ -11,6 +11,7 @@ ARGV[4]  why       text on one line
 
 Returns  1 when something was changed, else 0
 ]]
+--- @once
 --- @include breakers/lib/breaker
 local what = ARG.what
 local breaker = load_breaker(ARG.subject)

@@ -22,7 +22,6 @@ Returns  {state, forced, wait_ms, allowed, token, thresholds}
          thresholds see breakers/lib/breaker
 ]]
 --- @include breakers/lib/breaker
-local REMEMBERED_MS = 60000
 local ASK_AGAIN_MS = 1000
 local subject = ARG.subject
 local nonce = ARG.nonce
@@ -101,7 +100,7 @@ local function decide()
 end
 
 local nonce_key = KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce
-local is_first_call = redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS)
+local is_first_call = redis.call('SET', nonce_key, '1', 'NX', 'PX', REPEAT.WINDOW_MS)
 if is_first_call then count_outcomes() end
 local wait_ms, allowed, new_token = decide()
 if breaker.known or calls > 0 or ARG.refused ~= '0' then breaker.touch() end

@@ -11,6 +11,7 @@ Returns  1 when something was changed, else 0
 
 The counters of its window are deleted, because the window may have another length; its state stays.
 ]]
+--- @once
 --- @include breakers/lib/breaker
 local breaker = load_breaker(ARG.subject)
 local next_stored = string.gmatch(breaker.set or THRESHOLDS, '%S+')

@@ -252,7 +252,6 @@ end
 -- Delivers messages, and stores the receipts. First it helps with an announcement, if there is one.
 -- Returns whether announcements may have more for this consumer.
 local function receive_all(receiver, inboxes, has_many_groups)
-  local REMEMBERED_MS = '60000'
   local more = false
   local announcements = receiver.room > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements')
   if announcements and #announcements > 0 then
@@ -269,7 +268,7 @@ local function receive_all(receiver, inboxes, has_many_groups)
   if #busy > 0 then receive_by_priority(receiver, busy) end
   if #receiver.receipts > 1 then
     local key = KEYS[1] .. 'bus:last-receive:' .. receiver.consumer
-    redis.call('SET', key, table.concat(receiver.receipts, '\n'), 'PX', REMEMBERED_MS)
+    redis.call('SET', key, table.concat(receiver.receipts, '\n'), 'PX', REPEAT.WINDOW_MS)
   end
   return more
 end

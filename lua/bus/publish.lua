@@ -260,7 +260,7 @@ local function publish_once(call, at, done)
   stored = cursor == '' and text or text .. '\n' .. cursor
   local is_remembered = owner and handler_nonces.save(owner, message_id, stored)
   if not is_remembered then
-    local remembered_ms = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or '60000'
+    local remembered_ms = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or REPEAT.WINDOW_MS
     redis.call('SET', nonce_key, stored, 'PX', remembered_ms)
   end
   return { cursor, { text } }

@@ -18,12 +18,10 @@ Returns  1
 
 The client deletes what it has read; unread replies expire a minute after the last one.
 ]]
-local REMEMBERED_MS = 60000
+local REPLIES_KEPT_MS = 60000
 local REPLIES_MAX = 10000
-local nonce = 'reply:' .. ARG.nonce .. ':' .. ARG.number
-if not redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
-  return 1
-end
+local nonce_key = KEYS[1] .. 'bus:call-nonce:reply:' .. ARG.nonce .. ':' .. ARG.number
+if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REPEAT.WINDOW_MS) then return 1 end
 local key = KEYS[1] .. 'bus:replies:' .. ARG.asker
 -- stylua: ignore
 redis.call(
@@ -37,7 +35,7 @@ redis.call(
   REPLY_FIELD.DELIVERY, ARG.nonce,
   REPLY_FIELD.QUESTION, ARG.question
 )
-redis.call('PEXPIRE', key, REMEMBERED_MS)
+redis.call('PEXPIRE', key, REPLIES_KEPT_MS)
 -- see sessions/lib/session
 local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
 if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then

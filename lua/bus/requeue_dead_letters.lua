@@ -3,8 +3,7 @@ bus/requeue_dead_letters: delivers dead letters again, to their group or their w
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[2...] ids     up to 500
+ARGV[1...] ids     up to 500
 last     cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {how many were requeued}}; the others do not exist, or their group does not
@@ -12,19 +11,15 @@ Returns  {cursor, {how many were requeued}}; the others do not exist, or their g
 The letter of one group goes to the channel !<group>, so that no other group gets it again.
 Capacities do not apply here.
 ]]
+--- @once
 --- @include lib/clock
 --- @include bus/lib/channel
 --- @include bus/lib/group
 --- @include bus/lib/match_groups
 --- @include bus/lib/delivery_log
-local REMEMBERED_MS = 60000
 local at = tonumber(table.remove(ARGV)) or ARG_INDEX.ids
-local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARG.nonce
-local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
-if previous then return { next_at, { tonumber(previous) } } end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local requeued = 0
-local first = at
 
 -- Returns true if the next call has to do it, because this one has prepared the channel for many
 -- groups.
@@ -83,8 +78,5 @@ while at <= #ARGV and work_left > 0 do
   spend_work(1)
 end
 write_channels()
-next_at = at <= #ARGV and tostring(at) or ''
-if next_at ~= tostring(first) then
-  redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS)
-end
-return { next_at, { requeued } }
+local cursor = at <= #ARGV and tostring(at) or ''
+return { cursor, { requeued } }

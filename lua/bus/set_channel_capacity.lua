@@ -12,6 +12,7 @@ Returns  {entries, bytes} of the setting
 
 For "" as `entries` or `bytes`, the number that has applied so far is kept.
 ]]
+--- @once
 -- A full Redis allows this first write, and then all others: an operator must be able to act when
 -- Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'bus:capacities')

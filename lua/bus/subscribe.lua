@@ -19,6 +19,7 @@ subscribes to.
 A mailbox that only sessions have asked for has the field `session_at` in bus:g:<group>: when one
 last needed it. bus/cleanup removes such a mailbox when it is unused.
 ]]
+--- @once
 --- @include lib/layout
 --- @include lib/clock
 --- @include bus/lib/group_versions

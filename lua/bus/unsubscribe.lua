@@ -7,6 +7,7 @@ ARGV[1]  group     its name
 
 Returns  1 when there was one of that name, else 0
 ]]
+--- @once
 -- A full Redis allows this first write, and then all others: a removed group frees memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/remove_group

@@ -7,6 +7,7 @@ ARGV[1]  setting   replicas | off
 
 Returns  1
 ]]
+--- @once
 redis.call('PERSIST', KEYS[1] .. 'meta') -- a full Redis allows this first write, and then all others
 redis.call('HSET', KEYS[1] .. 'meta', 'durability', ARG.setting)
 return 1

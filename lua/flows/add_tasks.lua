@@ -40,6 +40,7 @@ A parent that has ended counts at once. Only waiting tasks can be given a parent
 cycle. The parent of a new task may be on another shard, see shards/lib/remote_waits; if it does not
 exist, it counts as cancelled.
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks

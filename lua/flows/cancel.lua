@@ -17,6 +17,7 @@ From the first call on nothing is added to the flow, and it will end as cancelle
 callbacks have started. Tasks are looked at in the flow's order, so those that one page releases are
 cancelled by a later one. If the next call does not come within a second, DUE.FLOW_CANCEL continues.
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 local CALLER_MS = 1000
 local flow = ARG.flow

@@ -10,6 +10,7 @@ Returns  {"more"}   the call should be repeated
          {"done"}   nothing of it is left; also when there was nothing
          {"state", state}  it is running: nothing was changed
 ]]
+--- @once
 --- @include flows/lib/delete_flow
 --- @include blobs/lib/purge
 -- A full Redis allows this first write, and then all others: a full Redis must be able to shrink.

@@ -16,6 +16,7 @@ Returns  {"more"}    the call should be repeated
 flows/lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever
 its nonce; or DUE.FLOW_RETRY does, CALLER_MS after the last call.
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 local CALLER_MS = 5000
 local flow = ARG.flow

@@ -16,6 +16,7 @@ Returns  "ok"      also when an earlier call did it
          "gap"     it does not have that many tasks
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
+--- @once
 --- @include lib/layout
 --- @include durability/lib/require_replica
 --- @include flows/lib/start_flow

@@ -19,6 +19,7 @@ Returns  "ok"         now or by an earlier call
 
 The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
 ]]
+--- @once
 --- @include journal/lib/entries
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/requeue_task

@@ -11,6 +11,7 @@ Returns  how long it is paused now, in milliseconds; -1 for no end
 Running tasks continue. A longer pause is not shortened, except by 0. Waiting tasks are ready again
 when it is over; if it was ended by 0, those of other keys need limits/release_waiting.
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 local slot = ARG.slot
 local ms = tonumber(ARG.ms)

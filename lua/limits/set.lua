@@ -13,6 +13,7 @@ Returns  1 when there was one of that name before, else 0
 A limit that becomes ordered stays in SET limits-to-order until a client has given places to its
 older tasks with limits/order_tasks. So a client that repeats the call knows whether that is left.
 ]]
+--- @once
 --- @include lib/layout
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'limits')

@@ -1,13 +1,12 @@
 --[[
-limits/update_budget: books spending against a task's budget or sets its cap, and returns both.
+limits/update_budget: books spending against a task's budget, and returns that budget.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task that was given the budget, as its OPTION.BUDGET
-ARGV[2]  field     "cap"; or "id|fence", a run of this task or of a descendant; or "" to change
-                   nothing
-ARGV[3]  units     the cap; or what the run has spent so far, of which only what exceeds its earlier
-                   totals is booked
+ARGV[2]  field     "id|fence", a run of this task or of a descendant; or "" to change nothing
+ARGV[3]  units     what the run has spent so far, of which only what exceeds its earlier totals is
+                   booked
 
 Returns  {cap, spent}  as text
          {}            there is no such task, or it has no budget

@@ -15,6 +15,7 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
          {"no-item"}      this incarnation of the item was removed
          else as flows/start
 ]]
+--- @once
 --- @include flows/lib/start_flow
 --- @include plan_runs/lib/plan_runs
 local function link_to_item()

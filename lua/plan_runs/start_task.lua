@@ -17,6 +17,7 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
          an error CANNOTORDER <why>: see limits/lib/ordered_keys, nothing was changed
          else as tasks/enqueue
 ]]
+--- @once
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
 --- @include plan_runs/lib/plan_runs

@@ -12,6 +12,7 @@ Returns  {trim_after, window_ms}, as they are stored; 0 for the default
 
 A plan that was deleted is not created again with the same id.
 ]]
+--- @once
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only

@@ -7,6 +7,7 @@ ARGV[1]  name      the schedule; also if its key holds somebody else's data
 
 Returns  1 when it was there, else 0
 ]]
+--- @once
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local known = redis.call('ZREM', KEYS[1] .. 'schedules', ARG.name)

@@ -33,6 +33,7 @@ Returns  {"fired", id}       also when an earlier call did it
 An occurrence whose task can never fit into its queue is skipped, also with wait.
 A run by hand ignores pauses and earlier runs.
 ]]
+--- @once
 --- @include lib/epoch
 --- @include lib/leader_event
 --- @include tasks/lib/finalize_task

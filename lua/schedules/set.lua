@@ -23,6 +23,7 @@ paused, added, kept; checked, missed_until (see schedules/fire); fired, skipped,
 last (occurrence), note (why one was skipped last), runs (the last ones, a line each, see
 tasks/lib/finalize_task). A new definition keeps the history.
 ]]
+--- @once
 --- @include lib/layout
 --- @include lib/clock
 local name = ARG.name

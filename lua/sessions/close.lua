@@ -8,6 +8,7 @@ ARGV[2]  why       for people
 
 Returns  "ok", also when it was closed before | "unknown"
 ]]
+--- @once
 --- @include sessions/lib/session
 local session = load_session(ARG.session)
 if not session then return 'unknown' end

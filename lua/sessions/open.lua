@@ -23,6 +23,7 @@ Returns  {status, name}
 
 Opening it again by the same id has no effect.
 ]]
+--- @once
 --- @include lib/layout
 --- @include durability/lib/require_replica
 --- @include sessions/lib/session

@@ -21,6 +21,7 @@ Returns  {status, detail}
 The others are told by turns of kind joined and left. When the last participant has left, the
 session is closed.
 ]]
+--- @once
 --- @include sessions/lib/session
 local new_state = ARG.verb
 local name = ARG.name

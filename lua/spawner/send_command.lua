@@ -9,6 +9,7 @@ ARGV[3]  ttl_ms    how long the command is kept for the spawner
 
 Returns  1, or 0 when no spawner of this name runs
 ]]
+--- @once
 if redis.call('EXISTS', KEYS[1] .. 'spawner:' .. ARG.name) == 0 then return 0 end
 local key = KEYS[1] .. 'inbox:fleet.' .. ARG.name
 -- A full Redis allows this first write, and then all others: fleets can be controlled when Redis is

@@ -4,23 +4,20 @@ supervisor/add_leader_events: writes events of the leader, such as "suspect" or 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner
-ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3...] events  each:
+ARGV[2...] events  each:
          kind      its name
          subject   what it is about: a name without spaces and commas
          detail    text on one line
 
-Returns  how many events were written; 0 when an earlier call with this nonce has
+Returns  how many events were written
 ]]
+--- @once
 --- @include lib/epoch
 --- @include lib/leader_event
-local REMEMBERED_MS = 60000
 -- A full Redis allows this first write, and then all others: events matter most when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARG.nonce
-if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
 local epoch = ARG.epoch ~= '' and ARG.epoch or '0'
 local written = 0
 for i = ARG_INDEX.events, #ARGV, 3 do

@@ -13,6 +13,7 @@ Returns  "forgotten"  it was removed
 Call it on every shard. tasks/release_worker_claims releases its claims. If it does come back, it
 joins as a new incarnation.
 ]]
+--- @once
 --- @include lib/clock
 local beat = redis.call('ZSCORE', KEYS[1] .. 'workers', ARG.worker)
 if beat and now - tonumber(beat) < tonumber(ARG.silence_ms) then return 'alive' end

@@ -11,6 +11,7 @@ ARGV[3]  value     a whole number; 0 deletes the setting
 
 Returns  1; an error WRONGSTORE <url> for `expect`: that consensus store keeps it
 ]]
+--- @once
 --- @include lib/epoch
 -- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -15,6 +15,7 @@ leader cannot end or replace what an operator has set. Its own setting expires u
 because a leader that is gone must not stop the queues for ever. lib/read_only lists what is
 refused. supervisor/report_majority writes `voters ...`.
 ]]
+--- @once
 --- @include lib/epoch
 --- @include supervisor/lib/end_read_only
 -- A full Redis allows this first write, and then all others: a full Redis can be made read-only,

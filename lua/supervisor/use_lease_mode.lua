@@ -11,6 +11,7 @@ Topology, fleet size and overrides stay as they are, and the next store adopts t
 not bound notes the choice too: it may have been emptied, and a store may still have its former
 settings.
 ]]
+--- @once
 --- @include lib/epoch
 --- @include supervisor/lib/leader
 --- @include supervisor/lib/end_read_only

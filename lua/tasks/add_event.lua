@@ -9,6 +9,7 @@ ARGV[3]  detail    free text of one line
 
 Returns  the entry's stream id
 ]]
+--- @once
 --- @include lib/event
 local position = redis.call(
   'XADD',

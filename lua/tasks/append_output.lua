@@ -5,7 +5,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim; output of any other is refused
 ARGV[2]  progress  JSON, or "" for none
-ARGV[3...] lines   of the log, oldest first, at most 200
+ARGV[3]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[4...] lines   of the log, oldest first, at most 200
 
 Returns  1 stored, 0 the claim is no longer held: nothing was changed
 
@@ -30,7 +31,13 @@ if ARG.progress ~= '' then
     write_events()
   end
 end
-if #ARGV >= ARG_INDEX.lines then
+-- A run makes these calls one at a time, and so many that a receipt for each would cost too much.
+local function is_repeat()
+  local key = KEYS[1] .. 'log-nonce:' .. task_id
+  return redis.call('SET', key, ARG.nonce, 'GET', 'PX', REPEAT.WINDOW_MS) == ARG.nonce
+end
+
+if #ARGV >= ARG_INDEX.lines and not is_repeat() then
   local key = KEYS[1] .. 'log:' .. task_id
   redis.call('RPUSH', key, unpack(ARGV, ARG_INDEX.lines))
   redis.call('LTRIM', key, -LINES_MAX, -1)

@@ -17,6 +17,7 @@ Returns  {"cancelled"}          it was not running, and has ended
          The first three end with "more" when work may be left, which tasks/promote_due and every
            claim continue.
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 local id = ARG.id
 -- This must work on a full Redis, which allows this first write and then all later ones.

@@ -10,6 +10,7 @@ Returns  {deleted, {id, holder, ...}}
          holder    the unfinished flow or task, in words, for which that task is kept; see
                    tasks/lib/retention
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 --- @include blobs/lib/purge
 -- This must work on a full Redis, which allows this first write and then all later ones.

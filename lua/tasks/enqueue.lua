@@ -35,5 +35,7 @@ if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } 
 --- @include tasks/lib/ready_lists
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
-return read_only_error(ARG.on_full)
-  or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups))
+local groups = read_groups(ARGV, ARG_INDEX.groups)
+local refused = read_only_error(ARG.on_full)
+if refused then return reply_if_created(groups) or refused end
+return create_tasks(ARG.on_full, groups)

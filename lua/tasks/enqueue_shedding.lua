@@ -22,7 +22,9 @@ priority: a hundred of them are looked at.
 --- @include lib/read_only
 --- @include tasks/lib/shed
 --- @include tasks/lib/create_tasks
-local answer = read_only_error(ARG.on_full)
-  or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shed_for_room)
+local groups = read_groups(ARGV, ARG_INDEX.groups)
+local refused = read_only_error(ARG.on_full)
+if refused then return reply_if_created(groups) or refused end
+local answer = create_tasks(ARG.on_full, groups, shed_for_room)
 flush_changes()
 return answer

@@ -244,6 +244,8 @@ local function finish()
     local id = string.sub(member, 1, LENGTH.ID)
     local fence = string.sub(member, LENGTH.ID + 2)
     if task and task.fence == fence and task.state ~= STATE.RUNNING then return 'duplicate' end
+    local has_gone = not task and redis.call('GET', KEYS[1] .. 'gone:' .. id) == fence
+    if has_gone then return 'duplicate' end -- see tasks/lib/mark_gone
     if was_leased then add_unreadable_dead_letter(id) end
     local subject = task or { version = 0, fence = '0', queue = '-', name = '-' }
     add_event(id, 'stale-outcome', subject, fence)

@@ -13,6 +13,7 @@ Scheduled tasks and those that wait for a limit share their indexes with other q
 scanned only for as long as the queue's counters say that there is something to find. Running tasks
 continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
+--- @once
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/finalize_task

@@ -10,6 +10,7 @@ last     cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {claim, ...}}  those that were released; the others were no longer held
 ]]
+--- @once
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/release_claim
 -- The cursor is not read: every page begins with the first claim, and skips those that are no

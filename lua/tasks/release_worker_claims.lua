@@ -15,6 +15,7 @@ Call it only when all processes of the worker are known to have ended: silence i
 is taken from a living worker runs twice. What it claims after a page was read is left to the next
 page, or to the end of its lease.
 ]]
+--- @once
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/release_claim

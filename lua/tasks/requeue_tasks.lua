@@ -23,6 +23,7 @@ A flow that has failed goes on with a requeued node, by a partial retry (flows/l
 flow that still runs does so in place of failing: its field requeued has the node's queue. A
 callback runs by itself.
 ]]
+--- @once
 --- @include journal/lib/requeue
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/requeue_task

@@ -23,7 +23,6 @@ Returns  {"ok"}                 the task continues; a node has ended
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
-local REMEMBERED_MS = 60000
 local KEPT_MS = 86400000
 local who_and_why = '"by":' .. cjson.encode(ARG.by) .. ',"note":' .. cjson.encode(ARG.note)
 local waits = get_waits()
@@ -66,13 +65,13 @@ end
 
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
+local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. ARG.id .. ':' .. ARG.nonce
+if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
 local task = load_record(ARG.id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 1 and 'foreign' or 'missing' }
 end
 local wait = waits.get(task)
-local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. task.id .. ':' .. ARG.nonce
-if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
 local pending = waits.open_conditions(task, wait, 'approval')
 if #pending == 0 then return { 'state', task.state } end
 local meant = {}
@@ -81,7 +80,7 @@ for _, approval in ipairs(pending) do
 end
 if #meant == 0 then return { 'other', key_if_not_meant(task, pending[1]) } end
 if meant[2] and meant[2].id == meant[1].id then return { 'several' } end
-redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
+redis.call('SET', nonce_key, '1', 'PX', REPEAT.WINDOW_MS)
 log_decision(task)
 if wait.is_node then
   end_node(task)

@@ -19,6 +19,7 @@ Returns  {cursor, {field, value, ...}}  the queue as it is now, once the cursor 
 A new order is applied to the ready lists a page a call. The field `reorder` holds the state of that
 walk, see lib/pages, so that any later call completes it.
 ]]
+--- @once
 --- @include lib/layout
 --- @include shards/lib/backlog_share
 --- @include tasks/lib/ready_lists

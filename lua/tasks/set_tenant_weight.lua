@@ -17,6 +17,7 @@ The time that a tenant has waited counts: the rest of the way to its next turn g
 its stride. Later pages only shorten it to the new stride, which is safe to repeat. A deleted tenant
 that has ready tasks stays known, with the weight 1.
 ]]
+--- @once
 --- @include lib/layout
 --- @include tasks/lib/ready_lists
 --- @include lib/pages

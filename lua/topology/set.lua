@@ -4,12 +4,11 @@ topology/set: changes the topology of the agents, if it has the expected version
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for an operator
-ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3]  expect    the version that must be current, 0 for none; "" for any
-ARGV[4]  text      the topology, JSON; "" deletes it
-ARGV[5]  who       who decides, on one line
-ARGV[6]  why       text on one line
-ARGV[7]  summary   the topology in a few words, for the event
+ARGV[2]  expect    the version that must be current, 0 for none; "" for any
+ARGV[3]  text      the topology, JSON; "" deletes it
+ARGV[4]  who       who decides, on one line
+ARGV[5]  why       text on one line
+ARGV[6]  summary   the topology in a few words, for the event
 
 Returns  {done, version}
          done      1 it is set, by this call or already; 0 another version is current
@@ -18,18 +17,13 @@ Returns  {done, version}
 
 The version grows even when a topology is deleted, so that everybody with an old one notices.
 ]]
+--- @once
 --- @include lib/epoch
 --- @include topology/lib/topology
-local REMEMBERED_MS = 60000
 local key = KEYS[1] .. 'topology'
-local nonce_key = KEYS[1] .. 'event-nonce:topology:' .. ARG.nonce
 -- A full Redis allows this first write, and then all others: operators can act when Redis is full.
 redis.call('PERSIST', key)
-local refused = stale_epoch_error(ARG.epoch)
-if refused then return refused end
-local previous = redis.call('GET', nonce_key)
-if previous then return { 1, tonumber(previous) } end
-refused = wrong_store_error('')
+local refused = stale_epoch_error(ARG.epoch) or wrong_store_error('')
 if refused then return refused end
 
 local version = tonumber(redis.call('HGET', key, TOPOLOGY_FIELD.VERSION) or '0') or 0
@@ -46,5 +40,4 @@ write_topology(
   ARG.why,
   ARG.summary
 )
-redis.call('SET', nonce_key, version, 'PX', REMEMBERED_MS)
 return { 1, version }

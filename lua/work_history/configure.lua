@@ -11,6 +11,7 @@ Returns  1, or 0 when there are 100 rules already
 A field holds "<since_ms> <value>". A rule that is replaced keeps its time, so that no unread event
 is left out.
 ]]
+--- @once
 --- @include lib/clock
 local RULES_MAX = 100
 local key = KEYS[1] .. 'recorder:settings'

@@ -282,8 +282,13 @@ class ShardClient:
         return int(self.execute("ZCARD", self.key(f"marker:{queue}:{route}")))
 
     def dump(self) -> dict[str, bytes]:
-        """All keys with their contents, to compare them later."""
-        return {name: self.execute("DUMP", name) for name in sorted(self.keys_of_shard())}
+        """All keys with their contents, to compare them later. Even a refusal has a receipt."""
+        names = sorted(name for name in self.keys_of_shard() if "}:receipt:" not in name)
+        return {name: self.execute("DUMP", name) for name in names}
+
+    def keys_of_task(self, task_id: str) -> list[str]:
+        """The keys that name a task, except the marker that it leaves for repeated calls."""
+        return [name for name in self.keys_of_shard() if task_id in name and "}:gone:" not in name]
 
     def keys_of_shard(self) -> Iterator[str]:
         """All keys of the shard."""

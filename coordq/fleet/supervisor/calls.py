@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coordq.base.ids import new_id
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 
@@ -145,7 +144,7 @@ def add_leader_events(shard: int, epoch: int | None, events: Iterable[LeaderEven
     Args:
         epoch: The leader's; None for a writer that does not lead, such as a fleet spawner.
     """
-    args: list[Argument] = ["" if epoch is None else epoch, new_id()]
+    args: list[Argument] = ["" if epoch is None else epoch]
     for kind, subject, detail in events:
         args += [kind, _SEPARATORS.sub("-", subject) or "-", " ".join(detail.split())]
     return Call("supervisor/add_leader_events", shard, tuple(args), lambda _: None)

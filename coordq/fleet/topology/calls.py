@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
@@ -55,7 +54,6 @@ def set_topology(
     text, who, why, summary = stored_texts(topology, by, reason)
     args: NamedArguments = {
         "epoch": "" if epoch is None else epoch,
-        "nonce": new_id(),
         "expect": "" if expected_version is None else expected_version,
         "text": text,
         "who": who,

@@ -14,7 +14,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.scan import scan_pairs
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
-from coordq.work.tasks.calls.budgets import Budget, update_budget
+from coordq.work.tasks.calls.budgets import Budget, set_cap, update_budget
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
@@ -49,7 +49,7 @@ async def set_budget(
     Args:
         leave: Children that are not requeued, and neither are their descendants.
     """
-    budget = await engine.run(update_budget(task.id, "cap", check_units("budget", cap)))
+    budget = await engine.run(set_cap(task.id, check_units("budget", cap)))
     if not budget:
         raise _no_budget(task)
     if budget.spent >= cap:

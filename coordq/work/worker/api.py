@@ -5,17 +5,12 @@
 from __future__ import annotations
 
 import builtins
-import json
-from typing import Final
 
-from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import NotFound
+from coordq.work.tasks.calls.heartbeat import send_worker_command
 from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.tasks.queues.stats import read_workers
-
-INBOX_TTL_S: Final = 60
-"""A command that no worker has fetched by then was for a worker that is gone."""
 
 
 class AsyncWorkersAPI(AsyncAPIBase):
@@ -39,9 +34,7 @@ class AsyncWorkersAPI(AsyncAPIBase):
                 code="worker-not-found",
                 worker=worker,
             )
-        inbox = keys.inbox(keys.root(self._namespace, 0), worker)
-        await self._engine.execute(0, "RPUSH", inbox, json.dumps({"do": command}))
-        await self._engine.execute(0, "EXPIRE", inbox, INBOX_TTL_S)
+        await self._engine.run(send_worker_command(worker, command))
 
     async def drain(self, name: str) -> None:
         """Tells a worker to take no new tasks, finish the running ones, and exit."""

@@ -3,7 +3,7 @@ limits/lib/update_budget: changes and reads the budget of a task and its descend
 ]]
 --- @include tasks/lib/record
 --- @include limits/lib/budget
--- Has the arguments and the result of limits/update_budget.
+-- Has the arguments and the result of limits/update_budget. The field "cap" sets the cap instead.
 local function update_budget(id, field, units)
   local task = load_record(id)
   if not task or not option(task, OPTION.BUDGET) then return {} end

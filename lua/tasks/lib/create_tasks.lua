@@ -67,16 +67,52 @@ local function read_groups(values, at)
   return groups
 end
 
--- Returns which of the tasks exist, from an earlier call whose reply was lost.
+-- Returns which of the tasks were created by an earlier call whose reply was lost.
 local function find_existing(groups)
   local existing = {}
   for _, group in ipairs(groups) do
     for at = group.first, group.last, 2 do
       local id = group.values[at]
-      existing[id] = redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1
+      local record_key = KEYS[1] .. 't:' .. id
+      -- Only tasks/lib/given_id can tell whether an id that the caller has chosen was for this task.
+      local gone_key = group.digest and record_key or KEYS[1] .. 'gone:' .. id
+      existing[id] = redis.call('EXISTS', record_key, gone_key) > 0
     end
   end
   return existing
+end
+
+-- Returns whether MSETNX would notice a repeat too late, after tasks were shed for it; or not at
+-- all, because a record has gone already (tasks/lib/mark_gone).
+local function must_look_first(groups)
+  if make_room then return true end
+  if redis.call('EXISTS', KEYS[1] .. 'gone') == 0 then return false end
+  local keys = {}
+  for _, group in ipairs(groups) do
+    for at = group.first, group.last, 2 do
+      keys[#keys + 1] = KEYS[1] .. 'gone:' .. group.values[at]
+    end
+  end
+  return redis.call('EXISTS', unpack(keys)) > 0
+end
+
+-- Returns the reply for a call that is refused now, if an earlier copy has created all its tasks.
+-- Otherwise the caller would take them for not enqueued.
+local function reply_if_created(groups)
+  local existing = find_existing(groups)
+  local statuses = { 'ok' }
+  for _, group in ipairs(groups) do
+    for at = group.first, group.last, 2 do
+      local id = group.values[at]
+      local is_created = existing[id]
+      if group.digest then
+        is_created = is_same_request(id, group.digest, group.spec, group.values[at + 1])
+      end
+      if not is_created then return nil end
+      statuses[#statuses + 1] = ENQUEUED.CREATED
+    end
+  end
+  return statuses
 end
 
 -- Returns how many more tasks and bytes a queue takes, less what this call has added; false: no
@@ -450,7 +486,7 @@ local function choose_ordered_key(group)
 end
 
 local function write_groups(groups)
-  local full = collect_all(groups, make_room and find_existing(groups))
+  local full = collect_all(groups, must_look_first(groups) and find_existing(groups))
   -- these tasks themselves may fill the queue, created by a call whose reply was lost
   if full and not make_room then full = collect_all(groups, find_existing(groups)) end
   if full and on_full == 'reject' then
@@ -521,5 +557,5 @@ local function create_tasks(mode, groups, room_maker)
   local success, answer = pcall(write_groups, groups)
   if success then return answer end
   undo(groups)
-  error(answer, 0)
+  return not written and reply_if_created(groups) or error(answer, 0) -- as on a full Redis
 end

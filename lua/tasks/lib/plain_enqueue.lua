@@ -31,18 +31,19 @@ local function report_plain(queue, name, id, bytes)
   redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', ENTRY_FIELD.EVENTS, event)
 end
 
--- Returns whether the fleet is read-only, or an option of the task needs the general path.
-local function has_obstacle(spec, queue, name)
+-- Returns whether the fleet is read-only, or the task or one of its options needs the general path.
+local function has_obstacle(spec, queue, name, id)
   local read_only = KEYS[1] .. 'read-only'
+  local gone = KEYS[1] .. 'gone:' .. id -- see tasks/lib/mark_gone
   local has_options = #spec > #queue + 1 + #name
-  if not has_options then return redis.call('EXISTS', read_only) > 0 end
+  if not has_options then return redis.call('EXISTS', read_only, gone) > 0 end
   if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then return true end
   local has_limits = string.find(spec, ' ' .. OPTION.LIMITS .. '=', 1, true)
   if has_limits and redis.call('EXISTS', KEYS[1] .. 'ordered-limits') > 0 then return true end
   if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then
-    return redis.call('EXISTS', read_only, KEYS[1] .. 'declaration:' .. name) > 0
+    return redis.call('EXISTS', read_only, gone, KEYS[1] .. 'declaration:' .. name) > 0
   end
-  return redis.call('EXISTS', read_only) > 0
+  return redis.call('EXISTS', read_only, gone) > 0
 end
 
 -- Returns true if it has created the task. Otherwise nothing has changed.
@@ -58,14 +59,14 @@ local function enqueue_plain(values, first)
   if has_timer or unique ~= '' or #args > LENGTH.INLINE_MAX then return false end
   -- This matches only the default priority, without a requirement (@) or a tenant (~).
   local name = string.match(list, '^2([^@~]+)$')
-  if not name or has_obstacle(spec, queue, name) then return false end
+  if not name or has_obstacle(spec, queue, name, id) then return false end
   if redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'settings') then return false end
 
   local status = STATE.READY .. '1' -- the first line of a record, see tasks/lib/record
   if mailbox ~= '' then status = status .. ' 0 0 0 0 - ' .. mailbox .. ' ' .. FLAG.NONE end
-  local is_new =
-    redis.call('SET', KEYS[1] .. 't:' .. id, status .. '\n' .. spec .. '\n' .. args, 'NX')
-  if not is_new then return false end
+  local stored =
+    redis.pcall('SET', KEYS[1] .. 't:' .. id, status .. '\n' .. spec .. '\n' .. args, 'NX')
+  if not stored or stored.err then return false end -- even a full Redis has to recognize a repeat
 
   if not push_plain(queue, list, name, id) then
     -- The general path meets the same foreign key, cleans up, and reports it.

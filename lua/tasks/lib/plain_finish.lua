@@ -48,10 +48,15 @@ local function read_plain_group(text, head_start, release)
   if not queue then return nil end
 
   local ttl_ms = '600000' -- the default and the minimum are those of tasks/lib/retention
+  local mark_short_lived = nil
   local ttl_s = options ~= '' and string.match(options, ' ' .. OPTION.RESULT_TTL .. '=([^ ]*)')
   if ttl_s then
     if #ttl_s > 10 or not string.find(ttl_s, '^%d+$') then return nil end
     ttl_ms = string.format('%d', 1000 * math.max(5, tonumber(ttl_s)))
+    if tonumber(ttl_ms) < REPEAT.WINDOW_MS then
+      --- @include tasks/lib/mark_gone
+      mark_short_lived = mark_gone
+    end
   end
   local duration_ms = math.max(0, now - tonumber(since))
   local priority = options ~= '' and string.match(options, ' ' .. OPTION.PRIORITY .. '=[0-3]')
@@ -73,6 +78,7 @@ local function read_plain_group(text, head_start, release)
     head = head,
     new_head = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' -\n' .. spec .. '\n{',
     ttl_ms = ttl_ms,
+    mark_gone = mark_short_lived,
     size = 0,
     mailbox = mailbox,
     messages = mailbox ~= '-' and {},
@@ -128,6 +134,7 @@ local function finish_plain(values, first, release)
     local args = sub(texts[i], head_ends[i] + 1)
     local text = STATE.SUCCEEDED .. '3 ' .. fence .. group.new_head .. args .. '\n' .. results[i]
     redis.call('SET', keys[i], text, 'PX', group.ttl_ms)
+    if group.mark_gone then group.mark_gone(ids[i], fence) end
     if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
     group.fence = fence
     add_event(ids[i], 'succeeded', group, '')

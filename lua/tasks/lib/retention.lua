@@ -29,7 +29,7 @@ local retention_module = nil
 
 -- Returns how long the record of an ended task is kept. `text` is that record.
 local function result_ttl_ms(task, text)
-  -- A finish that is repeated after a lost reply must still find the record.
+  -- A client that has just enqueued the task must have time to ask for its result.
   local least_s = 5
   -- A large result that somebody waits for must last as long as the message in the mailbox.
   if task.mailbox ~= '-' and string.find(text, '\n@%d') then least_s = 60 end
@@ -47,9 +47,9 @@ local function on_task_keys(id, command, ...)
   end
 end
 
--- Keeps an id that the caller has chosen for a day after its record, which goes in `ttl_ms`. See
--- tasks/lib/given_id.
-local function remember_given_id(task, ttl_ms)
+-- Keeps the id of a task whose record goes in `ttl_ms`: for another day if the caller has chosen it
+-- (tasks/lib/given_id), and for as long as a call may be repeated (tasks/lib/mark_gone).
+local function remember_id(task, ttl_ms)
   local KNOWN_ID_MS = 86400000
   local digest = option(task, OPTION.CONTENT_DIGEST)
   if digest then
@@ -61,13 +61,19 @@ local function remember_given_id(task, ttl_ms)
       string.format('%.0f', ttl_ms + KNOWN_ID_MS)
     )
   end
+  local since_end_ms = math.max(0, now - tonumber(task.since))
+  if since_end_ms + ttl_ms >= REPEAT.WINDOW_MS then return end
+  -- Its flow or its parent knows such a task, and may create it again with the same id.
+  if option(task, OPTION.FLOW) or option(task, OPTION.SPAWNED_BY) then return end
+  --- @include tasks/lib/mark_gone
+  mark_gone(task.id, task.fence)
 end
 
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
-  if task.options ~= '' then remember_given_id(task, ttl_ms) end
+  if task.options ~= '' then remember_id(task, ttl_ms) end
   if
     string.find(text, '\n@', 1, true)
     or has_any_flag(
@@ -177,6 +183,7 @@ local function get_retention()
       key('t:', id),
       key('p:', id),
       key('log:', id),
+      key('log-nonce:', id),
       key('progress:', id),
       key('checkpoint:', id),
       key('budget:', id),
@@ -190,7 +197,7 @@ local function get_retention()
       key('needed-by:', id),
       key('journal:', id)
     )
-    if task then remember_given_id(task, 0) end
+    if task then remember_id(task, 0) end
   end
 
   -- Deletes a task now, or as soon as it is not needed, and takes it off the list of dead letters.

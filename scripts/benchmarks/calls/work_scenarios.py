@@ -27,6 +27,7 @@ from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
 from coordq.work.tasks.calls import heartbeat
+from coordq.work.tasks.calls.budgets import set_cap
 from coordq.work.tasks.calls.code_versions import (
     add_deploy,
     list_code_versions,
@@ -163,6 +164,7 @@ async def durable_task(run: ScenarioRun) -> None:
     await run.client.tasks.approve(task.id, value=run.value(60_000))
     await run.client.tasks.signal(run.name, run.value(60_000), ttl=60)
     await run.client.tasks.budgets(task.id)
+    await run.client.engine.run(set_cap(task.id, 2e6))
     await run.work(durable)
     _ = [item async for item in task.stream(children=True)]
     await run.client.tasks.logs(task.id)
@@ -323,6 +325,7 @@ async def overviews(run: ScenarioRun) -> None:
     await run.client.queues.list()
     await run.client.queues.history(1440)
     await run.client.workers.list()
+    await run.client.workers.dump_stacks("member-0")
     await run.client.limits.list()
     await run.client.limits.get("keyed")
     await run.client.tenants.set_weight("t0", 2)

@@ -304,7 +304,7 @@ def requeue_dead_letters(bus: BusShard) -> tuple[Call[Any], Check]:
         assert requeued == 1
         assert bus.receive_bodies("g") == [1]
 
-    return bus_dead_letters.requeue_dead_letters(0, [entry], nonce=nonce()), check
+    return bus_dead_letters.requeue_dead_letters(0, [entry]), check
 
 
 @case

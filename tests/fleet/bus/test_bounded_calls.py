@@ -162,7 +162,7 @@ def test_large_messages_are_read_one_at_a_time(bus: BusShard) -> None:
     bus.settle("d", *receive_all(bus, "g"))
     listed = measure(bus.engine, list_dead_letters(0))
     ids = [letter.id.partition("/")[2] for letter in listed.result]
-    requeued = measure(bus.engine, requeue_dead_letters(0, ids, nonce=nonce()))
+    requeued = measure(bus.engine, requeue_dead_letters(0, ids))
 
     assert listed.sent_bytes < 2 * len(LARGE)
     assert (requeued.result, requeued.calls) == (5, 4)
@@ -239,7 +239,7 @@ def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> No
     refused = measure(bus.engine, publishing("t", mode="reject"))
     shed = measure(bus.engine, publishing("t", mode="shed"))
     (letter,) = bus.dead_letters()
-    call = requeue_dead_letters(0, [letter.id.partition("/")[2]], nonce=nonce())
+    call = requeue_dead_letters(0, [letter.id.partition("/")[2]])
     requeued = measure(bus.engine, call)
 
     assert (refused.result[0].full, shed.result[0].full, requeued.result) == (True, False, 1)

@@ -7,7 +7,7 @@ from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, subscribe
 from coordq.fleet.bus.calls.publish import PublishReply
 from coordq.fleet.bus.calls.receive import settle_all
 from coordq.fleet.bus.dead_letters.calls import requeue_dead_letters
-from tests.fleet.bus.bus_shard import BusShard, nonce
+from tests.fleet.bus.bus_shard import BusShard
 
 # -- who hears what ----------------------------------------------------------------------------
 
@@ -42,7 +42,7 @@ def test_entries_with_one_field_and_with_several_are_read_together(bus: BusShard
     bus.settle("d", *given[1:])
     bus.audit()
 
-    bus.run(requeue_dead_letters(0, [each.id[2:] for each in bus.dead_letters()], nonce=nonce()))
+    bus.run(requeue_dead_letters(0, [each.id[2:] for each in bus.dead_letters()]))
     assert bus.receive_bodies("g") == [bodies[2], bodies[1]]
 
 

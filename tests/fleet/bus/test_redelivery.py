@@ -203,7 +203,7 @@ def test_a_requeued_dead_letter_goes_to_its_group(bus: BusShard) -> None:
     bus.ack(*bus.receive("b").entries)
     (dead_message,) = bus.dead_letters()
 
-    requeued = bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]], nonce="once"))
+    requeued = bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]]))
 
     assert requeued == 1
     (given,) = bus.receive("a", "b").entries
@@ -221,7 +221,7 @@ def test_a_dead_letter_without_its_group_stays(bus: BusShard) -> None:
     bus.run(unsubscribe(0, "a"))
     (dead_message,) = bus.dead_letters()
 
-    assert bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]], nonce="once")) == 0
+    assert bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]])) == 0
     assert bus.dead_letters() == [dead_message]
 
 

@@ -14,6 +14,8 @@ from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.fleet.topology import calls
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.model import Topology
+from tests.lost_reply import late_repeat, run_sync
+from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
@@ -103,13 +105,16 @@ def test_the_same_topology_is_no_new_version(shard: ShardClient) -> None:
     assert shard.run(calls.get_topology()).set_by == "ada"
 
 
-def test_a_late_repetition_does_not_undo_newer_versions(shard: ShardClient) -> None:
+def test_a_late_repetition_does_not_undo_newer_versions(
+    shard: ShardClient, proxy: LossyProxy
+) -> None:
     """Others may have set a topology meanwhile."""
     call = calls.set_topology(mesh("a"), by="ada")
-    shard.run(call)
-    shard.run(calls.set_topology(mesh("b"), by="bob"))
+    newer = calls.set_topology(mesh("b"), by="bob")
 
-    assert shard.run(call) == 1
+    with late_repeat(shard, proxy, call.script, lambda: shard.run(newer)):
+        assert run_sync(proxy.url, shard.engine.namespace, call) == 1
+
     assert shard.run(calls.get_topology()).topology == mesh("b")
 
 

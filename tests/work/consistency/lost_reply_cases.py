@@ -289,6 +289,16 @@ def unregister_worker(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def send_worker_command(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The worker gets it once."""
+
+    def check(_: Any) -> None:
+        assert shard.execute("LRANGE", shard.key("inbox:w1"), 0, -1) == [b'{"do": "drain"}']
+
+    return work_heartbeat.send_worker_command("w1", "drain"), check
+
+
+@case
 def reclaim_expired(shard: ShardClient) -> tuple[Call[Any], Check]:
     """One crash is counted, not two."""
     shard.enqueue()
@@ -369,12 +379,13 @@ def rewind(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def delete_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """Nothing is left."""
+    """It counts as deleted, and only its marker is left."""
     task_id = shard.enqueue()
     shard.finish_one(shard.claim_only(), "failed")
 
-    def check(_: Any) -> None:
-        assert not [name for name in shard.keys_of_shard() if task_id in name]
+    def check(reply: Any) -> None:
+        left = [name for name in shard.keys_of_shard() if task_id in name]
+        assert (reply[0], left) == (1, [shard.key(f"gone:{task_id}")])
 
     return calls.delete_tasks([task_id]), check
 
@@ -439,14 +450,14 @@ def notify_on_completion(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def append_output(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """Progress is the same; a line may be there twice, but never not at all."""
+    """Progress is the same, and the line is there once."""
     task_id = shard.enqueue()
     held = shard.claim_only()
 
     def check(accepted: Any) -> None:
         assert accepted
         assert shard.task(task_id).progress == {"at": 1}
-        assert b"hello" in shard.execute("LRANGE", shard.key(f"log:{task_id}"), 0, -1)
+        assert shard.execute("LRANGE", shard.key(f"log:{task_id}"), 0, -1) == [b"hello"]
 
     return task_data.append_output(held.key, progress={"at": 1}, lines=["hello"]), check
 

@@ -33,7 +33,7 @@ def release_worker_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.claim_only()
 
     def check(released: Any) -> None:
-        assert released == 0
+        assert released == 1
         assert (shard.task(task_id).crashes, shard.queue().ready, shard.queue().running) == (
             1,
             1,

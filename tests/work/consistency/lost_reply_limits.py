@@ -132,6 +132,17 @@ def spend_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def set_budget(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The budget has the new cap."""
+    task_id = shard.enqueue(budget=100)
+
+    def check(budget: Any) -> None:
+        assert budget == budgets.Budget(task_id, 200, 0)
+
+    return budgets.set_cap(task_id, 200), check
+
+
+@case
 def spend_from_a_budget(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The units are booked once."""
     task_id = shard.enqueue(budget=100)

@@ -23,6 +23,7 @@ from tests.lost_reply import (
     ENGINES,
     all_calls,
     assert_one_effect,
+    assert_receipts_suffice,
     drop_next_reply,
     uncovered_scripts,
 )
@@ -94,3 +95,8 @@ def test_a_flushed_script_cache_is_no_problem(shard: ShardClient) -> None:
     for call in all_calls(CASES, shard):
         shard.execute("SCRIPT", "FLUSH")
         shard.run(call)
+
+
+def test_a_late_repeat_needs_only_its_receipt(shard: ShardClient, proxy: LossyProxy) -> None:
+    """Others may have changed or deleted anything since the first copy."""
+    assert_receipts_suffice(CASES, shard, proxy)

@@ -247,8 +247,9 @@ def test_a_purge_deletes_a_stopped_tree_and_its_budget(client: Client) -> None:
     client.dead_letters.purge(everything=True)
 
     def left() -> list[bytes]:
-        """Children have the time of their parent in their ids. Probes expire by themselves."""
+        """Children have the time of their parent in their ids. Probes and markers expire anyway."""
         names = client.engine.execute(0, "KEYS", f"*{client.engine.namespace}*")
-        return [name for name in names if handle.id[:9].encode() in name and b"probed:" not in name]
+        names = [name for name in names if b"probed:" not in name and b"gone:" not in name]
+        return [name for name in names if handle.id[:9].encode() in name]
 
     wait_until(lambda: not left(), what="the deletion of all keys")

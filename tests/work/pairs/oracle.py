@@ -45,7 +45,7 @@ LASTING_KEYS = {
     *("catalog-workers", "blobs", "blob-counts", "blob-holds", "blobs-purged"),
 }
 """The kinds of key that belong to the namespace. All others have to expire or to be deleted."""
-OUTLIVING_KEYS = {"known-id", "log", "progress"}
+OUTLIVING_KEYS = {"gone", "known-id", "log", "log-nonce", "progress"}
 """The kinds of key that belong to a task, and expire later than its record."""
 
 

@@ -112,7 +112,7 @@ def test_a_deleted_task_leaves_nothing_behind(shard: ShardClient, how: str) -> N
         shard.execute("ZADD", shard.key("dead"), 1, task_id)
         shard.run(cleanup(0, dead_ms=1))
 
-    assert [name for name in shard.keys_of_shard() if task_id in name] == []
+    assert shard.keys_of_task(task_id) == []
 
 
 def test_a_cancel_of_a_task_with_a_checkpoint_reaches_its_worker(shard: ShardClient) -> None:

@@ -49,7 +49,7 @@ def test_old_dead_letters_are_deleted(shard: ShardClient) -> None:
 
     clean_up(shard, dead_ms=DAY_MS)
 
-    assert [name for name in shard.keys_of_shard() if old in name] == []
+    assert shard.keys_of_task(old) == []
     assert shard.state(young) == "failed"
 
 

@@ -131,7 +131,7 @@ def test_a_deleted_task_leaves_nothing(shard: ShardClient) -> None:
     shard.finish_one(claim, "failed")
 
     assert shard.delete(task_id) == 1
-    assert not [name for name in shard.keys_of_shard() if task_id in name]
+    assert not shard.keys_of_task(task_id)
     assert shard.delete(task_id) == 0
 
 

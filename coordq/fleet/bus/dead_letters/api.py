@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Callable, Sequence
-from uuid import uuid4
 
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -46,10 +45,7 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
 
     async def requeue(self, *ids: str) -> int:
         """Delivers dead letters again, each to the group that gave it up. Returns their number."""
-        return await self._run_in_pages(
-            ids,
-            lambda shard, page: calls.requeue_dead_letters(shard, page, nonce=uuid4().hex),
-        )
+        return await self._run_in_pages(ids, calls.requeue_dead_letters)
 
     async def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns their number."""

@@ -116,15 +116,12 @@ def by_shard(ids: Sequence[str], shards: int) -> dict[int, list[str]]:
     return entries
 
 
-def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> Call[int]:
+def requeue_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:
     """Delivers up to 500 dead letters again, each to its group. Returns how many were requeued.
 
     The others, or their groups, do not exist any more.
-
-    Args:
-        nonce: As in `publish`.
     """
-    return paged("bus/requeue_dead_letters", shard, (nonce, *entries), sum_of_pages)
+    return paged("bus/requeue_dead_letters", shard, entries, sum_of_pages)
 
 
 def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:

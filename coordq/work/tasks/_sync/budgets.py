@@ -13,7 +13,7 @@ from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
-from coordq.work.tasks.calls.budgets import Budget, update_budget
+from coordq.work.tasks.calls.budgets import Budget, set_cap, update_budget
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
@@ -46,7 +46,7 @@ def set_budget(engine: Engine, task: Task, cap: float, *, leave: Collection[str]
     Args:
         leave: Children that are not requeued, and neither are their descendants.
     """
-    budget = engine.run(update_budget(task.id, "cap", check_units("budget", cap)))
+    budget = engine.run(set_cap(task.id, check_units("budget", cap)))
     if not budget:
         raise _no_budget(task)
     if budget.spent >= cap:

@@ -13,6 +13,7 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.codes import REPEAT
 from coordq.errors import Conflict, InvalidInput
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
@@ -175,7 +176,7 @@ def send_signal(
     *,
     ttl: Duration = 0,
     nonce: str,
-    nonce_s: int = 60,
+    nonce_s: int = REPEAT.WINDOW_MS // 1000,
 ) -> Call[SignalResult]:
     """Sends a signal to up to 40 tasks of a shard that wait for it.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from coordq.base.ids import shard_of
@@ -26,15 +27,22 @@ def spend(claim_key: str, total: float) -> Call[bool]:
 
 
 def update_budget(task_id: str, field: str = "", units: float = 0) -> Call[Budget | None]:
-    """Reads the budget of a task, after an optional change. The reply is None without a budget.
+    """Reads the budget of a task, after an optional booking. The reply is None without a budget.
 
     Args:
         task_id: The task that was given the budget.
-        field: "cap" to set the cap, or the key of a claim to book its spending.
-        units: The new cap, or all that the run has spent so far.
+        field: The key of a claim, to book its spending.
+        units: All that the run has spent so far.
     """
+    args = (task_id, field, units)
+    return Call("limits/update_budget", shard_of(task_id), args, partial(_read_budget, task_id))
 
-    def read(reply: Any) -> Budget | None:
-        return Budget(task_id, *map(float, reply)) if reply else None
 
-    return Call("limits/update_budget", shard_of(task_id), (task_id, field, units), read)
+def set_cap(task_id: str, cap: float) -> Call[Budget | None]:
+    """Sets the cap of a task's budget. The reply is None without a budget."""
+    args = (task_id, cap)
+    return Call("limits/set_budget", shard_of(task_id), args, partial(_read_budget, task_id))
+
+
+def _read_budget(task_id: str, reply: Any) -> Budget | None:
+    return Budget(task_id, *map(float, reply)) if reply else None

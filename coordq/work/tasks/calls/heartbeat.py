@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ from coordq.engine.call import SMALL_PAGE, Argument, Call, paged, sum_of_pages
 from coordq.engine.schema import read_time
 from coordq.work.tasks.calls.claim import LEASE_MS
 
+COMMAND_TTL_S: Final = 60
+"""A command that no worker has fetched by then was for a worker that is gone."""
 INFO_LEASES: Final = 3
 """Redis keeps a worker's info for so many leases without a beat; `tasks/heartbeat` has the same
 number."""
@@ -165,6 +168,12 @@ def read_brief_reply(
 def unregister_worker(shard: int, worker: str) -> Call[bool]:
     """Unregisters a worker that ends as planned. The reply is whether it was registered."""
     return Call("tasks/unregister_worker", shard, (worker,), lambda reply: reply == 1)
+
+
+def send_worker_command(worker: str, command: str) -> Call[bool]:
+    """Puts a command, such as "drain", into the inbox of a worker."""
+    args = (worker, json.dumps({"do": command}), COMMAND_TTL_S)
+    return Call("tasks/send_worker_command", 0, args, bool)
 
 
 def reclaim_expired(

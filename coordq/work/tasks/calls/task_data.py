@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from coordq.base.ids import shard_of
+from coordq.base.ids import new_id, shard_of
 from coordq.engine.call import Call
 from coordq.work.tasks.journal.calls import was_written
 from coordq.work.tasks.journal.model import NOT_COUNTED, WriteLabel
@@ -67,6 +67,6 @@ def append_output(
     return Call(
         "tasks/append_output",
         shard_of(claim_key),
-        (claim_key, text, *clipped),
+        (claim_key, text, new_id(), *clipped),
         lambda reply: reply == 1,
     )

@@ -147,9 +147,10 @@ class AsyncHistoryAPI(AsyncAPIBase):
         if max_bytes is not None:
             settings += ("max_bytes", whole("max_bytes", max_bytes, 0, BYTES_MAX))
         for shard in range(self._shards):
+            await self._engine.run(calls.set_bounds(shard, settings))
             deleted_pages = 1
             while deleted_pages:
-                deleted_pages = await self._engine.run(trim_history(shard, *settings))
+                deleted_pages = await self._engine.run(trim_history(shard))
         return await self.info()
 
 

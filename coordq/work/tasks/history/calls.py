@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coordq.base.ids import Id, shard_of
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
-from coordq.engine.call import Call, paged
+from coordq.engine.call import Argument, Call, paged
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history.model import (
     AttemptFailure,
@@ -74,3 +74,8 @@ def merge_infos(shards: Sequence[ShardHistory]) -> HistoryInfo:
         bytes=sum(info.bytes for info in infos),
         since_ms=max(cuts) if cuts else min(starts, default=None),
     )
+
+
+def set_bounds(shard: int, settings: Sequence[Argument]) -> Call[bool]:
+    """Changes the bounds of a shard's history, which are given as names and values in turn."""
+    return Call("history/set", shard, tuple(settings), bool)

@@ -146,8 +146,4 @@ class AsyncQueuesAPI(AsyncAPIBase):
         """
         retention_ms = round(to_seconds("retention", retention) * 1000)
         for shard in range(self._shards):
-            key = keys.blob_retention(keys.root(self._namespace, shard))
-            if retention_ms:
-                await self._engine.execute(shard, "SET", key, retention_ms)
-            else:
-                await self._engine.execute(shard, "DEL", key)
+            await self._engine.run(calls.set_blob_retention(shard, retention_ms))

@@ -249,3 +249,8 @@ def merge_queues(parts: list[Queue]) -> Queue:
         oldest_ready_ms=oldest.oldest_ready_ms,
         oldest_ready_id=oldest.oldest_ready_id,
     )
+
+
+def set_blob_retention(shard: int, retention_ms: int) -> Call[bool]:
+    """Sets for how long the large values of a shard outlive their tasks."""
+    return Call("blobs/set_retention", shard, (retention_ms,), bool)

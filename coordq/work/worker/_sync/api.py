@@ -4,17 +4,12 @@
 from __future__ import annotations
 
 import builtins
-import json
-from typing import Final
 
-from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
+from coordq.work.tasks.calls.heartbeat import send_worker_command
 from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.queues.calls import WorkerView
-
-INBOX_TTL_S: Final = 60
-"""A command that no worker has fetched by then was for a worker that is gone."""
 
 
 class WorkersAPI(APIBase):
@@ -38,9 +33,7 @@ class WorkersAPI(APIBase):
                 code="worker-not-found",
                 worker=worker,
             )
-        inbox = keys.inbox(keys.root(self._namespace, 0), worker)
-        self._engine.execute(0, "RPUSH", inbox, json.dumps({"do": command}))
-        self._engine.execute(0, "EXPIRE", inbox, INBOX_TTL_S)
+        self._engine.run(send_worker_command(worker, command))
 
     def drain(self, name: str) -> None:
         """Tells a worker to take no new tasks, finish the running ones, and exit."""

@@ -76,7 +76,7 @@ def test_a_task_is_known_after_its_result_has_expired(shard: ShardClient, client
         (2, "", "crashed", "its worker process has died"),
     ]
     assert "succeeded at attempt 2" in client.tasks.why(task_id)
-    assert [name for name in shard.keys_of_shard() if task_id in name] == []
+    assert shard.keys_of_task(task_id) == []
     assert b"ada@" not in shard.execute("GET", shard.key("task-history"))
     with pytest.raises(TaskNotFound):
         client.tasks.result(task_id)
@@ -94,7 +94,7 @@ def test_tasks_that_no_worker_ends_are_known_too(shard: ShardClient, client: Cli
     assert client.history.get(cancelled).started_ms is None
     assert "It was cancelled: sent by mistake" in client.tasks.why(cancelled)
     assert "no such host. Its dead letter has been deleted" in client.tasks.why(purged)
-    assert [name for name in shard.keys_of_shard() if purged in name] == []
+    assert shard.keys_of_task(purged) == []
     assert [(task.id, task.expired) for task in client.tasks.list()] == [(cancelled, True)]
 
 

@@ -18,6 +18,8 @@ from coordq.work.tasks.shards.api import rebalance, shed_for
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit, size_of
 from coordq.work.tasks.shards.placement import shard_of_schedule
 from coordq.work.tasks.typed_options import Priority
+from tests.lost_reply import late_repeat, run_sync
+from tests.proxy import LossyProxy
 from tests.stepping import stepped
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
@@ -108,12 +110,14 @@ def test_an_urgent_task_sheds_one_of_another_shard(shards: ShardedNamespace) -> 
     assert [one.get().state for one in handles] == ["failed", "ready", "ready", "failed"]
 
 
-def test_a_repeated_call_sheds_once(shards: ShardedNamespace) -> None:
+def test_a_repeated_call_sheds_once(shards: ShardedNamespace, proxy: LossyProxy) -> None:
     """Its reply was lost."""
     ids = [shards[0].enqueue(priority="low") for _ in range(2)]
     call = shed_for(stepped(shards.client.engine), task_request()).send(None)
 
-    assert [shards[0].run(call) for _ in range(2)] == [True, True]
+    with late_repeat(shards[0], proxy, call.script, lambda: None):
+        assert run_sync(proxy.url, shards.client.namespace, call) == 1
+
     assert [shards.state(one) for one in ids] == ["ready", "failed"]
 
 

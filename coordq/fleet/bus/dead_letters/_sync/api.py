@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Callable, Sequence
-from uuid import uuid4
 
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -45,10 +44,7 @@ class BusDeadLettersAPI(APIBase):
 
     def requeue(self, *ids: str) -> int:
         """Delivers dead letters again, each to the group that gave it up. Returns their number."""
-        return self._run_in_pages(
-            ids,
-            lambda shard, page: calls.requeue_dead_letters(shard, page, nonce=uuid4().hex),
-        )
+        return self._run_in_pages(ids, calls.requeue_dead_letters)
 
     def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns their number."""

@@ -146,9 +146,10 @@ class HistoryAPI(APIBase):
         if max_bytes is not None:
             settings += ("max_bytes", whole("max_bytes", max_bytes, 0, BYTES_MAX))
         for shard in range(self._shards):
+            self._engine.run(calls.set_bounds(shard, settings))
             deleted_pages = 1
             while deleted_pages:
-                deleted_pages = self._engine.run(trim_history(shard, *settings))
+                deleted_pages = self._engine.run(trim_history(shard))
         return self.info()
 
 

@@ -145,8 +145,4 @@ class QueuesAPI(APIBase):
         """
         retention_ms = round(to_seconds("retention", retention) * 1000)
         for shard in range(self._shards):
-            key = keys.blob_retention(keys.root(self._namespace, shard))
-            if retention_ms:
-                self._engine.execute(shard, "SET", key, retention_ms)
-            else:
-                self._engine.execute(shard, "DEL", key)
+            self._engine.run(calls.set_blob_retention(shard, retention_ms))

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, Call, blocking
 from coordq.engine.sync_engine import Engine
@@ -149,7 +149,7 @@ def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> 
 def shed_for(engine: Engine, request: TaskRequest) -> bool:
     """Sheds one less urgent task, if possible on the shard of this one. False: there is none."""
     spec = request.template.spec
-    args = (spec.queue, spec.ready_list, new_id())
+    args = (spec.queue, spec.ready_list)
     for offset in range(engine.shards):
         shard = (shard_of(request.id) + offset) % engine.shards
         call = Call("shards/shed_task", shard, args, int)

@@ -1,0 +1,18 @@
+--[[
+tasks/send_worker_command: puts an operator's command into the inbox of a worker; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name
+ARGV[2]  command   JSON, such as {"do": "drain"}
+ARGV[3]  ttl_s     how long the command is kept for the worker
+
+Returns  1
+
+A second copy could stop the next worker with that name.
+]]
+--- @once
+local inbox = KEYS[1] .. 'inbox:' .. ARG.worker
+redis.call('RPUSH', inbox, ARG.command)
+redis.call('EXPIRE', inbox, ARG.ttl_s)
+return 1
