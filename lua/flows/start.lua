@@ -18,6 +18,7 @@ Returns  "ok"      also when an earlier call did it
          {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
+--- @once
 --- @include lib/layout
 --- @include durability/lib/require_replica
 --- @include flows/lib/start_flow

@@ -12,6 +12,7 @@ Returns  1 when it was deleted, else 0
 A schedule in code comes back when a worker declares it again. If it was paused, STRING
 schedule-paused:<name> says so for a week, so that a rollback and the next deploy do not resume it.
 ]]
+--- @once
 local PAUSE_KEPT_S = 7 * 24 * 3600
 local key = KEYS[1] .. 'schedule:' .. ARG.name
 local paused_key = KEYS[1] .. 'schedule-paused:' .. ARG.name

@@ -61,16 +61,31 @@ local function read_groups(values, at)
   return groups
 end
 
--- Returns which of the tasks exist, from an earlier call whose reply was lost.
+-- Returns which of the tasks were created by an earlier call whose reply was lost.
 local function find_existing(groups)
   local existing = {}
   for _, group in ipairs(groups) do
     for at = group.first, group.last, 2 do
       local id = group.values[at]
-      existing[id] = redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1
+      local record_key = KEYS[1] .. 't:' .. id
+      -- Only tasks/lib/given_id can tell whether an id that the caller has chosen was for this task.
+      local gone_key = group.digest and record_key or KEYS[1] .. 'gone:' .. id
+      existing[id] = redis.call('EXISTS', record_key, gone_key) > 0
     end
   end
   return existing
+end
+
+-- Returns whether the record of one of the tasks has gone already, see tasks/lib/mark_gone.
+local function has_any_gone(groups)
+  if redis.call('EXISTS', KEYS[1] .. 'gone') == 0 then return false end
+  local keys = {}
+  for _, group in ipairs(groups) do
+    for at = group.first, group.last, 2 do
+      keys[#keys + 1] = KEYS[1] .. 'gone:' .. group.values[at]
+    end
+  end
+  return redis.call('EXISTS', unpack(keys)) > 0
 end
 
 local function add_record(group, id, args)
@@ -116,6 +131,22 @@ local function status_if_known(group, id, args, existing)
   end
   if existing and existing[id] then return ENQUEUED.CREATED end
   return group.mode ~= '' and status_of_repeat(group, id) or nil
+end
+
+-- Returns the reply for a call that is refused now, if an earlier copy has had its whole effect.
+-- Otherwise the caller would take its tasks for not enqueued.
+local function reply_if_created(groups)
+  local existing = find_existing(groups)
+  local statuses = { 'ok' }
+  handled = {}
+  for _, group in ipairs(groups) do
+    for at = group.first, group.last, 2 do
+      local status = status_if_known(group, group.values[at], group.values[at + 1], existing)
+      if not status or status == ENQUEUED.ID_CONFLICT then return nil end
+      statuses[#statuses + 1] = status
+    end
+  end
+  return statuses
 end
 
 -- Collects the record of a task, unless the task is known or refused. Returns its status.
@@ -236,7 +267,9 @@ local function choose_stored_spec(group)
 end
 
 local function write_groups(groups, mode, room_maker)
-  local full = collect_all(groups, mode, room_maker, room_maker and find_existing(groups))
+  -- MSETNX would notice a repeat only after tasks were shed for it, and not at all without a record.
+  local must_look_first = room_maker or has_any_gone(groups)
+  local full = collect_all(groups, mode, room_maker, must_look_first and find_existing(groups))
   -- these tasks themselves may fill the queue, created by a call whose reply was lost
   if full and not room_maker then full = collect_all(groups, mode, nil, find_existing(groups)) end
   local rejection = full and reject_or_wait(full)
@@ -301,5 +334,5 @@ local function create_tasks(mode, groups, room_maker)
   local success, answer = pcall(write_groups, groups, mode, room_maker)
   if success then return answer end
   undo(groups)
-  error(answer, 0)
+  return not written and reply_if_created(groups) or error(answer, 0) -- as on a full Redis
 end

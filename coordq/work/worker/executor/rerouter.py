@@ -133,8 +133,10 @@ def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) ->
 
 def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
     """Returns whether a worker that may serve the task's queue has not loaded its code yet."""
+    # The last heartbeat of the worker that runs the task may be from before it had loaded its code.
+    own_name = (task.worker or "").partition("/")[0]
     for worker in workers:
-        is_loading = worker.info.get("code_version") == ""
+        is_loading = worker.name != own_name and worker.info.get("code_version") == ""
         queues = worker.info.get("queues")
         if is_loading and (not queues or task.queue in queues):
             return True
