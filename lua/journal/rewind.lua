@@ -4,14 +4,13 @@ journal/rewind: makes a task that has ended ready, to run again from one of its 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task
-ARGV[2]  nonce     new for every rewind, and the same after a lost reply
-ARGV[3]  versions  JSON: by id, the versions on which the caller has decided; that of the task, and
+ARGV[2]  versions  JSON: by id, the versions on which the caller has decided; that of the task, and
                    those of at most 250 others that could use its outcome
-ARGV[4]  from      the number of the step's entry in the journal
-ARGV[5]  entry     the entry "rewind", which tells later runs what no longer counts
-ARGV[6]  dropped   at most 250 ids, with spaces between them: children that their flow must ignore
-ARGV[7]  needed    likewise: tasks that it released when it succeeded, and needs again
-ARGV[8]  changes   other options for the task, see tasks/lib/requeue_task
+ARGV[3]  from      the number of the step's entry in the journal
+ARGV[4]  entry     the entry "rewind", which tells later runs what no longer counts
+ARGV[5]  dropped   at most 250 ids, with spaces between them: children that their flow must ignore
+ARGV[6]  needed    likewise: tasks that it released when it succeeded, and needs again
+ARGV[7]  changes   other options for the task, see tasks/lib/requeue_task
 
 Returns  "ok"         now or by an earlier call
          "ok <flow>"  for a node whose flow does not go on at once, see tasks/requeue_tasks
@@ -55,7 +54,6 @@ end
 
 local task = load_record(ARG.id)
 if not task or has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end
-if redis.call('HGET', journal_key, 'rewound') == ARG.nonce then return 'ok' end
 if not has_ended(task) or has_any_changed() then return 'changed' end
 if has_flag(task, FLAG.OUTCOME_USED) then return 'changed' end
 begin_admission('wait')
@@ -64,7 +62,6 @@ if refusal then return refusal end
 
 -- Like a requeue, this works on a full Redis, which allows this first write and all later ones.
 redis.call('PERSIST', journal_key)
-redis.call('HSET', journal_key, 'rewound', ARG.nonce)
 append_entries(task.id, { ARG.entry }, 1)
 if redis.call('EXISTS', spawned_key) == 1 then redis.call('HSET', spawned_key, 'rewound', 1) end
 rewind_checkpoint(task)

@@ -7,7 +7,6 @@ HASH journal:<id> lives as long as the record, and exists only if that has FLAG.
   largest     the bytes of the largest entry, by which journal/read sizes its pages
   has_steps   1 if a step is among them; the task's result is then kept longer
   last_write  see journal/lib/writes
-  rewound     the nonce of the last journal/rewind
   signals     that field of the checkpoint, which is deleted when the task succeeds
 For further fields, see tasks/lib/clean_up_run and journal/lib/continue.
 

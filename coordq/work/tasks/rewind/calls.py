@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Final
-from uuid import uuid4
 
 from pydantic_core import to_json
 
@@ -40,5 +39,5 @@ def rewind_task(
 
     dropped = " ".join(dropped_nodes)
     needed = " ".join(needed_again[:OTHERS_MAX])  # the run keeps the rest when it waits for them
-    args = (task.id, uuid4().hex, expected, step.number, entry.dump(), dropped, needed, changes)
+    args = (task.id, expected, step.number, entry.dump(), dropped, needed, changes)
     return Call("journal/rewind", shard, args, read_answer)
