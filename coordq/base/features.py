@@ -11,17 +11,19 @@ from __future__ import annotations
 
 import logging  # noqa: F401 - for the order of fork hooks, see below
 import os
-import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, Final
 
+from coordq.base.process_local import ProcessLock
+
 # A fork waits for this lock: its child would hang on a module that another thread was importing.
 # Hooks run in reverse order, so it is taken before that of `logging`, which an import may need.
-loading: Final = threading.RLock()
+loading: Final = ProcessLock(reentrant=True)
 os.register_at_fork(
-    before=loading.acquire, after_in_parent=loading.release, after_in_child=loading.release
+    before=lambda: loading.get().acquire(),
+    after_in_parent=lambda: loading.get().release(),
 )
 
 

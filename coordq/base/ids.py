@@ -27,6 +27,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from coordq.base.clock import redis_now_ms
+from coordq.base.process_local import ProcessLocal
 from coordq.errors import InvalidInput
 
 Id = str | UUID
@@ -45,12 +46,6 @@ _UUID_MARK: Final = 0xC0D
 _UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(-?)([0-9a-f]{4}\1){3}[0-9a-f]{12}\Z", re.IGNORECASE)
 """With dashes, or without them, as databases without a UUID type store it."""
 
-_lock = Lock()
-_last_ms = 0
-_random = 0
-_counter = 0
-_prefixes: dict[int, str] = {}
-
 
 def _encode(number: int, length: int) -> str:
     """Returns `number` in base32hex, padded to `length`."""
@@ -61,10 +56,46 @@ def _encode(number: int, length: int) -> str:
     return text[-length:]
 
 
-def _make_prefix(shard: int) -> str:
-    """Returns all of an id but its last two characters."""
-    prefix = _prefixes[shard] = _encode(_last_ms, 9) + _PAIRS[shard] + _encode(_random, 9)
-    return prefix
+class _IdGenerator:
+    """Makes the ids of one process. With its parent's random bits, a fork would repeat its ids."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._last_ms = 0
+        self._random = 0
+        self._counter = 0
+        self._prefixes: dict[int, str] = {}
+
+    def new_id(self, shard: int) -> str:
+        now = redis_now_ms()
+        with self._lock:
+            if now > self._last_ms:
+                # 44 of the 45 bits, which leaves room for overflows of the counter.
+                self._random = int.from_bytes(os.urandom(6), "big") >> 4
+                self._last_ms = now
+                self._counter = 0
+                self._prefixes.clear()
+            elif self._counter == _PAIR - 1:
+                self._random += 1
+                self._counter = 0
+                self._prefixes.clear()
+            else:
+                self._counter += 1
+            prefix = self._prefixes.get(shard) or self._make_prefix(shard)
+            return prefix + _PAIRS[self._counter]
+
+    def _make_prefix(self, shard: int) -> str:
+        """Returns all of an id but its last two characters."""
+        prefix = _encode(self._last_ms, 9) + _PAIRS[shard] + _encode(self._random, 9)
+        self._prefixes[shard] = prefix
+        return prefix
+
+    def forget_time(self) -> None:
+        with self._lock:
+            self._last_ms = 0
+
+
+_generator: Final = ProcessLocal(_IdGenerator)
 
 
 def new_id(shard: int = 0) -> str:
@@ -73,40 +104,12 @@ def new_id(shard: int = 0) -> str:
     A clock that steps back does not break the order: the last millisecond is used until the clock
     has caught up.
     """
-    global _last_ms, _random, _counter  # noqa: PLW0603 - the generator is process-wide state
-    now = redis_now_ms()
-    with _lock:
-        if now > _last_ms:
-            # 44 of the 45 bits, which leaves room for overflows of the counter.
-            _random = int.from_bytes(os.urandom(6), "big") >> 4
-            _last_ms = now
-            _counter = 0
-            _prefixes.clear()
-        elif _counter == _PAIR - 1:
-            _random = _random + 1
-            _counter = 0
-            _prefixes.clear()
-        else:
-            _counter += 1
-        prefix = _prefixes.get(shard) or _make_prefix(shard)
-        return prefix + _PAIRS[_counter]
+    return _generator.get().new_id(shard)
 
 
 def allow_earlier_ids() -> None:
     """Lets the next id have an earlier time than the last one, which came from a wrong clock."""
-    global _last_ms  # noqa: PLW0603 - the generator is process-wide state
-    with _lock:
-        _last_ms = 0
-
-
-def _reset_after_fork() -> None:
-    """Uses new random bits in a forked child, so that it does not repeat its parent's ids."""
-    global _last_ms, _lock  # noqa: PLW0603 - the generator is process-wide state
-    _last_ms = 0
-    _lock = Lock()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
+    _generator.get().forget_time()
 
 
 def child_id(parent: str, key: str, shard: int | None = None) -> str:

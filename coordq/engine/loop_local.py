@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
 from coordq.base.clock import keep_timers_running
+from coordq.errors import ClientClosed
 
 
 class AsyncClosableProtocol(Protocol):
@@ -29,20 +31,33 @@ class LoopLocal(Generic[T]):
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
         self._values: dict[asyncio.AbstractEventLoop, T] = {}
+        self._pids: dict[asyncio.AbstractEventLoop, int] = {}
+        """The process that has made each value."""
         self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
 
     def get(self) -> T:
-        """Returns the value of the running loop."""
+        """Returns the value of the running loop. Raises ClientClosed if a fork has inherited it."""
         loop = asyncio.get_running_loop()
-        return self._values.get(loop) or self._add(loop)
+        pid = self._pids.get(loop)
+        if pid is None:
+            return self._add(loop)
+        if pid != os.getpid():
+            # New connections would not help: the loop itself reads from those of the parent.
+            raise ClientClosed(
+                "The client has used this event loop before a fork, so the loop shares its "
+                "connections with another process. Create a new loop, as asyncio.run does."
+            )
+        return self._values[loop]
 
     def _add(self, loop: asyncio.AbstractEventLoop) -> T:
         keep_timers_running(loop)
         for other in self._values.copy():
             if other.is_closed():
                 self._values.pop(other, None)
+                self._pids.pop(other, None)
                 self._closers.pop(other, None)
         value = self._values[loop] = self._make()
+        self._pids[loop] = os.getpid()
         # A loop has no shutdown hook, but it closes the async generators that were started on it.
         closer = self._closers[loop] = _close_at_end(value)
         with suppress(StopIteration):

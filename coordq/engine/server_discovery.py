@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base.clock import monotonic
+from coordq.base.process_local import ProcessLock
 from coordq.engine import connect_errors, keys, schema
 from coordq.engine.deadline import NO_DEADLINE, WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import (
@@ -69,8 +69,9 @@ class ServerLocator(Protocol):
 
 
 @contextmanager
-def _holding(lock: Lock, deadline: Deadline) -> Iterator[None]:
+def _holding(process_lock: ProcessLock, deadline: Deadline) -> Iterator[None]:
     """Holds a lock of a locator. Raises ConnectionLost if it is not free by the deadline."""
+    lock = process_lock.get()
     while not lock.acquire(timeout=deadline.limit(CONNECT_TIMEOUT_S)):
         if deadline.left_s <= 0:
             raise ConnectionLost("an earlier call is still looking for the server")
@@ -209,9 +210,9 @@ class SentinelLocator:
         self._client = _NodeClient(address)
         self._needs_login = False
         self._known: Endpoint | None = None
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._ask_at = 0.0
-        self._asking = Lock()
+        self._asking = ProcessLock()
 
     @property
     def must_ask(self) -> bool:
@@ -327,7 +328,7 @@ class ClusterLocator:
         self._nodes: list[tuple[str, int]] = list(dict.fromkeys(address.hosts))
         self._slots: list[tuple[int, int, tuple[str, int]]] = []
         """The first and last slot of each range, and the host and port of its primary."""
-        self._lock = Lock()
+        self._lock = ProcessLock()
 
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE

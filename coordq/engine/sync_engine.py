@@ -8,10 +8,8 @@ seconds have passed since it began.
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
-import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -22,6 +20,7 @@ import redis
 
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
+from coordq.base.process_local import ProcessLocal
 from coordq.engine import acl, connect_errors, fake, schema
 from coordq.engine.call import Argument, Call, next_page, trim_history
 from coordq.engine.deadline import NO_DEADLINE, Deadline
@@ -114,6 +113,17 @@ def _exchange(connection: ServerConnection, requests: list[bytes], wait_s: float
     return replies
 
 
+class _ProcessPool:
+    """The idle connections of one process, and the callers that wait for their turn."""
+
+    def __init__(self) -> None:
+        self.idle: defaultdict[int, deque[ServerConnection]] = defaultdict(deque)
+        """By shard."""
+        self.callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
+        """By shard."""
+        self.batches: list[threading.Lock] = []
+
+
 class Engine(EngineBase):
     """A namespace on a Redis server. Made by `open_engine`."""
 
@@ -123,8 +133,7 @@ class Engine(EngineBase):
             None if address.kind == "fake" else make_locator(address, self.new_deadline())
         )
         self._reply_timeout_s: float = address.options.get("socket_timeout", REPLY_TIMEOUT_S)
-        self.drop_connections()
-        _engines.add(self)
+        self._pool = ProcessLocal(_ProcessPool)
 
     # -- calls ---------------------------------------------------------------------------------
 
@@ -153,9 +162,10 @@ class Engine(EngineBase):
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls of any shards, in order. The next is sent before the last has its reply."""
-        if len(self._batches) >= BATCHES_MAX:
+        batches = self._pool.get().batches
+        if len(batches) >= BATCHES_MAX:
             return [self.run(call) for call in calls]
-        with _wait_for_turn(self._batches, NO_DEADLINE):
+        with _wait_for_turn(batches, NO_DEADLINE):
             return self._run_pipelined(calls)
 
     def _run_pipelined(self, calls: Iterable[Call[T]]) -> list[T]:
@@ -291,7 +301,7 @@ class Engine(EngineBase):
     def _turn(self, shard: int, operation: str, deadline: Deadline) -> AbstractContextManager[None]:
         if self.durability.may_overtake(operation):
             return nullcontext()
-        return _wait_for_turn(self._callers[shard], deadline)
+        return _wait_for_turn(self._pool.get().callers[shard], deadline)
 
     def _confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raises SchemaMismatch unless the namespace still has our shards."""
@@ -332,14 +342,14 @@ class Engine(EngineBase):
                 reply = connection.receive()
             self._check_not_replaced(connection, deadline)
         except NotReplicated:  # it is a ConnectionError too, but the connection is in order
-            self._idle[shard].append(connection)
+            self._pool.get().idle[shard].append(connection)
             raise
         except (redis.RedisError, ConnectionError) as error:
             raise self._after_error(error, connection, shard, operation) from error
         except BaseException:
             connection.close()
             raise
-        self._idle[shard].append(connection)
+        self._pool.get().idle[shard].append(connection)
         return reply
 
     def _after_error(
@@ -353,7 +363,7 @@ class Engine(EngineBase):
             connection.close()
             self._forget_server(shard)
         else:
-            self._idle[shard].append(connection)
+            self._pool.get().idle[shard].append(connection)
         return translated
 
     def _exchange_confirmed(
@@ -439,7 +449,7 @@ class Engine(EngineBase):
 
     def _get_connection(self, shard: int, deadline: Deadline) -> ServerConnection:
         try:
-            return self._idle[shard].pop()
+            return self._pool.get().idle[shard].pop()
         except IndexError:
             pass  # connecting here would put this error at the top of every traceback
         if self._closed:
@@ -453,7 +463,7 @@ class Engine(EngineBase):
         self._outdated.add(shard)
         with suppress(IndexError):  # other threads take from the pool too
             while True:
-                self._idle[shard].pop().close()
+                self._pool.get().idle[shard].pop().close()
 
     def locate(self, shard: int, deadline: Deadline = NO_DEADLINE) -> Endpoint:
         """Returns the real server of a shard."""
@@ -498,22 +508,12 @@ class Engine(EngineBase):
         schema.compare_clocks(info, asked_ms=asked_ms)
         self.shards = self.run(schema.hello(self.address, self.durability))
 
-    def drop_connections(self) -> None:
-        """Starts an empty pool. It closes nothing, since a fork's sockets are its parent's."""
-        self._idle: defaultdict[int, deque[ServerConnection]] = defaultdict(deque)
-        self._callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
-        self._batches: list[threading.Lock] = []
-
-    def ignore_forks(self) -> None:
-        """Promises that no fork uses this engine. Then forks spend no time on its connections."""
-        _engines.discard(self)
-
     def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
         if self._closed:
             return
         self._closed = True
-        for idle in self._idle.values():
+        for idle in self._pool.get().idle.values():
             while idle:
                 idle.pop().close()
         if self._locator is not None:
@@ -524,17 +524,6 @@ class Engine(EngineBase):
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-_engines: weakref.WeakSet[Engine] = weakref.WeakSet()
-
-
-def _drop_connections() -> None:
-    for engine in _engines:
-        engine.drop_connections()
-
-
-os.register_at_fork(after_in_child=_drop_connections)
 
 
 def open_engine(

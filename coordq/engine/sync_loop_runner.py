@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import selectors
 import sys
 import threading
@@ -14,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
+from coordq.base.process_local import ProcessLocal
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import ClientClosed
 
@@ -134,9 +134,8 @@ class LoopThread:
             loop.call_soon_threadsafe(loop.call_later, STOP_LATER_S, self._stop.set)
 
 
-def _stop_unclosed(by_pid: dict[int, LoopThread]) -> None:
-    if thread := by_pid.get(os.getpid()):
-        thread.stop_later()
+def _stop_unclosed(thread: ProcessLocal[LoopThread]) -> None:
+    thread.get().stop_later()
 
 
 async def _call(work: Callable[[], Awaitable[R]]) -> R:
@@ -147,17 +146,13 @@ class LoopRunner:
     """Lets any thread wait for a coroutine. A forked process gets a loop of its own."""
 
     def __init__(self) -> None:
-        self._by_pid: dict[int, LoopThread] = {}
-        weakref.finalize(self, _stop_unclosed, self._by_pid).atexit = False
-
-    def _thread(self) -> LoopThread:
-        pid = os.getpid()
-        return self._by_pid.get(pid) or self._by_pid.setdefault(pid, LoopThread())
+        self._thread = ProcessLocal(LoopThread)
+        weakref.finalize(self, _stop_unclosed, self._thread).atexit = False
 
     def run(self, work: Callable[[], Awaitable[R]]) -> R:
         """Returns the result of `work()`; Ctrl-C cancels it. Raises ClientClosed."""
-        return result_of(self._thread().submit(work))
+        return result_of(self._thread.get().submit(work))
 
     def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
         """Refuses further work, runs `clean_up()` if there was any, and ends the thread."""
-        self._thread().close(clean_up)
+        self._thread.get().close(clean_up)

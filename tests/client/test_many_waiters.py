@@ -70,10 +70,11 @@ def test_greenlets_get_their_results_over_few_connections(
 
 
 BUSY_GREENLETS = """
-import coordq
+import os, sys, coordq
 
 client = coordq.connect()
-client.engine.drop_connections()  # as the fork does before Gunicorn patches its worker
+if os.fork():  # as Gunicorn does before it patches its worker
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 from gevent import monkey
 
 monkey.patch_all(ssl=False)

@@ -157,7 +157,7 @@ def test_close_closes_the_connection(redis_url: str, redis_server: Server, names
 
 
 def test_an_unreferenced_engine_is_collected(redis_url: str, namespace: str) -> None:
-    """The list of engines for forks must not keep them alive."""
+    """Nothing that belongs to the process may keep it alive."""
     engine = open_engine(redis_url, namespace=namespace)
     engine.close()
     gone = weakref.ref(engine)

@@ -27,6 +27,22 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
     assert files_with(starts) - imports_no_coordq == {"base/background_tasks.py"}
 
 
+def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
+    """Servers such as uWSGI run no hooks. Use `ProcessLocal`, which checks the pid."""
+    wait_for_other_threads = {"base/features.py", "coordination/memory/stores/sqlite_store.py"}
+    serve_forks_of_workers_and_tests = {
+        "integrations/django/database.py",
+        "integrations/rq/worker/child_main.py",
+        "testing/inline_hooks.py",
+        "work/handlers/sending.py",
+        "work/worker/executor/containment/forks.py",
+    }
+
+    assert (
+        files_with("register_at_fork") == wait_for_other_threads | serve_forks_of_workers_and_tests
+    )
+
+
 def test_only_read_json_parses_stored_json() -> None:
     """`json.loads` raises RecursionError, which no `except ValueError` catches."""
     read_nothing_stored = {

@@ -25,6 +25,7 @@ from coordq.base import clock
 from coordq.base.addresses import LOOPBACK, local_host_towards, resolve_seed
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.json_fields import read_json
+from coordq.base.process_local import ProcessLock
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import join_names
 from coordq.coordination.gossip.keyring import key_file, read_keyring
@@ -359,8 +360,7 @@ class ClientMember:
         self._join = join
         self._closed = False
         self._members: dict[int, LocalMember] = {}
-        self._locks: dict[int, threading.Lock] = {}
-        """By process: after a fork nobody would release the parent's."""
+        self._lock = ProcessLock()
 
     @property
     def joined(self) -> LocalMember | None:
@@ -369,7 +369,7 @@ class ClientMember:
 
     def join(self) -> LocalMember:
         """Joins, unless another thread has. Raises GossipUnreachable and InvalidSetting."""
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
+        with self._lock:
             if self._closed:
                 raise ClientClosed("This client is closed. Connect again.")
             if self.joined is None:
@@ -378,7 +378,7 @@ class ClientMember:
 
     def close(self) -> None:
         """Leaves, also if a thread is joining just now."""
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
+        with self._lock:
             self._closed = True
             if (member := self._members.pop(os.getpid(), None)) is not None:
                 member.close()

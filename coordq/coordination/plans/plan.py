@@ -161,7 +161,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             try:
                 await self._call(lambda: self._replicator.wait_for_changes(buffer, timeout_s))
             except ClientClosed:
-                if self._replicator.is_inherited:
+                if self._replicator.replica.is_inherited:
                     raise
             if not buffer.changes:
                 return
@@ -177,7 +177,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         """
         replicator = self._replicator
         plans = self._plans
-        if not (replicator.is_closed or replicator.is_inherited):
+        if not (replicator.is_closed or replicator.replica.is_inherited):
             await result_of(plans.thread.submit(lambda: plans.close_plan(replicator)))
 
     async def __aenter__(self) -> Self:

@@ -25,10 +25,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Lock
 from typing import Final, Self
 
 from coordq.base.clock import monotonic
+from coordq.base.process_local import ProcessLock
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.embedded import append_only_file, data_dir, watchdog
 from coordq.engine.embedded.redis_binary import (
@@ -61,7 +61,7 @@ class ServerHandle:
         """The socket for clients. It stays the same when the server is started again."""
         self.pid: int = 0
         """The server's process."""
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._leave: weakref.finalize[[int], ServerHandle] | None = None
         """Closes our descriptor of `clients.lock` when it is called, or the handle is collected."""
 

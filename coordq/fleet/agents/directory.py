@@ -16,12 +16,12 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest
-from threading import Lock
 from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_choice, check_is_text, check_name
 from coordq.base.number_validation import is_number, whole
+from coordq.base.process_local import ProcessLock
 from coordq.base.wording import join_names
 from coordq.errors import AgentNotFound, InvalidOption, UnrecognizedData
 from coordq.fleet.agents.calls import AgentRecord, ExternalAgent, RegistryDelta, StandIn
@@ -212,7 +212,7 @@ class Directory:
 
     def __init__(self) -> None:
         self._snapshot = _Snapshot()
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._live_since_s = float("-inf")
 
     @property

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
+from coordq.base.process_local import ProcessLocal
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import time_limit
 from coordq.engine.async_engine import AsyncEngine
@@ -64,7 +65,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
-        self.cache = BreakerCache()
+        self.cache = ProcessLocal(BreakerCache)  # or each fork would report its parent's calls
 
     def guard(
         self,
@@ -173,13 +174,13 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
         Raises BreakerOpen.
         """
-        state = self.cache.state(subject)
-        with self.cache.lock:
+        state = self.cache.get().state(subject)
+        with self.cache.get().lock:
             if not state.should_ask_redis(monotonic()):
                 return ""
             report = state.take_report()
         reply = await self._report(state, report, ask=True)
-        with self.cache.lock:
+        with self.cache.get().lock:
             if reply is None:
                 state.admit_without_redis(monotonic())
                 return ""
@@ -197,8 +198,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
             failed: Whether the call failed; None if its end says nothing about the subject.
             token: What `begin_call` or `refresh` has returned for this call.
         """
-        state = self.cache.state(subject)
-        with self.cache.lock:
+        state = self.cache.get().state(subject)
+        with self.cache.get().lock:
             report_is_due = False
             if failed is not None:
                 report_is_due = state.count_call(failed=failed, now_s=monotonic())
@@ -212,17 +213,17 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     def needs_refresh(self, subject: str) -> bool:
         """Returns whether `refresh` is due before the next call."""
-        state = self.cache.state(subject)
-        with self.cache.lock:
+        state = self.cache.get().state(subject)
+        with self.cache.get().lock:
             return state.is_stale(monotonic())
 
     async def refresh(self, subject: str) -> str:
         """Updates the cached state for a call that is made in any case. Returns its token."""
-        state = self.cache.state(subject)
-        with self.cache.lock:
+        state = self.cache.get().state(subject)
+        with self.cache.get().lock:
             report = state.take_report()
         reply = await self._report(state, report, ask=True)
-        with self.cache.lock:
+        with self.cache.get().lock:
             if reply is None:
                 state.reply = None
                 return ""
@@ -230,8 +231,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     async def flush(self) -> None:
         """Sends reports that are held back. Closing a client does so, too."""
-        for state in self.cache.all_states():
-            with self.cache.lock:
+        for state in self.cache.get().all_states():
+            with self.cache.get().lock:
                 report = state.take_report()
             if report != CallReport() and await self._report(state, report) is None:
                 return
@@ -248,10 +249,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
             async with time_limit(REPORT_TIMEOUT_S):
                 reply = await self._engine.run(calls.record_calls(state.subject, report, ask=ask))
         except (ReadOnly, RedisUnreachable, TimeoutError):
-            with self.cache.lock:
+            with self.cache.get().lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None
-        with self.cache.lock:
+        with self.cache.get().lock:
             state.update(reply, monotonic())
             state.asked_s = began_s
         return reply

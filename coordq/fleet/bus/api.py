@@ -4,11 +4,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
@@ -78,7 +77,7 @@ class AsyncBusAPI(AsyncAPIBase):
             lambda: AsyncBatcher(engine, publishing.PublishCalls(engine.shards))
         )
         self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
-        self._subscriptions: WeakKeyDictionary[AsyncSubscription, int] = WeakKeyDictionary()
+        self._subscriptions: WeakSet[AsyncSubscription] = WeakSet()
         """Each open subscription, with the id of the process that opened it."""
 
     @classmethod
@@ -495,7 +494,7 @@ class AsyncBusAPI(AsyncAPIBase):
         else:
             buffer = causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options)
         subscription = AsyncSubscription(self._engine, buffer)
-        self._subscriptions[subscription] = os.getpid()
+        self._subscriptions.add(subscription)
         return subscription
 
     # -- groups and channels -------------------------------------------------------------------
@@ -600,9 +599,8 @@ class AsyncBusAPI(AsyncAPIBase):
 
     async def close(self) -> None:
         """Sends what is pending, closes subscriptions, and stops waiting for replies."""
-        for subscription, pid in list(self._subscriptions.items()):
-            if pid == os.getpid():  # a fork leaves those of its parent alone
-                with suppress(CoordqError):  # what it holds is redelivered in time
-                    await subscription.close()
+        for subscription in list(self._subscriptions):
+            with suppress(CoordqError):  # what it holds is redelivered in time
+                await subscription.close()
         await self._batcher.close()
         await self._replies.close()

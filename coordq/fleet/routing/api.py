@@ -6,10 +6,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from functools import partial
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base import clock, metrics, tracing
+from coordq.base.process_local import ProcessLock
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
@@ -164,7 +164,7 @@ class RoutingContext:
     def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
         self.directory = directory
         self.breakers = BreakerSnapshot(engine)
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._router: RegistryRouter | None = None
 
     @property

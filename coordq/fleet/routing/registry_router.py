@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from threading import Lock
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
+from coordq.base.process_local import ProcessLock
 from coordq.fleet.agents.directory import OFFLINE, AgentQuery, AgentView, Directory
 from coordq.fleet.agents.directory import STATES as ALL_STATES
 from coordq.fleet.routing.cache import RouteCacheOptions
@@ -29,9 +29,9 @@ class RegistryRouter:
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory
-        self._lock = Lock()  # never held while an embedder is at work
-        self._refreshing = Lock()
-        self._configuring = Lock()
+        self._lock = ProcessLock()  # never held while an embedder is at work
+        self._refreshing = ProcessLock()
+        self._configuring = ProcessLock()
         self._options: dict[str, Any] = {}
         self._updated_s = float("-inf")
         self._read_s = float("-inf")

@@ -11,11 +11,11 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
+from coordq.base.process_local import ProcessLock
 from coordq.base.tokenizer import folded, words
 from coordq.errors import InvalidOption
 from coordq.fleet.routing.cache import RouteCache, RouteCacheOptions, RouteCacheStats
@@ -103,8 +103,8 @@ class SemanticRouter:
         self._index = Index()
         self._dimensions: int | None = None
         self._cache = RouteCache(caching or RouteCacheOptions())
-        self._lock = Lock()  # for routes and cache; never held during a call of the embedder
-        self._changing = Lock()  # for changes, one at a time
+        self._lock = ProcessLock()  # for routes and cache; never held during a call of the embedder
+        self._changing = ProcessLock()  # for changes, one at a time
         self._replace(checked(routes or {}), version)
 
     def __len__(self) -> int:

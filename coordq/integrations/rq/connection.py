@@ -155,31 +155,20 @@ class _MasterPool(SentinelConnectionPool):
     def __init__(self, engine: Engine, **options: Any) -> None:
         super().__init__(engine.address.service, self, **options)
         assert isinstance(engine.locator, SentinelLocator)
-        self._address = engine.address
         self._master = engine.locate(0)
-        self._locators = {os.getpid(): engine.locator}
-
-    def _locator(self) -> SentinelLocator:
-        """Returns this process's locator of the master.
-
-        A forked child creates its own, since another thread may have held the locks of the
-        inherited one at the moment of the fork.
-        """
-        if os.getpid() not in self._locators:
-            self._locators[os.getpid()] = SentinelLocator(self._address)
-        return self._locators[os.getpid()]
+        self._locator = engine.locator
 
     def discover_master(self, _service: str) -> tuple[str, int]:
         """Returns the master's host and port. redis-py calls this for each new connection."""
         try:
-            self._master = self._locator().locate(0, refresh=True)
+            self._master = self._locator.locate(0, refresh=True)
         except (ConnectionLost, CoordqError) as error:
             raise MasterNotFoundError(str(error)) from error
         return self._master.options["host"], self._master.options["port"]
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
         """Returns a connection to the present master."""
-        if self._locator().replaced(self._master):
+        if self._locator.replaced(self._master):
             self.get_master_address()  # closes the connections to the old one
         return super().get_connection(*args, **options)
 

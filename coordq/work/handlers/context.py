@@ -43,6 +43,7 @@ from coordq.base.ids import Id, as_id, id_to_uuid, is_id
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
+from coordq.base.process_local import ProcessLock
 from coordq.base.wording import closest, warn_once
 from coordq.errors import (
     CoordqError,
@@ -88,8 +89,8 @@ else:  # a default needs Python 3.13, and only type checkers read it
     ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
-_SPENDING: Final = threading.Lock()
-_CREATING: Final = threading.RLock()
+_SPENDING: Final = ProcessLock()
+_CREATING: Final = ProcessLock(reentrant=True)
 """Threads of a sync handler may make their first calls at the same time."""
 _NO_PROGRESS: Final = Progress(0)
 _NO_HEADERS: Final[Mapping[str, str]] = {}

@@ -6,10 +6,11 @@ import datetime as dt
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from threading import RLock
 from typing import Any, Final
 
-_swapping: Final = RLock()
+from coordq.base.process_local import ProcessLock
+
+_swapping: Final = ProcessLock(reentrant=True)
 
 
 def make_adapter(hint: Any, **options: Any) -> Any:

@@ -93,7 +93,7 @@ def test_the_slot_may_move_before_any_step(
 
 
 FORK = """
-import os, sys, coordq
+import ctypes, os, sys, coordq
 from coordq.coordination.memory.tiers.retention import TierLimits
 client = coordq.connect(sys.argv[1])
 memory = client.memory
@@ -101,7 +101,8 @@ memory._cold.limits = TierLimits(warm=0)
 memory.add("before")
 memory.search("before")
 opened, closed = os.pipe(), os.pipe()
-if os.fork() == 0:
+fork = os.fork if sys.argv[2] == "python" else ctypes.PyDLL(None).fork
+if fork() == 0:
     memory.search("before")
     os.write(opened[1], b"1")
     os.read(closed[0], 1)
@@ -115,12 +116,13 @@ os.wait()
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("fork", ["python", "c"])
 def test_what_a_forked_child_moves_outlives_its_parent(
-    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fork: str
 ) -> None:
     """A child inherits no file locks. If it relied on them, the parent would delete its log."""
     monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
-    command = [sys.executable, "-c", FORK, f"{redis_url}?ns={namespace}"]
+    command = [sys.executable, "-c", FORK, f"{redis_url}?ns={namespace}", fork]
     subprocess.run(command, env=settings.environment(), check=True, timeout=60)
 
     with closing(Tiers(redis_url, namespace)) as tiers:

@@ -10,7 +10,6 @@ import math
 import os
 import re
 import struct
-import threading
 from array import array
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -21,6 +20,7 @@ from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict
 
 from coordq.base import clock
+from coordq.base.process_local import ProcessLock
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
@@ -169,7 +169,7 @@ class PostgresStore:
         self.schema = f"coordq_{re.sub('[^a-z0-9]', '_', namespace.lower())[:40]}_{digest}"
         self._timeout_s = timeout_s
         self._pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
         self._failed_at = -math.inf
         self._failure = ""
         self._connection: _PostgresConnection | None = None
@@ -222,13 +222,12 @@ class PostgresStore:
         return self._run(lambda db: _rows(db, following, *values, after_id, limit))
 
     def close(self) -> None:
-        self._check_fork()
         with self._lock:
+            self._check_fork()
             self._disconnect()
 
     def _check_fork(self) -> None:
         if self._pid != os.getpid():  # closing the connection would end the parent's session
-            self._lock = threading.Lock()
             self._connection = None
             self._pid = os.getpid()
 
@@ -242,9 +241,9 @@ class PostgresStore:
 
         Threads that waited during a failure share it, so that timeouts do not add up.
         """
-        self._check_fork()
         began = clock.monotonic()
         with self._lock:
+            self._check_fork()
             while self._failed_at < began:
                 old = self._connection
                 try:

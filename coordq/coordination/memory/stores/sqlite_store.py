@@ -22,6 +22,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordq.base import clock
+from coordq.base.process_local import ProcessLock
 from coordq.base.vectors import dot_products
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
@@ -74,7 +75,7 @@ SELECT n, {COLUMNS}, embedder, coalesce(vector, x'')
 FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
 _IN: Final = "IN (SELECT value FROM json_each(?))"
 _stores: Final[WeakSet[SQLiteStore]] = WeakSet()
-_stores_lock: Final = threading.Lock()
+_stores_lock: Final = ProcessLock()
 _forking: Final = threading.local()
 BLOCK: Final = 128
 """Vectors that are compared at once; so many fit into the processor's cache."""
@@ -101,6 +102,8 @@ class SQLiteStore:
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._cache = VectorCache()
+        self._pid = 0
+        """The process that uses the lock and the connection; 0 before the first call."""
         with _stores_lock:
             _stores.add(self)
 
@@ -183,6 +186,7 @@ class SQLiteStore:
             return list(_rows(db, following, *values, after_id, limit).values())
 
     def close(self) -> None:
+        self._check_fork()
         with self._lock:
             if self._connection is not None:
                 self._connection.close()
@@ -192,14 +196,47 @@ class SQLiteStore:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Waits for the running call, closes the file, and lets no call begin within the block."""
-        with self._lock:
-            if self._connection is not None and self._path != IN_MEMORY:
-                self._connection.close()
-                self._connection = None
+        if self._pid != os.getpid():  # no call of this process runs, or can begin
             yield
+            return
+        with self._lock:
+            self._close_file()
+            yield
+
+    def _close_file(self) -> None:
+        if self._connection is not None and self._path != IN_MEMORY:
+            self._connection.close()
+            self._connection = None
+
+    def _check_fork(self) -> None:
+        """Closes the inherited connections to this file, after a fork that ran no hooks.
+
+        That includes those of other stores, since SQLite keeps one record of locks for each file.
+        """
+        if self._pid == os.getpid():
+            return
+        with _stores_lock:
+            is_file = self._path != IN_MEMORY
+            same_file = [one for one in _stores if one._path == self._path] if is_file else [self]  # noqa: SLF001
+            for store in same_file:
+                store._take_over()  # noqa: SLF001 - of this class
+
+    def _take_over(self) -> None:
+        if self._pid == os.getpid():
+            return
+        if self._lock.locked():  # closing would roll back the transaction of the parent
+            raise ColdStoreUnreachable(
+                f"The SQLite store {self._path} cannot be used: this process was forked while a "
+                "thread was using it. Load the application after the fork, as with uWSGI's "
+                "lazy-apps.",
+                store=self._path,
+            )
+        self._close_file()
+        self._pid = os.getpid()
 
     @contextmanager
     def _transaction(self, mode: str = "DEFERRED") -> Iterator[sqlite3.Connection]:
+        self._check_fork()
         with self._lock:
             try:
                 db = self._connection = self._connection or _connect(self._path)
@@ -233,9 +270,10 @@ def _before_fork() -> None:
     """Closes all SQLite files: a child inherits SQLite's record of file locks, but not the locks.
 
     With a file open, the parent would later delete the write-ahead log that the child commits to.
+    Unlike `_check_fork`, this hook can wait for the calls that other threads are making.
     """
     held = _forking.held = ExitStack()
-    held.enter_context(_stores_lock)
+    held.enter_context(_stores_lock.get())
     for store in list(_stores):
         held.enter_context(store.paused())
 

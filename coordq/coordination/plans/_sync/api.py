@@ -4,12 +4,12 @@
 from __future__ import annotations
 
 import math
-import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
+from coordq.base.process_local import ProcessLocal
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans._sync.plan import Plan
@@ -35,20 +35,15 @@ class PlansAPI(APIBase):
     def __init__(self, engine: Engine, client: Any) -> None:
         super().__init__(engine)
         self._client = client
-        self._by_pid: dict[int, OpenPlans] = {}
+        self._open_plans = ProcessLocal(
+            lambda: OpenPlans(engine.address, engine.shards, engine.redis_timeout_s)
+        )
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
         return cls(client.engine, client)
-
-    def _open_plans(self) -> OpenPlans:
-        engine = self._engine
-        pid = os.getpid()
-        return self._by_pid.get(pid) or self._by_pid.setdefault(
-            pid, OpenPlans(engine.address, engine.shards, engine.redis_timeout_s)
-        )
 
     def open(
         self,
@@ -81,7 +76,7 @@ class PlansAPI(APIBase):
         edits = 0 if trim_after is None else whole("trim_after", trim_after, 10, 100_000)
         window_s = arguments.timeout("conflict_window", conflict_window)
         options = PlanOptions(edits, 0 if window_s is None else max(1, math.ceil(window_s * 1000)))
-        plans = self._open_plans()
+        plans = self._open_plans.get()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return Plan(self._client, plans, result_of(opening))
 
@@ -122,4 +117,4 @@ class PlansAPI(APIBase):
 
     def close(self) -> None:
         """Closes all open plans; edits that cannot be sent are logged. The client calls it."""
-        run_in_thread(self._open_plans().close)
+        run_in_thread(self._open_plans.get().close)

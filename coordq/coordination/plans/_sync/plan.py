@@ -158,7 +158,7 @@ class Plan(PlanView, APIBase):
             try:
                 self._call(lambda: self._replicator.wait_for_changes(buffer, timeout_s))
             except ClientClosed:
-                if self._replicator.is_inherited:
+                if self._replicator.replica.is_inherited:
                     raise
             if not buffer.changes:
                 return
@@ -174,7 +174,7 @@ class Plan(PlanView, APIBase):
         """
         replicator = self._replicator
         plans = self._plans
-        if not (replicator.is_closed or replicator.is_inherited):
+        if not (replicator.is_closed or replicator.replica.is_inherited):
             result_of(plans.thread.submit(lambda: plans.close_plan(replicator)))
 
     def __enter__(self) -> Self:

@@ -7,6 +7,7 @@ snapshot or has lost deltas.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -40,7 +41,7 @@ from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.similar_titles import SimilarTitles
-from coordq.errors import InvalidInput, PayloadTooLarge, Refused, UnrecognizedData
+from coordq.errors import ClientClosed, InvalidInput, PayloadTooLarge, Refused, UnrecognizedData
 
 BATCH_BYTES: Final = 128 * 1024
 """The JSON of the edits in one delta, unless a single edit is larger."""
@@ -90,7 +91,8 @@ class Replica:
     ) -> None:
         self.me = check_name("agent", me)
         self.writer = f"{peer:x}"
-        self.lock = threading.RLock()
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
         self.on_edit: Callable[[], object] | None = None
         """Called after each local edit, with `lock` held."""
         self.read_only = ""
@@ -129,6 +131,22 @@ class Replica:
         self._stale_checked = -1
         self._stale: list[PlanConflict] = []
         self._stale_items: set[str] = set()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it came into this process by a fork."""
+        return self._pid != os.getpid()
+
+    def check_process(self) -> None:
+        """Raises ClientClosed in a fork, which may have copied half a merge, and gets no edits."""
+        if self.is_inherited:
+            raise ClientClosed("This plan was opened before a fork. Open it again.")
+
+    @property
+    def lock(self) -> threading.RLock:
+        """The lock for each read and edit. Raises ClientClosed in a forked process."""
+        self.check_process()
+        return self._lock
 
     @property
     def plan(self) -> PlanView:

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Final, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -62,7 +61,6 @@ class Replicator:
         self.name = exchange.cursor.name
         self.is_online = self.is_closed = False
         self._loop = asyncio.get_running_loop()
-        self._pid = os.getpid()
         self._tasks = BackgroundTasks()
         self._exchange_lock = asyncio.Lock()
         self._edited = asyncio.Event()
@@ -78,19 +76,12 @@ class Replicator:
         runs = ItemRuns(engine, self.name, exchange.cursor.shard)
         self.follower = RunFollower(self, runs)
         self.replica.on_edit = self._on_edit
-        _replicators.add(self)
 
     # -- from any thread -----------------------------------------------------------------------
 
-    @property
-    def is_inherited(self) -> bool:
-        """Whether it came into this process by a fork."""
-        return self._pid != os.getpid()
-
     def check_open(self) -> None:
         """Raises ClientClosed or NotFound (plan-not-found) if edits can no longer be sent."""
-        if self.is_inherited:
-            raise _inherited_error(self.name)
+        self.replica.check_process()
         if self.is_closed:
             raise ClientClosed(f"Plan {self.name!r} is closed. Open it again.")
         if self.exchange.is_deleted:
@@ -288,31 +279,3 @@ class Replicator:
 async def _pause_after(began: float) -> None:
     """Pauses as long as an operation took, so that batches grow with the load."""
     await asyncio.sleep(min(clock.monotonic() - began, BATCH_PAUSE_MAX_S))
-
-
-_replicators: weakref.WeakSet[Replicator] = weakref.WeakSet()
-
-
-class _InheritedLock:
-    """Refuses reads and edits: the fork may have copied half a merge, and no more edits arrive."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def __enter__(self) -> None:
-        raise _inherited_error(self._name)
-
-    def __exit__(self, *_: object) -> None:
-        pass
-
-
-def _inherited_error(name: str) -> ClientClosed:
-    return ClientClosed(f"Plan {name!r} was opened before a fork. Open it again.")
-
-
-def _refuse_inherited_plans() -> None:
-    for replicator in _replicators:
-        replicator.replica.lock = cast("Any", _InheritedLock(replicator.name))
-
-
-os.register_at_fork(after_in_child=_refuse_inherited_plans)

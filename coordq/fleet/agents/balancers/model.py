@@ -16,12 +16,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from threading import Lock
 from typing import ClassVar, Final
 
 from coordq.base import clock
 from coordq.base.durations import as_seconds
 from coordq.base.number_validation import is_number
+from coordq.base.process_local import ProcessLock
 from coordq.errors import InvalidOption
 
 WARM_UP_S: Final = 10.0
@@ -83,8 +83,8 @@ class Balancer:
             )
         self._warm_up_s = warm_up_s
         self._clock = clock
-        self._rng = rng or random.Random()
-        self._lock = Lock()
+        self._rng = rng or random.SystemRandom()  # forks of a seeded one would choose alike
+        self._lock = ProcessLock()
         self._seen: dict[str, AgentObservation] = {}
         self._picks = 0
         self._begin()

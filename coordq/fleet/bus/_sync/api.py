@@ -3,11 +3,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
@@ -76,7 +75,7 @@ class BusAPI(APIBase):
         self._topology = topology
         self._batcher = per_loop(lambda: Batcher(engine, publishing.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: ReplyWaiter(engine))
-        self._subscriptions: WeakKeyDictionary[Subscription, int] = WeakKeyDictionary()
+        self._subscriptions: WeakSet[Subscription] = WeakSet()
         """Each open subscription, with the id of the process that opened it."""
 
     @classmethod
@@ -492,7 +491,7 @@ class BusAPI(APIBase):
         else:
             buffer = causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options)
         subscription = Subscription(self._engine, buffer)
-        self._subscriptions[subscription] = os.getpid()
+        self._subscriptions.add(subscription)
         return subscription
 
     # -- groups and channels -------------------------------------------------------------------
@@ -597,9 +596,8 @@ class BusAPI(APIBase):
 
     def close(self) -> None:
         """Sends what is pending, closes subscriptions, and stops waiting for replies."""
-        for subscription, pid in list(self._subscriptions.items()):
-            if pid == os.getpid():  # a fork leaves those of its parent alone
-                with suppress(CoordqError):  # what it holds is redelivered in time
-                    subscription.close()
+        for subscription in list(self._subscriptions):
+            with suppress(CoordqError):  # what it holds is redelivered in time
+                subscription.close()
         self._batcher.close()
         self._replies.close()

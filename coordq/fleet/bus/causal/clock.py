@@ -22,12 +22,12 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from threading import Lock, RLock
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from coordq.base.clock import now_ms
 from coordq.base.names import invalid_name
+from coordq.base.process_local import ProcessLock
 from coordq.errors import invalid_message
 
 ENTRIES_MAX: Final = 64
@@ -249,13 +249,13 @@ class CausalContext:
             rule = f"use 1 to {NAME_MAX} of letters, digits, '_', ':' and '-'"
             raise invalid_name("publisher", name, f"{rule}, starting with a letter, digit or '_'")
         self.name = name
-        self.turn = RLock()
+        self.turn = ProcessLock(reentrant=True)
         """Held while a message is published, with threads."""
         self.turn_async = asyncio.Lock()
         """The same, on an event loop."""
         self.forgotten = 0
         """How many predecessors it had to drop."""
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._after: dict[Stream, int] = {}  # the latest ones are last
         self._number = 0
         self._vector = VectorClock({}) if comparable else None

@@ -104,6 +104,7 @@ class AsyncSubscription(AsyncAPIBase):
             ack: Acknowledges these first.
         """
         whole("limit", limit, 1)
+        self._buffer.check_process()
         timeout_s = arguments.timeout("timeout", timeout)
         if ack:
             await self.ack_many(ack)
@@ -236,8 +237,10 @@ class AsyncSubscription(AsyncAPIBase):
     async def close(self) -> None:
         """Gives back the messages that are not acknowledged. A group without a name ends.
 
-        A coroutine that waits in `receive` returns.
+        A coroutine that waits in `receive` returns. In a forked process it does nothing.
         """
+        if self._buffer.is_inherited:
+            return
         self._closed = True
         loop = self._loop
         if loop is not None and loop is not asyncio.get_running_loop() and loop.is_running():

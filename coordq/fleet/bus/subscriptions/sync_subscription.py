@@ -85,6 +85,7 @@ class Subscription(APIBase):
             ack: Acknowledges these in the same round trip.
         """
         whole("limit", limit, 1)
+        self._buffer.check_process()
         timeout_s = arguments.timeout("timeout", timeout)
         deadline = None if timeout_s is None else monotonic() + timeout_s
         complete = [delivery.entry for delivery in ack if delivery.prefetched.acknowledge()]
@@ -173,7 +174,10 @@ class Subscription(APIBase):
         """Gives back the messages that are not acknowledged. A group without a name ends.
 
         Any thread may call it; one that waits in `receive` returns, within two seconds at most.
+        In a forked process it does nothing.
         """
+        if self._buffer.is_inherited:
+            return
         with self._lock:
             if not self._closed:
                 self._closed = True

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from functools import partial
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base import clock, metrics, tracing
+from coordq.base.process_local import ProcessLock
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
@@ -163,7 +163,7 @@ class RoutingContext:
     def __init__(self, engine: Engine, directory: Directory) -> None:
         self.directory = directory
         self.breakers = BreakerSnapshot(engine)
-        self._lock = Lock()
+        self._lock = ProcessLock()
         self._router: RegistryRouter | None = None
 
     @property

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
-from threading import Lock
 from typing import TYPE_CHECKING, Final
 
 from coordq.base import settings
+from coordq.base.process_local import ProcessLock
 from coordq.base.tokenizer import words
 from coordq.errors import InvalidSetting
 from coordq.fleet.routing.similarity.vector_search import normalize
@@ -23,7 +23,7 @@ MODEL: Final = "Xenova/all-MiniLM-L6-v2"
 """The default: the ONNX export of sentence-transformers/all-MiniLM-L6-v2."""
 PROMPT: Final = "I need help with this: "
 """Put before each text, so that the model reads descriptions and requests alike as requests."""
-_loading: Final = Lock()
+_loading: Final = ProcessLock()
 
 
 def installed() -> bool:

@@ -184,7 +184,6 @@ class RQChildMain:
         self._settings = settings
         self._rq = rq
         self.flask_path = rq.flask
-        engine.ignore_forks()
         self._claims = JobClaims(
             engine,
             start.claim_table,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import queue
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from coordq.base import features, inline
 from coordq.base.blocking_waits import blocking_call_hook, check_may_wait, current_claims, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
+from coordq.base.process_local import ProcessLocal
 from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
@@ -49,16 +49,12 @@ class CompletionWaiter(Generic[T]):
     def __init__(self, engine: Engine, kind: CompletionKind[T]) -> None:
         self._engine = engine
         self._kind = kind
-        self._by_pid: dict[int, _Mailbox] = {}
-
-    def _own_mailbox(self) -> _Mailbox:
-        pid = os.getpid()
-        return self._by_pid.get(pid) or self._by_pid.setdefault(pid, _Mailbox())
+        self._mailbox = ProcessLocal(_Mailbox)
 
     @property
     def mailbox(self) -> str:
         """The name of the mailbox. A forked process has another."""
-        return self._own_mailbox().name
+        return self._mailbox.get().name
 
     def wait(self, subject: str, timeout: float | None) -> T:
         """Returns how a task or flow ends, or has ended. Raises NotFound, WaitTimeout."""
@@ -73,7 +69,7 @@ class CompletionWaiter(Generic[T]):
     @contextmanager
     def expect(self, subject: str) -> Iterator[Callable[[float | None], T]]:
         """Yields the function that waits for an end that Redis reports to the mailbox."""
-        mailbox = self._own_mailbox()
+        mailbox = self._mailbox.get()
         inbox: _Inbox = queue.SimpleQueue()
         with mailbox.lock:
             mailbox.inboxes.setdefault(subject, []).append(inbox)
@@ -114,7 +110,7 @@ class CompletionWaiter(Generic[T]):
         self, shard: int, inbox: _Inbox, receivers: dict[_Inbox, None], until: float
     ) -> T | None:
         """Waits for the message of an inbox; None if it has not come at the time `until`."""
-        mailbox = self._own_mailbox()
+        mailbox = self._mailbox.get()
         ended = None
         key = keys.mailbox(keys.root(self._engine.namespace, shard), mailbox.name)
         while ended is None and (left_s := until - monotonic()) > 0:

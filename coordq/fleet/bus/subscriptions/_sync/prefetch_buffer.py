@@ -11,6 +11,7 @@ consumer does not keep work from idle ones.
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
@@ -23,6 +24,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.codes import SETTLEMENT
 from coordq.engine.sync_engine import Engine
+from coordq.errors import ClientClosed
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import (
     EVENTS,
@@ -74,6 +76,17 @@ class PrefetchBuffer:
         self._fetched = 0
         """How many entries the last fetch brought."""
         self._fetched_s = self._heartbeat_s = monotonic()
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it came into this process by a fork, and so holds the messages of the parent."""
+        return self._pid != os.getpid()
+
+    def check_process(self) -> None:
+        """Raises ClientClosed in a forked process."""
+        if self.is_inherited:
+            raise ClientClosed("This subscription was opened before a fork. Subscribe again.")
 
     @property
     def group(self) -> ConsumerGroup:

@@ -1,0 +1,59 @@
+"""Keeps a value for each process, as `threading.local` does for each thread.
+
+A fork copies connections, locks and counters that only the parent may use. The pid is checked at
+each use, because servers such as uWSGI fork in C, without running the hooks of Python.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from os import getpid
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class ProcessLocal(Generic[T]):
+    """Makes a value when a process first asks for it.
+
+    The values of its parents are left untouched, since closing a connection, or letting it be
+    collected, could end it for the parent too.
+
+    Args:
+        make: Returns a new value. Threads that ask at once may each call it, and get the same one.
+    """
+
+    __slots__ = ("_by_pid", "_make")
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+        self._by_pid: dict[int, T] = {}
+
+    def get(self) -> T:
+        """Returns the value of this process."""
+        pid = getpid()
+        if pid not in self._by_pid:
+            self._by_pid.setdefault(pid, self._make())
+        return self._by_pid[pid]
+
+
+class ProcessLock(ProcessLocal[Any]):
+    """A lock for `with`, which is free in a forked process even if a thread of the parent held it.
+
+    `with` gets the methods of the real lock. So Ctrl-C cannot come between acquiring it and the
+    block, and a process that is forked inside the block releases the lock that it has entered.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, *, reentrant: bool = False) -> None:
+        super().__init__(threading.RLock if reentrant else threading.Lock)
+
+    @property
+    def __enter__(self) -> Callable[[], bool]:
+        return self.get().__enter__  # type: ignore[no-any-return]
+
+    @property
+    def __exit__(self) -> Callable[..., None]:  # noqa: PLE0302, PYI036 - it returns the method
+        return self.get().__exit__  # type: ignore[no-any-return]
