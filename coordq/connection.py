@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Coroutine, Generator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import features, tracing
 from coordq.base.addresses import configured_consensus_url
@@ -17,6 +17,9 @@ if TYPE_CHECKING:  # each function imports only its own client
 
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
+
+_DEFAULT_CLIENT: Final = "coordq.work.handlers.default_client"
+"""Every worker imports this module, and a process that only enqueues by name does not."""
 
 
 def connect(
@@ -33,8 +36,9 @@ def connect(
 
     Args:
         url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
-            redis+cluster://h1,h2 or fake://. By default the one in Django's setting `COORDQ`,
-            with its namespace and consensus; else COORDQ_URL, or the project's embedded server.
+            redis+cluster://h1,h2 or fake://. By default the worker's Redis in a worker, or the one
+            in Django's setting `COORDQ`, each with its namespace and consensus; else COORDQ_URL, or
+            the project's embedded server.
         namespace: The part of the Redis to use. By default `?ns=` in the URL, COORDQ_NAMESPACE or
             "main".
         redis_timeout: Seconds after which a call to Redis raises RedisUnreachable, with all its
@@ -61,7 +65,7 @@ def connect(
         from coordq._sync.client import Client
         from coordq.engine.sync_engine import open_engine
 
-    url, namespace, consensus = _with_django_settings(url, namespace, consensus)
+    url, namespace, consensus = _with_defaults(url, namespace, consensus)
     consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
     tracing.start_from_environment()
     engine = open_engine(
@@ -107,7 +111,7 @@ def connect_async(
 
     Arguments and errors are those of `coordq.connect`.
     """
-    url, namespace, consensus = _with_django_settings(url, namespace, consensus)
+    url, namespace, consensus = _with_defaults(url, namespace, consensus)
     consensus = configured_consensus_url(consensus)
     tracing.start_from_environment()
 
@@ -127,15 +131,16 @@ def connect_async(
     return PendingConnection(open_client)
 
 
-def _with_django_settings(
+def _with_defaults(
     url: str | None, namespace: str | None, consensus: str | None
 ) -> tuple[str | None, str | None, str | None]:
-    """Lets a call without a URL in a Django project reach the Redis that its workers use."""
-    if url is not None or "django.conf" not in sys.modules:
+    """Lets a call without a URL reach the Redis of its worker, or of its Django project."""
+    may_have_defaults = "django.conf" in sys.modules or _DEFAULT_CLIENT in sys.modules
+    if url is not None or not may_have_defaults:
         return url, namespace, consensus
     with features.loading:
-        from coordq.work.handlers.default_client import django_defaults
-    defaults = django_defaults()
+        from coordq.work.handlers.default_client import connect_defaults
+    defaults = connect_defaults()
     return (
         defaults.get("url"),
         defaults.get("namespace") if namespace is None else namespace,

@@ -46,6 +46,11 @@ def get(name: str, default: str | None = None) -> str | None:
     return os.environ.get(PREFIX + name) or default
 
 
+def is_unset(name: str) -> bool:
+    """Returns whether there is no `COORDQ_<name>`, not even an empty one."""
+    return PREFIX + name not in os.environ
+
+
 def is_empty(name: str) -> bool:
     """Returns whether `COORDQ_<name>` is set to nothing, as by `COORDQ_URL=$UNSET`."""
     return os.environ.get(PREFIX + name) == ""
@@ -196,6 +201,22 @@ def environment(**changes: str) -> dict[str, str]:
         else:
             values["PYTHONPATH"] = str(package_parent)
     return values
+
+
+def replacing(values: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that give a child these settings, and tell it what they replace."""
+    variables = {PREFIX + name: value for name, value in values.items()}
+    for name, value in values.items():
+        old = get(name)
+        if old and old != value:
+            variables[f"{PREFIX}REPLACED_{name}"] = old
+    return variables
+
+
+def get_replacement(name: str, value: str | None) -> str | None:
+    """Returns what a parent has put in place of this value of a setting, or else the value."""
+    is_replaced = value is not None and value == get(f"REPLACED_{name}")
+    return get(name) if is_replaced else value
 
 
 def export(name: str, value: str) -> None:

@@ -103,6 +103,22 @@ class RedisURL:
         separator = "&" if "?" in self.url else "?"
         return f"{self.url}{separator}shards={self.shards}"
 
+    def as_settings(self) -> dict[str, str]:
+        """Returns the values of `URL` and `NAMESPACE` that lead another process to this address.
+
+        A setting that is unset stays so if its default is right. Otherwise `load_dotenv` would skip
+        it, and a worker could not warn that the application expects another Redis.
+        """
+        values = {}
+        if not settings.is_unset("URL") or not self._is_default_server():
+            values["URL"] = self.with_shards if self.shards else self.url
+        if not settings.is_unset("NAMESPACE") or self.namespace != DEFAULT_NAMESPACE:
+            values["NAMESPACE"] = self.namespace
+        return values
+
+    def _is_default_server(self) -> bool:
+        return self.kind == "embedded" and self.url == parse(DEFAULT_URL).url
+
     def __str__(self) -> str:
         """Returns server and namespace, for logs."""
         return f"{self.shown}, namespace {self.namespace}"

@@ -40,6 +40,9 @@ class InProcessWorker:
     that ignores its timeout or a cancel cannot be killed. It keeps its slot until it returns, and
     the worker logs a warning. At the end of the block, its thread is left behind.
 
+    It does not change the environment either, so set COORDQ_URL and COORDQ_NAMESPACE if handlers
+    start threads or subprocesses that connect by themselves.
+
     Args:
         client: The worker uses the same Redis, namespace and store, with connections of its own.
         queues: Served strictly in this order. Otherwise `default` and the queues that the tasks

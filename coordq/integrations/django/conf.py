@@ -14,7 +14,7 @@ from django.dispatch import receiver
 from coordq.base import features, inline
 from coordq.base.addresses import configured_consensus_url
 from coordq.base.durations import Duration
-from coordq.base.settings import get
+from coordq.base.settings import get, get_replacement
 from coordq.base.wording import did_you_mean
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidOption
@@ -59,7 +59,9 @@ def read_settings() -> dict[str, Any]:
     url = configured.get("URL") or get("URL") or ""
     if configured.get("NAMESPACE") and re.search("[?&]ns=", url):
         raise InvalidOption("COORDQ['NAMESPACE'] and ns= in the URL are both set: remove one.")
-    return {key: configured.get(key, default) for key, (default, _, _) in _KEYS.items()}
+    values = {key: configured.get(key, default) for key, (default, _, _) in _KEYS.items()}
+    # A worker's --url and --namespace win, also in the processes that its handlers start.
+    return values | {key: get_replacement(key, values[key]) for key in EXPORTED}
 
 
 def connect_options() -> dict[str, Any]:

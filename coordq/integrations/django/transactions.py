@@ -56,6 +56,7 @@ class PendingTask:
     ) -> None:
         tasks = get_client().tasks
         self._request, self._send = tasks._prepare(task.name, task.arguments, task.options)
+        tasks._catalog.warn_if_undeclared(task.name)
         self._callers_api = callers_api
         """The caller's `client.tasks`, which may be async. The commit always is sync."""
         self._after_enqueue = after_enqueue

@@ -36,6 +36,8 @@ async def prepare_nodes(
         CoordqError: Any error of `blobs.store_flow_args`.
     """
     catalog = AsyncCatalogCache(engine)
+    for name in {node.template.spec.name for node in nodes}:
+        await catalog.warn_if_undeclared(name)
     prepared = list(nodes)
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
     for index, node in enumerate(nodes):

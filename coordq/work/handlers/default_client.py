@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import coordq
 from coordq.base import features, inline, settings
+from coordq.engine.redis_url import parse
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -45,7 +46,9 @@ def get_client() -> Client:
     if runner := _inline_runner():
         return runner.client
     if not _sync_clients:
-        client = coordq.connect(**_connect_options())
+        options = _connect_options()
+        client = coordq.connect(**options)
+        client.engine.is_fallback = _is_fallback(options)
         if _sync_clients.setdefault(None, client) is not client:
             client.close()
     return _sync_clients[None]
@@ -64,7 +67,9 @@ async def get_async_client() -> AsyncClient:
     if runner := _inline_runner():
         return runner.async_client
     if not _async_clients:
-        client = await coordq.connect_async(**_connect_options())
+        options = _connect_options()
+        client = await coordq.connect_async(**options)
+        client.engine.is_fallback = _is_fallback(options)
         if _async_clients.setdefault(None, client) is not client:
             await client.close()
     return _async_clients[None]
@@ -77,8 +82,25 @@ def forget_clients() -> None:
         client.close()
 
 
-def django_defaults() -> dict[str, Any]:
-    """Returns what Django's setting `COORDQ` says about the arguments of `connect`, if anything."""
+def export_worker_address() -> None:
+    """Points the environment at the worker's Redis, for the processes that handlers start.
+
+    Call it after importing the application, which may have changed the environment.
+    """
+    if worker_options:
+        address = parse(worker_options["url"], namespace=worker_options["namespace"])
+        for name, value in address.as_settings().items():
+            settings.export(name, value)
+
+
+def connect_defaults() -> dict[str, Any]:
+    """Returns the arguments for a `connect` without a URL: a worker's, or those of Django."""
+    if worker_options:
+        return worker_options
+    if provider := worker_clients.get():  # of a worker that runs in a test's process
+        client = provider(True)  # noqa: FBT003 - as ClientProvider takes it
+        url = client.engine.address.url
+        return {"url": url, "namespace": client.namespace, "consensus": client.consensus_url}
     if not _follows_django_settings():
         return {}
     is_configured = sys.modules["django.conf"].settings.configured
@@ -87,6 +109,12 @@ def django_defaults() -> dict[str, Any]:
     if _inline_runner():
         return {}  # it has redirected COORDQ_URL
     return _connect_options()
+
+
+def _is_fallback(options: dict[str, Any]) -> bool:
+    """Returns whether nobody has chosen a Redis. In a pod, connecting has warned of that."""
+    is_chosen = options.get("url") or settings.get("URL")
+    return not is_chosen and not settings.is_in_kubernetes()
 
 
 def _inline_runner() -> InlineHooks | None:

@@ -15,6 +15,7 @@ from typing import Any
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.call import Call
+from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import awaited_pids, kill_group
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.settings import WorkerSettings
@@ -91,7 +92,8 @@ class ChildProcess:
         inherited = (theirs.fileno(), claim_table.fd)
         module = MODULE if settings.rq is None else RQ_MODULE
         command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
-        child._process = _start(command, (*inherited, claim_table.get(CounterField.SUSPECT_LOCK)))
+        descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_LOCK))
+        child._process = _start(command, descriptors, _environment(settings))
         theirs.close()
         child._ipc = await IPCConnection.open(ours)
         log_name = f"{worker}/{index}"
@@ -202,9 +204,19 @@ class ChildProcess:
         return status
 
 
-def _start(command: list[str], inherited: tuple[int, ...]) -> subprocess.Popen[bytes]:
+def _environment(worker: WorkerSettings) -> dict[str, str]:
+    """Returns the environment of a child, in which whatever it starts finds the worker's Redis."""
+    if worker.rq is not None and worker.rq.django:
+        return settings.environment()  # the project may keep its tasks apart from its RQ queues
+    values = parse(worker.url, namespace=worker.namespace).as_settings()
+    return settings.environment(**settings.replacing(values))
+
+
+def _start(
+    command: list[str], inherited: tuple[int, ...], environment: dict[str, str]
+) -> subprocess.Popen[bytes]:
     """Starts a process without asyncio, whose child watchers differ by version and loop."""
-    return subprocess.Popen(command, pass_fds=inherited, env=settings.environment())
+    return subprocess.Popen(command, pass_fds=inherited, env=environment)
 
 
 async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:

@@ -172,6 +172,52 @@ def test_the_worker_imports_what_the_views_import(tmp_path: Path, client: Client
     assert task.result(0) == ["received"]
 
 
+STARTS_MANAGE_PY = """
+import subprocess, sys, coordq
+agent = coordq.Agent("starter")
+
+@agent.task(isolation="process", max_attempts=1)
+def ask_subprocess(manage_py: str) -> str:
+    program = "import coordq; print(coordq.get_client().namespace)"
+    command = [sys.executable, manage_py, "shell", "--no-imports", "-c", program]
+    return subprocess.check_output(command, text=True).strip()
+"""
+
+
+def test_the_options_of_a_worker_replace_the_settings_in_its_subprocesses(
+    tmp_path: Path, client: Client
+) -> None:
+    """Otherwise a handler's management command would enqueue where this worker does not look."""
+    values = {"URL": "redis://127.0.0.1:1", "NAMESPACE": "shop", "IMPORTS": ["mysite.starter"]}
+    project = Project(tmp_path, COORDQ=values)
+    (project.folder / "mysite/starter.py").write_text(STARTS_MANAGE_PY)
+    task = client.tasks.enqueue("ask_subprocess", {"manage_py": str(project.folder / "manage.py")})
+
+    address = ("--url", client.engine.address.url, "--namespace", client.namespace)
+    project.manage("coordq", "worker", "--burst", *address)
+
+    assert task.result(0) == client.namespace
+
+
+DELAY_IN_TRANSACTION = """
+from django.db import transaction
+from probes.tasks import in_thread
+with transaction.atomic():
+    in_thread.delay()
+"""
+
+
+def test_a_task_in_a_transaction_warns_of_a_private_redis(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With ATOMIC_REQUESTS, every task of a site takes this way."""
+    monkeypatch.delenv("COORDQ_URL", raising=False)
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+
+    assert "COORDQ_URL is not set" in Project(tmp_path).shell(DELAY_IN_TRANSACTION)
+
+
 def test_the_plain_command_says_that_it_ignores_the_settings(
     tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

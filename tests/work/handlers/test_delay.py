@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import copy
 import multiprocessing
+import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,8 @@ def send_mail(user: int) -> str:
 @agent.task
 def uses_own_client(ctx: SyncContext) -> bool:
     send_mail.delay(1)
+    with coordq.connect() as new:
+        assert new.tasks.get(ctx.task_id)
     return coordq.get_client() is ctx.client
 
 
@@ -119,40 +122,125 @@ def test_a_task_uses_the_client_of_its_worker(
 
 
 APPLICATION = """
-import threading, coordq
+import multiprocessing, os, subprocess, sys, threading, coordq
 agent = coordq.Agent("app")
-at_import = coordq.get_client()
+at_import = {"default at import": coordq.get_client(), "connect at import": coordq.connect()}
+if "CHANGE_AT_IMPORT" in os.environ and sys.argv[0] != "-c":
+    os.environ.update(COORDQ_URL="fake://", COORDQ_NAMESPACE="dotenv")
 
 @agent.task
 def note(origin: str) -> None: ...
 
-@agent.task
-def from_thread() -> None:
+def enqueue(origin):
+    with coordq.connect() as client:
+        note.enqueue(client, origin)
+
+def enqueue_in_subprocess(origin):
+    command = [sys.executable, "-m", "coordq", "enqueue", "note", f"origin={origin}"]
+    subprocess.run(command, check=True)
+
+@agent.task(max_attempts=1)
+def from_handler() -> None:
+    for origin, client in at_import.items():
+        note.enqueue(client, origin)
+    enqueue("connect")
+    enqueue_in_subprocess("subprocess")
     thread = threading.Thread(target=note.delay, args=["thread"])
     thread.start()
     thread.join()
-    note.enqueue(at_import, "import")
 
-@agent.task(isolation="process")
+@agent.task(isolation="process", max_attempts=1)
 def from_process() -> None:
-    note.delay("process")
+    note.delay("isolated")
+    enqueue_in_subprocess("subprocess of isolated")
+
+@agent.task(max_attempts=1)
+def from_multiprocessing() -> None:
+    for method in ("fork", "spawn"):
+        process = multiprocessing.get_context(method).Process(target=note.delay, args=[method])
+        process.start()
+        process.join()
 """
+ORIGINS = {
+    "from_handler": ["default at import", "connect at import", "connect", "subprocess", "thread"],
+    "from_process": ["isolated", "subprocess of isolated"],
+    "from_multiprocessing": ["fork", "spawn"],
+}
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    ("environment", "tasks"),
+    [
+        ({"COORDQ_URL": "redis://127.0.0.1:1?ns=other"}, list(ORIGINS)),
+        ({"CHANGE_AT_IMPORT": "1"}, ["from_handler", "from_process"]),
+    ],
+)
 def test_all_code_in_a_worker_reaches_its_redis(
-    client: Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: Client, tmp_path: Path, environment: dict[str, str], tasks: list[str]
 ) -> None:
-    """`--url` wins over COORDQ_URL for modules, threads and isolated processes too."""
-    monkeypatch.setenv("COORDQ_URL", "redis://127.0.0.1:1")
+    """`--url` and `--namespace` win over the environment, also in what a handler starts."""
     (tmp_path / "app.py").write_text(APPLICATION)
-    client.tasks.enqueue_many([("from_thread", {}), ("from_process", {})])
+    client.tasks.enqueue_many([(name, {}) for name in tasks])
 
-    worker = [sys.executable, "-m", "coordq", "worker", "app.py", "--burst", "--url", url]
-    subprocess.run(worker, cwd=tmp_path, check=True, capture_output=True)
+    address = ["--url", client.engine.address.url, "--namespace", client.namespace]
+    worker = [sys.executable, "-m", "coordq", "worker", "app.py", "--burst", *address]
+    subprocess.run(worker, cwd=tmp_path, env=os.environ | environment, check=True, timeout=120)
 
     notes = [client.tasks.get(task.id).args for task in client.tasks.list(name="note")]
-    assert sorted(args["origin"] for args in notes if args) == ["import", "process", "thread"]
+    expected = [origin for name in tasks for origin in ORIGINS[name]]
+    assert sorted(args["origin"] for args in notes if args) == sorted(expected)
+
+
+def submit_flow() -> None:
+    flow = coordq.Flow("mails")
+    flow.task(send_mail, {"user": 1})
+    coordq.get_client().flows.run(flow)
+
+
+@pytest.fixture
+def without_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COORDQ_URL")
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("without_url")
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        pytest.param(lambda: send_mail.delay(1), id="delay"),
+        pytest.param(lambda: asyncio.run(send_mail.delay_async(1)), id="delay_async"),
+        pytest.param(submit_flow, id="flow"),
+        pytest.param(lambda: coordq.get_client().tasks.enqueue_many([("a", {})]), id="by name"),
+    ],
+)
+def test_falling_back_to_a_private_redis_is_logged_once(
+    enqueue: Callable[[], object], caplog: pytest.LogCaptureFixture
+) -> None:
+    """A container that lacks the variable would return handles of tasks that never run."""
+    enqueue()
+    assert caplog.text.count("COORDQ_URL is not set") == 1
+
+    uses_own_client.delay()
+    assert caplog.text.count("COORDQ_URL is not set") == 1
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("without_url")
+def test_an_embedded_server_that_is_meant_is_no_cause_for_a_warning(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is meant if a worker has declared the task there, or if COORDQ_URL names it."""
+    with InProcessWorker(coordq.get_client(), agent):
+        send_mail.delay(1)
+    forget_clients()
+    monkeypatch.setenv("COORDQ_URL", "embedded://")
+    coordq.get_client().tasks.enqueue("undeclared")
+
+    assert "COORDQ_URL" not in caplog.text
 
 
 def test_a_task_is_pickled_and_copied_like_a_function() -> None:

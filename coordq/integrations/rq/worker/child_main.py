@@ -415,6 +415,7 @@ def main(argv: list[str]) -> int:
         )
         engine.limit_only_retries(REDIS_TIMEOUT_S)
         child = RQChildMain(start, engine)
+        default_client.export_worker_address()
     except CoordqError as error:
         ipc.send(start.socket, {"event": "broken", "code": error.code, "message": error.message})
         code = 1

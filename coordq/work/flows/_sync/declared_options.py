@@ -33,6 +33,8 @@ def prepare_nodes(engine: Engine, nodes: Sequence[CompiledNode]) -> tuple[Compil
         CoordqError: Any error of `blobs.store_flow_args`.
     """
     catalog = CatalogCache(engine)
+    for name in {node.template.spec.name for node in nodes}:
+        catalog.warn_if_undeclared(name)
     prepared = list(nodes)
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
     for index, node in enumerate(nodes):

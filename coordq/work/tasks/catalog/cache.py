@@ -20,6 +20,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import RedisUnreachable
+from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
     choose,
@@ -66,6 +67,7 @@ class AsyncCatalogCache:
         """Returns the options of a call together with those that its task declares."""
         entry = self._entries.get(name) if type(name) is str else None
         if entry is None or entry.fresh_until < monotonic():
+            await self.warn_if_undeclared(name)
             if not is_by_name(name):
                 return options
             entry = await self._get(name)
@@ -76,6 +78,18 @@ class AsyncCatalogCache:
         if not entry.declarations and "limits" not in options and options.keys() & _REORDERING:
             await self._warn_if_ordered(name, entry)
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
+
+    async def warn_if_undeclared(self, name: object) -> None:
+        """Warns that no worker may ever use this Redis, if the engine is a fallback."""
+        if not self._engine.is_fallback or not isinstance(name, str):
+            return
+        if not name.startswith(RESERVED) and not await self.declarations(name):
+            warn_once(
+                _log,
+                "COORDQ_URL is not set, so tasks go to a private Redis in "
+                f"{self._engine.address.path}, where no worker has declared them yet. Set "
+                "COORDQ_URL to the Redis of your workers, or run `coordq worker` in this project.",
+            )
 
     async def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:
         if entry.has_ordered_limits is None:

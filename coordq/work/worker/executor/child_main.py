@@ -738,6 +738,7 @@ def _load_agents(settings: WorkerSettings) -> list[Agent]:
                 name,
                 parse(settings.url, namespace=settings.namespace),
             )
+    default_client.export_worker_address()
     warn_of_ineffective_declarations(agents, concurrency=settings.concurrency)
     return agents
 

@@ -239,6 +239,7 @@ def main() -> None:
     except CoordqError as error:
         pipe.send("unloadable", str(error))
         return
+    default_client.export_worker_address()
     _change_directory(job["cwd"])
     if handler.is_async:
         _run_and_report(job, pipe, handler, ThreadPool(THREADS))

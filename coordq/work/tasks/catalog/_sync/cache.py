@@ -19,6 +19,7 @@ from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import SingleFlight
 from coordq.engine.sync_engine import Engine
 from coordq.errors import RedisUnreachable
+from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
     choose,
@@ -65,6 +66,7 @@ class CatalogCache:
         """Returns the options of a call together with those that its task declares."""
         entry = self._entries.get(name) if type(name) is str else None
         if entry is None or entry.fresh_until < monotonic():
+            self.warn_if_undeclared(name)
             if not is_by_name(name):
                 return options
             entry = self._get(name)
@@ -75,6 +77,18 @@ class CatalogCache:
         if not entry.declarations and "limits" not in options and options.keys() & _REORDERING:
             self._warn_if_ordered(name, entry)
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
+
+    def warn_if_undeclared(self, name: object) -> None:
+        """Warns that no worker may ever use this Redis, if the engine is a fallback."""
+        if not self._engine.is_fallback or not isinstance(name, str):
+            return
+        if not name.startswith(RESERVED) and not self.declarations(name):
+            warn_once(
+                _log,
+                "COORDQ_URL is not set, so tasks go to a private Redis in "
+                f"{self._engine.address.path}, where no worker has declared them yet. Set "
+                "COORDQ_URL to the Redis of your workers, or run `coordq worker` in this project.",
+            )
 
     def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:
         if entry.has_ordered_limits is None:
