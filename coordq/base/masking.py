@@ -19,7 +19,7 @@ ALL_NAMES: Final = "*"
 SEARCHED_LENGTH_MIN: Final = 4
 """Text is not searched for shorter secrets, which would match parts of ordinary words."""
 SEARCHED_MAX: Final = 1000
-"""For how many secrets of one task a text is searched."""
+"""For how many secrets of one task, and how many of their lines, a text is searched."""
 _CONTAINERS: Final = (dict, list, tuple)
 
 # The last word of a name says what it holds: `api_token` is a token, and `token_count` is not.
@@ -33,6 +33,8 @@ _NAME_PARTS: Final = (b"pass", b"token", b"secret", b"credential", b"author", b"
 """Every name that `_SECRET_NAME` matches contains one of these."""
 _KEYWORD: Final = re.compile(r"""\b(\w+)(=|': )b?('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|\d+)""")
 """A keyword argument or an item of a dict, as `repr` writes it. Its end may be cut off."""
+_GROUP_MARGIN: Final = re.compile(r"^ +\| ", re.MULTILINE)
+"""What a traceback puts before each line of an exception in an ExceptionGroup."""
 
 
 def is_secret_name(name: object, secret_names: Collection[str] = ()) -> bool:
@@ -100,10 +102,16 @@ def find_secrets(value: Any, secret_names: Collection[str] = ()) -> Iterator[tup
 
 
 def secret_texts(value: Any, secret_names: Collection[str] = ()) -> list[str]:
-    """Returns the secrets in a JSON value for `mask_texts`, also as reprs and URLs spell them."""
-    found = {text for _, text in find_secrets(value, secret_names)}
+    """Returns the secrets in a JSON value for `mask_texts`, also as reprs and URLs spell them.
+
+    Each line of a secret counts as one too, since output often indents lines or shows them alone.
+    """
+    found = sorted({text for _, text in find_secrets(value, secret_names)}, key=len, reverse=True)
+    secrets = found[:SEARCHED_MAX]
+    lines = {line.strip() for text in secrets for line in text.splitlines()}
+    longest_lines = sorted(lines, key=len, reverse=True)[:SEARCHED_MAX]
     spellings: set[str] = set()
-    for text in sorted(found, key=len, reverse=True)[:SEARCHED_MAX]:
+    for text in {*secrets, *longest_lines}:
         if len(text) >= SEARCHED_LENGTH_MIN:
             encoded = text.encode(errors="replace")
             spellings |= {text, repr(text)[1:-1], json.dumps(text)[1:-1], repr(encoded)[2:-1]}
@@ -122,4 +130,14 @@ def mask_texts(value: Any, secrets: Collection[str]) -> Any:
     if isinstance(value, str):
         for secret in secrets:
             value = value.replace(secret, MASK)
+            if "\n" in secret:
+                value = _mask_indented(value, secret)
     return value
+
+
+def _mask_indented(text: str, secret: str) -> str:
+    """Masks a secret that an exception group has indented, with lines too short to search for."""
+    lines = secret.splitlines(keepends=True)
+    for margin in set(_GROUP_MARGIN.findall(text)):
+        text = text.replace(margin.join(lines), MASK)
+    return text

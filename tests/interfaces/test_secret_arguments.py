@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Annotated, Any
 
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, Secret, SecretBytes, SecretStr
 
-from coordq import Agent, Client, Context, Flow, Reject
+from coordq import Agent, Client, Context, Flow, Reject, SyncContext
 from coordq.base.masking import MASK, is_secret_name, mask_keywords, may_have_secrets
 from coordq.errors import InvalidArguments
-from coordq.testing import run_burst
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.handlers.signature import Signature
 from tests.fixtures.commands import Shell
 
@@ -157,6 +158,57 @@ def test_the_history_has_no_secret_from_the_error_of_an_outside_agent(client: Cl
     client.tasks.claimed(claimed.token).fail(f"refused: {VALUES}", retry=False)
 
     assert_masked(client.history.get(task.id).errors[0].message)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_secret_of_several_lines_is_masked_when_it_is_indented(
+    client: Client, caplog: pytest.LogCaptureFixture, newline: str
+) -> None:
+    """The traceback of a group puts a margin before each line, and a parser quotes single lines."""
+    other = Agent("other")
+
+    @other.task(max_attempts=1)
+    async def sign(private_key: str) -> None:
+        inner = ExceptionGroup("inner", [ValueError(private_key)])
+        raise ExceptionGroup("outer", [inner, ValueError(private_key.splitlines()[1])])
+
+    handle = sign.enqueue(
+        client, newline.join(["-----BEGIN-----", "hunter5", "Q==", "-----END-----"])
+    )
+    run_burst(client, other)
+
+    shown = str(handle.get().error) + caplog.text
+    assert_masked(shown)
+    assert "Q==" not in shown
+
+
+def test_every_text_of_a_progress_report_is_stored_masked(client: Client) -> None:
+    """The servers return progress as it is stored. Cutting a text must not leave half a secret."""
+    other = Agent("other")
+
+    def report(reporter: Any, api_key: str) -> None:
+        reporter.progress(1, 2, OSError(api_key), unit="x" * 26 + api_key, blockers=[api_key])
+
+    @other.task
+    def in_thread(ctx: SyncContext, api_key: str) -> None:
+        with ThreadPoolExecutor() as threads:
+            threads.submit(report, ctx, api_key).result()
+
+    @other.task
+    async def blocked(ctx: Context, api_key: str) -> None:
+        await ctx.blocked(f"{api_key} is refused")
+
+    handles: list[Any] = [client.tasks.enqueue("review", {"api_key": "hunter6"})]
+    claimed = client.tasks.claim(me="ada", names=["review"])
+    assert claimed is not None
+    report(client.tasks.claimed(claimed.token), "hunter6")
+    handles += [in_thread.enqueue(client, "hunter7"), blocked.enqueue(client, "hunter8")]
+    with InProcessWorker(client, other):
+        for handle in handles[1:]:
+            handle.result(timeout=60)
+
+    for handle in handles:
+        assert_masked(str(handle.get().progress))
 
 
 def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFixture) -> None:

@@ -41,7 +41,7 @@ from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
-from coordq.work.tasks.secret_arguments import masking_secrets_of
+from coordq.work.tasks.secret_arguments import masking_secrets_of, secrets_of
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
@@ -115,8 +115,9 @@ class AsyncClaimedTask(AsyncAPIBase):
             InvalidInput: A value is not valid.
             RedisFull: Redis has no memory left. The lease was renewed all the same.
         """
+        secrets = secrets_of(self.claim)
         report = make_progress(
-            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
         await self.beat()
         if not await self._engine.run(append_output(self.claim.key, progress=report.to_json())):

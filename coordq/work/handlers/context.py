@@ -387,10 +387,9 @@ class Context(Generic[ClientT]):
         Raises:
             InvalidInput: A number is not finite, or a text is not text.
         """
-        if message:
-            message = mask_texts(message, current_secrets())
+        secrets = current_secrets(self._claim)
         report = self._progress = make_progress(
-            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
@@ -441,7 +440,7 @@ class Context(Generic[ClientT]):
     def log(self, text: object) -> None:
         """Adds a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
         if self._reporter is not None and not self._over:
-            line = mask_texts(str(text), current_secrets())
+            line = mask_texts(str(text), current_secrets(self._claim))
             self._reporter.log(self._claim, line[:LINE_MAX])
 
     # -- steps, spawns and waits -----------------------------------------------------------------

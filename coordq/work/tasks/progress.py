@@ -70,6 +70,7 @@ def make_progress(
     unit: str = "",
     blockers: Collection[str] = (),
     remaining: Duration | None = None,
+    secrets: Collection[str] = (),
 ) -> Progress:
     """Checks a handler's report.
 
@@ -77,7 +78,10 @@ def make_progress(
 
     Args:
         remaining: The time until the end.
+        secrets: They are masked in every text, before it is cut: that could leave half of one.
     """
+    from coordq.base.masking import mask_texts  # a process that only enqueues never gets here
+
     remaining_s = as_seconds(remaining)
     for name, number in (("done", done), ("total", total), ("remaining", remaining_s)):
         if (number is not None or name == "done") and not _is_number(number):
@@ -95,9 +99,9 @@ def make_progress(
     return Progress(
         done,
         total,
-        str(message)[:MESSAGE_MAX],
-        unit[:UNIT_MAX],
-        tuple(blocker[:MESSAGE_MAX] for blocker in blockers)[:BLOCKERS_MAX],
+        mask_texts(str(message), secrets)[:MESSAGE_MAX],
+        mask_texts(unit, secrets)[:UNIT_MAX],
+        tuple(mask_texts(blocker, secrets)[:MESSAGE_MAX] for blocker in blockers)[:BLOCKERS_MAX],
         remaining_s,
     )
 

@@ -173,11 +173,16 @@ def secrets_of(claim: Claim) -> list[str]:
     return claim.secrets
 
 
-def current_secrets() -> list[str]:
-    """Returns the texts to mask for the running handler. Outside of a task there are none."""
+def current_secrets(*claims: Any) -> list[str]:
+    """Returns the texts to mask for the running handler. Outside of a task there are none.
+
+    Args:
+        claims: Those whose secrets count in any case, as in a thread that a handler has started.
+    """
     # The claim of a listener's message has no arguments, and so no `secrets`.
-    task_claims = [claim for claim in current_claims.get() if hasattr(claim, "secrets")]
-    return [text for claim in task_claims for text in secrets_of(claim)]
+    task_claims = [claim for claim in (*current_claims.get(), *claims) if hasattr(claim, "secrets")]
+    texts = {text for claim in task_claims for text in secrets_of(claim)}
+    return sorted(texts, key=len, reverse=True)  # one secret may contain another
 
 
 @contextmanager

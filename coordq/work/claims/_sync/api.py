@@ -40,7 +40,7 @@ from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
-from coordq.work.tasks.secret_arguments import masking_secrets_of
+from coordq.work.tasks.secret_arguments import masking_secrets_of, secrets_of
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
@@ -114,8 +114,9 @@ class ClaimedTask(APIBase):
             InvalidInput: A value is not valid.
             RedisFull: Redis has no memory left. The lease was renewed all the same.
         """
+        secrets = secrets_of(self.claim)
         report = make_progress(
-            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
         self.beat()
         if not self._engine.run(append_output(self.claim.key, progress=report.to_json())):
