@@ -2,6 +2,7 @@
 
 The engines take turns, each time on a new store in a temporary folder, and run the same workflow.
 Above the table, a line for each says what it stores its steps in, and when they reach the disk.
+Temporal's times come from a rate limit of its development server, so do not compare them.
 
 The first run installs the libraries into .cache/peers. DBOS needs the Postgres of
 scripts/install-postgres. Temporal needs its program `temporal` on PATH, or micromamba to install
