@@ -43,6 +43,7 @@ from coordq.base.ids import Id, as_id, id_to_uuid, is_id
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.number_validation import whole
+from coordq.base.process_local import ProcessLock
 from coordq.base.wording import closest, warn_once
 from coordq.errors import (
     CoordqError,
@@ -88,8 +89,8 @@ else:  # a default needs Python 3.13, and only type checkers read it
     ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
-_SPENDING: Final = threading.Lock()
-_CREATING: Final = threading.RLock()
+_SPENDING: Final = ProcessLock()
+_CREATING: Final = ProcessLock(reentrant=True)
 """Threads of a sync handler may make their first calls at the same time."""
 _NO_PROGRESS: Final = Progress(0)
 _NO_HEADERS: Final[Mapping[str, str]] = {}
@@ -386,10 +387,9 @@ class Context(Generic[ClientT]):
         Raises:
             InvalidInput: A number is not finite, or a text is not text.
         """
-        if message:
-            message = mask_texts(message, current_secrets())
+        secrets = current_secrets(self._claim)
         report = self._progress = make_progress(
-            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
@@ -440,7 +440,7 @@ class Context(Generic[ClientT]):
     def log(self, text: object) -> None:
         """Adds a line to the task's log, which keeps the last 1,000, cut to 4,096 characters."""
         if self._reporter is not None and not self._over:
-            line = mask_texts(str(text), current_secrets())
+            line = mask_texts(str(text), current_secrets(self._claim))
             self._reporter.log(self._claim, line[:LINE_MAX])
 
     # -- steps, spawns and waits -----------------------------------------------------------------

@@ -184,7 +184,6 @@ class RQChildMain:
         self._settings = settings
         self._rq = rq
         self.flask_path = rq.flask
-        engine.ignore_forks()
         self._claims = JobClaims(
             engine,
             start.claim_table,
@@ -417,6 +416,7 @@ def main(argv: list[str]) -> int:
         )
         engine.limit_only_retries(REDIS_TIMEOUT_S)
         child = RQChildMain(start, engine)
+        default_client.export_worker_address()
     except CoordqError as error:
         ipc.send(start.socket, {"event": "broken", "code": error.code, "message": error.message})
         code = 1
