@@ -422,6 +422,13 @@ def dependency_ids(depends_on: Any) -> list[str]:
     return list(dict.fromkeys(task_ids))
 
 
+def with_parent_ids(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns options whose `depends_on` is a list of ids. An empty one is left out."""
+    others = dict(options)
+    parents = dependency_ids(others.pop(DEPENDS_ON))
+    return {**others, DEPENDS_ON: parents} if parents else others
+
+
 def options_to_json(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns valid options as JSON: seconds for times, and a string for the backoff."""
     return {name: _value_to_json(name, options[name]) for name in sorted(options)}

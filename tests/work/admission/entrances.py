@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import coordq
@@ -55,9 +56,9 @@ def options_of(shop: Shop, call: Call) -> dict[str, Any]:
     return {**call.options, **parents, "on_full": "reject"}
 
 
-def enqueue(shop: Shop, call: Call) -> Callable[[], str]:
+def enqueue(shop: Shop, call: Call, **defaults: Any) -> Callable[[], str]:
     """With the sync client."""
-    options = options_of(shop, call)
+    options = defaults | options_of(shop, call)
     return lambda: shop.client.tasks.enqueue(call.name, call.args, **options).id
 
 
@@ -282,6 +283,7 @@ ENTRANCES = [
     Entrance("large bulk", enqueue_many(padding=200)),
     Entrance("mixed bulk", enqueue_many(mixes_options=True)),
     Entrance("depends_on", one_by_one(enqueue_dependent), refuses="order unique"),
+    Entrance("empty depends_on", one_by_one(partial(enqueue, depends_on=[]))),
     Entrance("spawn", spawn()),
     Entrance("spawn after", spawn(waits=True), refuses="order unique"),
     # The nodes of a running flow are never refused for want of room.

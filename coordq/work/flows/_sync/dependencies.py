@@ -104,5 +104,4 @@ def prepare(
     parents = dependency_ids(options[DEPENDS_ON])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
-    near = parents[0] if parents else ""
-    return builder.build(name, args, without_shedding(own), near=near), delay_ms
+    return builder.build(name, args, without_shedding(own), near=parents[0]), delay_ms

@@ -46,7 +46,7 @@ from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options import TaskTemplate, options_key
+from coordq.work.tasks.options import TaskTemplate, options_key, with_parent_ids
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
@@ -182,6 +182,8 @@ class TasksAPI(APIBase):
     def _enqueue_call(
         self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> TaskHandle[Any]:
+        if "depends_on" in options:
+            options = with_parent_ids(options)
         resolved = self._catalog.resolve(name, options)
         with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
             if "depends_on" in options:
@@ -198,6 +200,8 @@ class TasksAPI(APIBase):
 
         Returns its request, and a function that enqueues it later, as `_enqueue` does.
         """
+        if "depends_on" in options:
+            options = with_parent_ids(options)
         with tracing.sending("enqueue", options.get("queue", "default"), name) as note:
             if "depends_on" in options:
                 request, send = self._prepare_after(name, args, options)
@@ -271,11 +275,12 @@ class TasksAPI(APIBase):
         if tracing.tracer is not None:
             items = list(items)
             task_name = tracing.shared_task_name(items)
+        common = with_parent_ids(options) if "depends_on" in options else options
         with tracing.sending("enqueue", options.get("queue"), task_name) as note:
-            if "depends_on" in options:
-                results = self._enqueue_after(items, options)
+            if "depends_on" in common:
+                results = self._enqueue_after(items, common)
             else:
-                requests = self._build_many(items, options)
+                requests = self._build_many(items, common)
                 try:
                     results = self._enqueue_in_batches(requests)
                 except NotReplicated as error:
