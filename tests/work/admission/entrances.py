@@ -88,7 +88,9 @@ def enqueue_many(*, padding: int = 0, mixes_options: bool = False) -> Prepare:
         items: list[Any] = []
         for number, call in enumerate(calls):
             if number:
-                items += [("never-runs", {}, {"queue": "padding"})] * padding
+                # Redis needs longer to read the first request, so later ones could overtake it.
+                args = {"text": "x" * 1000 if number == 1 else ""}
+                items += [("never-runs", args, {"queue": "padding"})] * padding
             # Items that differ in `force` cannot share a request to Redis.
             force = {"force": mixes_options and number % 2 == 1}
             items.append((call.name, call.args, call.options | force))
