@@ -35,7 +35,7 @@ LUA_KEYS = {
         "A circuit breaker: HASH, see lua/breakers/lib/breaker.lua, may expire; shard 0 only."
     ),
     "last-call:<digest>": (
-        "The last task of a `keep-last` key, while it could be requeued: STRING, its id."
+        "The last task of a key whose last call wins, if it can be requeued: STRING, its id."
     ),
     "remote-tenant:<id>": (
         "The tenant of a task of another shard that waits for a limit: STRING, expires."

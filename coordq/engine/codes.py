@@ -143,7 +143,7 @@ class FLAG:
     OUTCOME_USED: Final = "U"
     """A plan or a task that needed it has gone on since its end, so it cannot be rewound."""
     SUPERSEDED: Final = "S"
-    """A later call has taken its unique key, and has to run last. See `tasks/lib/keep_last`."""
+    """A later call of its unique key was accepted, so it cannot be requeued."""
     RELEASED_NEEDS: Final = "e"
     """It was purged or has expired. Its outcome can be read, but it cannot be requeued."""
 
@@ -175,6 +175,8 @@ class OPTION:
     """The digest of its unique key."""
     UNIQUE_FOR: Final = "U"
     """How long its unique key is held, in milliseconds."""
+    UNIQUE_MODE: Final = "X"
+    """What its call would have done to a holder of its unique key, see `UNIQUE_MODE`."""
     DELAY: Final = "W"
     """With a unique key: the delay that its call gave, as `tasks/enqueue` takes it."""
     HEADERS: Final = "h"

@@ -28,7 +28,7 @@ FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
 REPEAT_MAX_S: Final = REPEAT.WINDOW_MS / 1000 - REPLY_TIMEOUT_S
 """The last copy also needs time to reach Redis."""
-_WITH_OWN_MEMORY: Final = frozenset(
+_WITHOUT_RECEIPT: Final = frozenset(
     {
         "breakers/record_calls",
         "bus/publish",
@@ -36,13 +36,19 @@ _WITH_OWN_MEMORY: Final = frozenset(
         "memory/add",
         "memory/forget",
         "memory/import",
+        "memory/use",
         "tasks/enqueue",
         "tasks/enqueue_shedding",
         "tasks/resolve_approval",
         "tasks/send_signal",
+        "tasks/signal_task",
+        "work_history/forget",
     }
 )
-"""The scripts that remember a call for a limited time, but not with lua/lib/receipt.lua."""
+"""The scripts that remember a call for a limited time, but not with lua/lib/receipt.lua.
+
+tasks/append_output is left out: after so long an outage, a doubled log line is better than none.
+"""
 
 
 def note_sent(call: Call[Any]) -> None:
@@ -55,7 +61,7 @@ def check_may_repeat(call: Call[Any], address: RedisURL) -> None:
     """Raises RedisUnreachable if Redis might take another copy of the call for a new one."""
     if call.first_sent_at is None or monotonic() - call.first_sent_at < REPEAT_MAX_S:
         return
-    if call.script in _WITH_OWN_MEMORY or scripts.load(call.script).runs_once:
+    if call.script in _WITHOUT_RECEIPT or scripts.load(call.script).runs_once:
         call.first_sent_at = None  # a caller that runs it again has decided to take the risk
         raise RedisUnreachable(
             f"Redis at {address.shown} did not answer {call.script} within {REPEAT_MAX_S:g} s. "

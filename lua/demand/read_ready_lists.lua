@@ -11,7 +11,8 @@ Returns  {{length, entries, {{slots, cost, holds_slots, has_paid}, ...}}, ...} f
          entries      how many were read; those of tasks that have moved on are not listed
          slots        the names of all slots that the task counts against, with spaces between them
          cost         the units that its start takes from quotas, as text
-         holds_slots  1 if it has kept its slots from a run that crashed, or 0
+         holds_slots  1 if it has kept its slots from a run that crashed, or the slot of its unique
+                      key is kept for it (tasks/lib/supersede); otherwise 0
          has_paid     1 if its start has been counted against rates and quotas already, or 0
 ]]
 --- @include lib/work
@@ -31,7 +32,7 @@ local function read_list(key, first)
       tasks[#tasks + 1] = {
         table.concat(limits.slots_of(task), ' '),
         tostring(limits.cost_of(task)),
-        has_flag(task, FLAG.HOLDS_SLOTS) and 1 or 0,
+        has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.SUPERSEDED) and 1 or 0,
         has_flag(task, FLAG.PAID_LIMITS) and 1 or 0,
       }
     end

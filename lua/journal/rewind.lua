@@ -11,6 +11,7 @@ ARGV[4]  entry     the entry "rewind", which tells later runs what no longer cou
 ARGV[5]  dropped   at most 250 ids, with spaces between them: children that their flow must ignore
 ARGV[6]  needed    likewise: tasks that it released when it succeeded, and needs again
 ARGV[7]  changes   other options for the task, see tasks/lib/requeue_task
+ARGV[8]  on_full   as in tasks/requeue_tasks
 
 Returns  "ok"         now or by an earlier call
          "ok <flow>"  for a node whose flow does not go on at once, see tasks/requeue_tasks
@@ -56,7 +57,7 @@ local task = load_record(ARG.id)
 if not task or has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end
 if not has_ended(task) or has_any_changed() then return 'changed' end
 if has_flag(task, FLAG.OUTCOME_USED) then return 'changed' end
-begin_admission('wait')
+begin_admission(ARG.on_full)
 local refusal = admit_again(task, '')
 if refusal then return refusal end
 

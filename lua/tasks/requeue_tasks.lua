@@ -4,7 +4,7 @@ tasks/requeue_tasks: makes tasks ready again that have ended, or wait for a retr
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  from      states that may be requeued, as letters of STATE: scheduled or ended
-ARGV[2]  mode      requeue | check: change nothing, and only give the results
+ARGV[2]  on_full   wait (as many as fit) | force
 ARGV[3]  succeeded  ids in a row: tasks of other shards that the caller has seen succeed
 ARGV[4]  changes   JSON: by id, other options for a task, as in "m=3 y="; see tasks/lib/requeue_task
 ARGV[5...] ids     at most 500
@@ -39,24 +39,10 @@ end
 local changes = cjson.decode(ARG.changes)
 local continued = {} -- flow -> whether it goes on at once
 
--- Returns the result for a task whose state does not allow a requeue, or nil.
-local function check_state(task)
-  if has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end -- only its outcome is left
-  if has_flag(task, FLAG.CLEANS_UP) and not has_ended(task) then return STATE.RUNNING end
-  local is_wanted = string.find(ARG.from, task.state, 1, true)
-  local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
-  if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then return task.state end
-  return nil
-end
-
 -- Requeues a task if that is allowed, and returns its result.
 local function try_requeue(id)
-  local task = load_record(id)
-  if not task then
-    return redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing'
-  end
-  local refusal = check_state(task) or admit_again(task, ARG.succeeded)
-  if refusal or ARG.mode == 'check' then return refusal or 'ok' end
+  local task, refusal = load_for_requeue(id, ARG.from, ARG.succeeded)
+  if refusal then return refusal end
   prepare_journal(task)
   requeue_task(task, changes[id] or '')
   local flow = flow_to_continue(task)
@@ -66,12 +52,11 @@ local function try_requeue(id)
   return 'ok ' .. flow
 end
 
-begin_admission('wait')
+begin_admission(ARG.on_full)
 local results = {}
 for at = ARG_INDEX.ids, #ARGV do
   results[#results + 1] = try_requeue(ARGV[at])
 end
-if ARG.mode == 'check' then return results end
 write_admissions()
 for flow in pairs(continued) do
   get_flows().continue_retry(flow)

@@ -109,6 +109,6 @@ write_settings(before)
 local settings = get_queue_settings(queue, true)
 local has_more = reorder(before, settings)
 if is_first_page and not settings.paused then wake_all_workers() end
-wake_producers(queue, settings)
+wake_producers(queue, settings, redis.call('HGET', key, 'wanted'))
 if has_more then return { 'more', {} } end
 return { '', redis.call('HGETALL', key) }

@@ -70,8 +70,8 @@ BUGS: Final = {
     ),
     "lost-slot": PlantedBug(
         "lua/limits/lib/limit_state.lua",
-        "    if not held_slots then return end\n",
-        "    if not held_slots or not keep_paid and task.crashes > 0 then return end\n",
+        "    if not held then return end\n",
+        "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
     "retry-frees-key": PlantedBug(

@@ -78,7 +78,6 @@ class AsyncBusAPI(AsyncAPIBase):
         )
         self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
         self._subscriptions: WeakSet[AsyncSubscription] = WeakSet()
-        """Each open subscription, with the id of the process that opened it."""
 
     @classmethod
     def for_client(cls, client: AsyncClient) -> Self:

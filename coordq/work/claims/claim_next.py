@@ -281,7 +281,7 @@ async def _run_flow_node(engine: AsyncEngine, node: Claim) -> Any:
 
     if node.name == SYNTHESIZE:
         return run_synthesis(read_json(node.args))
-    expansion = expand(node.id, read_json(node.args))
+    expansion = expand(node.id, read_json(node.args), node.spec.tenant)
     nodes = await prepare_nodes(engine, expansion.nodes)
     for call in add_tasks(node.spec.flow, nodes, expansion.edges, added_by=node.key):
         await engine.run(call)

@@ -158,6 +158,8 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 def _how_to_retry(task: Task) -> str:
     if (task.error or {}).get("reason") == "budget-exceeded":
         return ""  # its error names the command, and a plain retry would fail again
+    if task.superseded:
+        return " A later call with its unique key has superseded it, so it cannot be retried."
     flow = task.spec.flow
     if task.ended_waiting:
         return f" It never started. If its flow has failed, run `coordq flow retry {flow}`."

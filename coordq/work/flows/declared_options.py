@@ -14,13 +14,13 @@ from dataclasses import replace
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidFlow
-from coordq.work.flows.model import CompiledNode, inherit_on_full_force
+from coordq.work.flows.model import CompiledNode, inherit_on_full_force, inherit_tenant
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
 from coordq.work.tasks.key_templates import filled_limits
-from coordq.work.tasks.options import TaskTemplate, to_seconds
+from coordq.work.tasks.options import TaskTemplate, current_tenant, to_seconds
 from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.tasks.spec import TaskSpec, read_spec, write_spec
 
@@ -30,6 +30,8 @@ async def prepare_nodes(
 ) -> tuple[CompiledNode, ...]:
     """Returns nodes as they are sent: with declared options, and with large arguments stored.
 
+    Inside a handler, nodes without a tenant get that of the handler.
+
     Raises:
         InvalidFlow: A task declares a unique key.
         InvalidArguments: The key of a limit cannot be filled from a node's arguments.
@@ -38,38 +40,40 @@ async def prepare_nodes(
     catalog = AsyncCatalogCache(engine)
     for name in {node.template.spec.name for node in nodes}:
         await catalog.warn_if_undeclared(name)
-    prepared = list(nodes)
+    tenant = current_tenant()
+    prepared = []
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
-    for index, node in enumerate(nodes):
-        if node.template.spec.name == EXPAND:
-            prepared[index] = await _follow_mapped_task(catalog, node)
-        elif node.template.spec.given_options is not None:
-            line = node.template.spec_line
+    for node in nodes:
+        template, delay_ms = node.template, 0
+        if template.spec.name == EXPAND:
+            template = await _follow_mapped_task(catalog, node)
+        elif template.spec.given_options is not None:
+            line = template.spec_line
             if line not in by_spec_line:
-                by_spec_line[line] = await _declared(catalog, node.key, node.template)
+                by_spec_line[line] = await _declared(catalog, node.key, template)
             template, delay_ms = by_spec_line[line]
-            if template.spec.limit_templates:
-                template = _with_filled_limits(template, node.args)
-            if template.spec.given_options is None:
-                prepared[index] = replace(
-                    node, template=template, delay_ms=delay_ms or node.delay_ms
-                )
+        template = inherit_tenant(template, tenant)
+        if template.spec.limit_templates:
+            template = _with_filled_limits(template, node.args)
+        if template is node.template:
+            prepared.append(node)
+        else:
+            prepared.append(replace(node, template=template, delay_ms=delay_ms or node.delay_ms))
     return await blobs.store_flow_args(engine, prepared)
 
 
-async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) -> CompiledNode:
-    """Moves the node of a map over a result to the queue of its task, where workers are."""
+async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) -> TaskTemplate:
+    """Returns the template for a map over a result, in the queue where its task has workers."""
     mapped = read_spec(read_json(node.args)["spec"].encode())
     if mapped.given_options is None:
-        return node
+        return node.template
     template, _ = await _declared(catalog, node.key, _with_spec(node.template, mapped))
     mapped = template.spec
-    spec = replace(
-        node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=mapped.tenant
-    )
+    tenant = mapped.tenant or node.template.spec.tenant
+    spec = replace(node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=tenant)
     if mapped.given_options is not None:  # the scripts move it when the task is declared
         spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
-    return replace(node, template=_with_spec(template, spec))
+    return _with_spec(template, spec)
 
 
 async def _declared(

@@ -67,16 +67,21 @@ async def enqueue_prepared(
     try:
         results = await _enqueue_all(engine, tasks)
     except QueueFull as error:
+        await _tell_parents(engine, shards, parents)  # some tasks may have been accepted
         raise with_task_ids(error, ids) from None
     except NotReplicated as error:
         raise with_ids(error, ids) from None
-    # Other shards are told now, since a parent may expire before a worker does it.
+    await _tell_parents(engine, shards, parents)
+    return results
+
+
+async def _tell_parents(engine: AsyncEngine, shards: set[int], parents: Sequence[str]) -> None:
+    """Tells the other shards of new tasks now, since a parent may expire before a worker does."""
     for shard in shards:
         for other in set(map(shard_of, parents)) - {shard}:
             with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
                 await flush_outbox(engine, shard, other)
                 await flush_outbox(engine, other, shard)
-    return results
 
 
 async def _enqueue_all(

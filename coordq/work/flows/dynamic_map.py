@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 from coordq.base.ids import child_id
 from coordq.errors import InvalidArguments
-from coordq.work.flows.model import EDGES_INTO_MAX, CompiledNode, Edge
+from coordq.work.flows.model import EDGES_INTO_MAX, CompiledNode, Edge, inherit_tenant
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.options import TaskTemplate
 from coordq.work.tasks.payload import dump_args
@@ -51,8 +51,10 @@ class Expansion:
         return [node.id for node in self.nodes]
 
 
-def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
+def expand(task_id: str, args: Mapping[str, Any], tenant: str = "") -> Expansion:
     """Returns the tasks that the node `task_id` creates. Equal arguments give equal tasks.
+
+    They get the node's `tenant`, unless they have their own.
 
     Raises InvalidArguments, for which a retry is useless, and PayloadTooLarge.
     """
@@ -61,7 +63,7 @@ def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
         _refuse(args, f"its input is {type(items).__name__}, not a list")
     if len(items) > EDGES_INTO_MAX:
         _refuse(args, f"it maps over {len(items):,} items; {EDGES_INTO_MAX:,} are allowed")
-    template = _template(args["spec"])
+    template = inherit_tenant(_template(args["spec"]), tenant)
     nodes = tuple(
         CompiledNode(
             id=child_id(task_id, str(index)),

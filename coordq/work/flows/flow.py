@@ -35,7 +35,7 @@ from coordq.work.flows.edges import (
     links,
     set_condition,
 )
-from coordq.work.flows.model import CompiledFlow, inherit_on_full_force, refuse
+from coordq.work.flows.model import CompiledFlow, inherit_on_full_force, inherit_tenant, refuse
 from coordq.work.flows.node import (
     ERROR,
     EdgeSpec,
@@ -462,7 +462,8 @@ class Flow:
     def include(self, other: Flow, /, *, key: str | None = None, after: Any = ()) -> NodeGroup:
         """Adds copies of all nodes of another flow, with "<its name>." before their keys.
 
-        Returns the copies, which the group also finds by their old keys.
+        Returns the copies, which the group also finds by their old keys. They keep their options,
+        and those without a tenant get that of this flow.
 
         Args:
             key: Replaces the name, so that one flow can be included several times.
@@ -476,6 +477,7 @@ class Flow:
             return self._empty_group(prefix, {"after": after})
         copies = copy_nodes(self, prefix, other.specs, tuple(links(self, prefix, after)))
         for spec in copies:
+            spec.template = inherit_tenant(spec.template, self._tasks.tenant)
             self._register(spec)
         return NodeGroup(self, [spec.node for spec in copies])
 

@@ -13,6 +13,7 @@ from coordq.base.ids import shard_of
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.spec import write_spec
 
 NODES_MAX: Final = 100_000
 """Nodes of one flow."""
@@ -112,6 +113,14 @@ class CompiledFlow:
 def inherit_on_full_force(template: TaskTemplate, on_full: object) -> TaskTemplate:
     """Keeps a task's `on_full="force"`. Its other values give way to that of the flow's start."""
     return replace(template, on_full="force") if on_full == "force" else template
+
+
+def inherit_tenant(template: TaskTemplate, tenant: str) -> TaskTemplate:
+    """Returns the template of a node with this tenant, unless it has one of its own."""
+    if not tenant or template.spec.tenant:
+        return template
+    spec = replace(template.spec, tenant=tenant)
+    return replace(template, spec=spec, spec_line=write_spec(spec))
 
 
 def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:

@@ -16,6 +16,7 @@ from coordq.base import inline
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id
+from coordq.base.wording import pluralize
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
@@ -23,8 +24,9 @@ from coordq.errors import Conflict, InvalidInput, QueueFull, UnrecognizedData
 from coordq.work.flows import calls
 from coordq.work.flows.lookup import delete_flow, get_flow_view
 from coordq.work.flows.model import CompiledFlow
+from coordq.work.tasks.calls.enqueue import describe_backlog
 from coordq.work.tasks.shards.api import CHECK_S, find_room
-from coordq.work.tasks.shards.calls import RoomNeeded, full_error
+from coordq.work.tasks.shards.calls import Backlog, RoomNeeded, full_error
 
 T = TypeVar("T")
 
@@ -81,7 +83,23 @@ async def _run_when_room(engine: AsyncEngine, call: Call[T | RoomNeeded], deadli
             with waiting(result.queue):
                 while full:
                     if monotonic() >= deadline:
-                        raise full_error(full, result.queue)
+                        raise _no_room_error(full, result)
                     await sleep(CHECK_S)
                     full = await find_room(engine, result)
     return result
+
+
+def _no_room_error(backlog: Backlog, needed: RoomNeeded) -> QueueFull:
+    error = full_error(backlog, needed.queue)
+    if not backlog.has_room(1, 1):
+        return error
+    waiting_now = describe_backlog(
+        backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes
+    )
+    return QueueFull(
+        f"Queue {needed.queue!r} has no room for the tasks that this flow starts at once. They "
+        f"need {pluralize(needed.tasks, 'place')} and {needed.bytes:,} bytes, and "
+        f"{waiting_now} are waiting. Try again later, add workers, or raise its limit with "
+        "`coordq queue set`.",
+        **error.facts,
+    )

@@ -24,7 +24,7 @@ from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import EMPTY, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
-from coordq.work.tasks.key_templates import fill_keys, has_templates
+from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
 from coordq.work.tasks.options import (
     TaskTemplate,
     TaskTemplateCache,
@@ -81,6 +81,11 @@ class CheckedTaskBuilder:
         self._defaults = dict(defaults)
         if self._defaults:
             self.template("", "default", self._defaults)
+
+    @property
+    def tenant(self) -> str:
+        """The tenant of the flow, or ""."""
+        return self._defaults.get("tenant") or ""
 
     def name_of(self, task: Any) -> str:
         """Returns the name of a task, which is given as a name or a function.
@@ -140,7 +145,9 @@ class CheckedTaskBuilder:
             values, options = split_readings(values, options)
         if options.get("unique") is None:  # a unique key is refused, whatever its arguments are
             not_final = [*inputs, deferred] if deferred else inputs
-            options = fill_keys(name, values, options, deferred=not_final)
+            # An outer flow, or the handler that runs this one, may still give it a tenant.
+            later = () if options.get("tenant") else (TENANT_FIELD,)
+            options = fill_keys(name, values, options, deferred=[*not_final, *later])
         template, delay_ms = self.template(key, name, options)
         template = inherit_on_full_force(template, on_full)
         placeholders = placeholders_in(args.values()) if args else ()

@@ -46,7 +46,12 @@ from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options import TaskTemplate, options_key, with_parent_ids
+from coordq.work.tasks.options import (
+    TaskTemplate,
+    options_key,
+    with_current_tenant,
+    with_parent_ids,
+)
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
@@ -269,7 +274,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         of the list. With on_full="reject", each batch (500 items or 256 KiB) is
         all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
         QueueFull and NotReplicated have the `ids` of all items in order, to repeat the call with.
-        `depends_on` holds for all items.
+        `depends_on` holds for all items, and makes each of them a batch of its own.
         """
         task_name = None
         if tracing.tracer is not None:
@@ -305,7 +310,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             except TypeError:  # an option is not hashable, such as a mapping
                 template = key = None
             if template is None:
-                options = await self._catalog.resolve(name, {**common, **own})
+                options = with_current_tenant(await self._catalog.resolve(name, {**common, **own}))
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
                 if filled is options:  # otherwise each item has keys of its own
@@ -668,8 +673,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises:
             TaskNotFound: There is no such task, or it has expired.
             Conflict: The task has another state or version, it never started and its parents have
-                not succeeded, or a later `keep-last` call has superseded it. With `from_step`, also
-                if another task or a flow has used its outcome.
+                not succeeded, or a later call of its unique key has superseded it. With
+                `from_step`, also if another task or a flow has used its outcome.
             DuplicateTask: Another task holds its unique key.
             QueueFull: Its queue is at its `max_backlog` or `max_bytes`.
             NotFound: With `current_options`, no worker has declared the task (`unknown-task`).
@@ -678,12 +683,15 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         with features.loading:
             from coordq.work.tasks import budgets
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE
-            from coordq.work.tasks.dead_letters.requeue import read_changes, requeue_one
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
+            from coordq.work.tasks.dead_letters.requeue import read_changes, read_tasks, requeue_one
             from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
-        changes = await read_changes(self._engine, [task_id]) if current_options else {}
+        changes = {}
+        if current_options:
+            tasks = await read_tasks(self._engine, [task_id])
+            changes = await read_changes(self._engine, tasks.values())
         if from_step is not None:
             await rewind(
                 self._client,
@@ -698,12 +706,15 @@ class AsyncTasksAPI(AsyncAPIBase):
             raise InvalidOption("expected_version needs from_step.", option="expected_version")
         if advice := await read_advice(self._engine, task_id):
             _log.warning("Task %s may only fail again. %s", task_id, advice)
+        on_full = "wait"
         if budget is not None:
-            await requeue_one(self._engine, task_id, RETRYABLE, check_only=True)
+            await requeue_one(self._engine, task_id, partial(check_requeue, states=RETRYABLE))
+            on_full = "force"  # its descendants come first, and must not take the room that it had
             await budgets.set_budget(
                 self._engine, await self.get(task_id, load_blobs=False), budget
             )
-        answer = await requeue_one(self._engine, task_id, RETRYABLE, changes=changes)
+        make_call = partial(requeue_tasks, on_full=on_full, changes=changes)
+        answer = await requeue_one(self._engine, task_id, make_call)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 with features.loading:

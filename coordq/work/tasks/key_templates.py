@@ -145,19 +145,16 @@ def fill_keys(
     if not templates or (deferred and not {"*", *fields}.isdisjoint(deferred)):
         return options
     arguments = args if isinstance(args, Mapping) else {}
-    tenant = options.get("tenant")
     values = {
         name: _text_of_argument(task, name, field, arguments, options.get("headers"))
         for name, field in fields.items()
-        if not (tenant and name == TENANT_FIELD)
     }
-    # The task's own tenant counts, and not an argument of that name, which a caller could choose.
-    values.setdefault(TENANT_FIELD, str(tenant))
     filled = dict(options)
     if unique := _template_of(options.get("unique")):
         filled["unique"] = unique.fill(values)
     limits = options.get("limits")
     if isinstance(limits, tuple | list) and any(map(_template_of, limits)):
+        values |= _tenant_for_limits(task, limits, arguments, values, options.get("tenant"))
         # A transfer from an account to itself names the same limit twice.
         filled["limits"] = tuple(dict.fromkeys(_fill_limit(task, one, values) for one in limits))
     return filled
@@ -200,6 +197,28 @@ def check_same_limits(spec: TaskSpec, limits: Any, old_args: Any, new_args: Any)
                 parameter="",
                 problem="another key",
             )
+
+
+def _tenant_for_limits(
+    task: str,
+    limits: Iterable[str],
+    arguments: Mapping[str, Any],
+    values: Mapping[str, str],
+    tenant: object,
+) -> dict[str, str]:
+    """Returns the value of `{tenant}` if the task has a tenant, and one of its limits names it.
+
+    A unique key does not need this, because its digest has the tenant anyway.
+    """
+    if not tenant or TENANT_FIELD not in fields_of(filter(None, map(_template_of, limits))):
+        return {}
+    if TENANT_FIELD in arguments and values[TENANT_FIELD] != tenant:
+        problem = (
+            f"it differs from the task's tenant {tenant!r}, and {{tenant}} in the key of a limit "
+            "could mean either. Rename the parameter, or pass the same tenant"
+        )
+        raise _invalid_argument(task, TENANT_FIELD, problem)
+    return {TENANT_FIELD: str(tenant)}
 
 
 def _options_for_keys(spec: TaskSpec, limits: Any) -> dict[str, Any]:

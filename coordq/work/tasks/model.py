@@ -61,7 +61,7 @@ TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CA
 class Task(JSONFields):
     """A task at the moment when it was read."""
 
-    JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting")
+    JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting", "superseded")
     JSON_PROPERTIES: ClassVar = ("priority", "max_attempts")
 
     id: str
@@ -99,6 +99,8 @@ class Task(JSONFields):
     """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
     ended_waiting: bool = False
     """Whether it is a node that ended before the other nodes of its flow had let it start."""
+    superseded: bool = False
+    """Whether a later call of its unique key has come, so that it cannot be retried by hand."""
 
     @property
     def uuid(self) -> UUID:
@@ -243,6 +245,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         worker=None if worker == "-" else worker,
         cancel_requested=FLAG.CANCEL_REQUESTED in flags,
         ended_waiting=FLAG.ENDED_WAITING in flags,
+        superseded=FLAG.SUPERSEDED in flags,
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,
         error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),

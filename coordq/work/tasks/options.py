@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
+from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import DURATION_FORMS, Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id, is_uuid
 from coordq.base.names import check_choice, check_name
@@ -125,8 +126,8 @@ class TaskOptions:
     cost: float = 1
     """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None = None
-    """The customer for whom the task runs. Tenants share a queue by their weights. A spawned task
-    inherits the tenant of its parent."""
+    """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
+    handler spawns or enqueues inherits the handler's tenant."""
     budget: float | None = None
     """The units that the task and all its descendants may report with `ctx.spend`. After that,
     their steps and spawns raise BudgetExceeded. The budgets of its ancestors apply as well."""
@@ -385,6 +386,24 @@ def with_tenant_of(parent: TaskSpec, options: Mapping[str, Any]) -> Mapping[str,
     return options
 
 
+def current_tenant() -> str:
+    """Returns the tenant of the handler that runs in this context, or "" if there is none."""
+    specs = [getattr(claim, "spec", None) for claim in current_claims.get()]
+    tenants: set[str] = {getattr(spec, "tenant", "") for spec in specs}
+    return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
+
+
+def with_current_tenant(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the options of a task that a handler enqueues, with that handler's tenant.
+
+    A call or a declaration that names a tenant keeps it, and so does one with `tenant=None`.
+    """
+    if not current_claims.get() or "tenant" in options:
+        return options
+    tenant = current_tenant()
+    return {**options, "tenant": tenant} if tenant else options
+
+
 def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the options for a task with parents. It takes its room later, so it sheds nothing."""
     return {**options, "on_full": "reject"} if options.get("on_full") == "shed" else options
@@ -393,10 +412,20 @@ def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:
 def warn_of_dropped_limits(
     task_name: str, declared: Mapping[str, Any], given: Mapping[str, Any]
 ) -> None:
-    """Warns if the limits of a call leave out a declared one. An empty list is no mistake."""
+    """Warns if the limits of a call leave out a declared one, or expect to be filled.
+
+    An empty list is no mistake.
+    """
     limits = given.get("limits")
     if not limits or not isinstance(limits, tuple | list):
         return
+    if any(type(limit) is str and "{tenant}" in limit for limit in limits):
+        warn_once(
+            _log,
+            f"The limits= of a call of task {task_name!r} are used as they are, so all tenants "
+            "share the key with {tenant}. Write the tenant's name, or declare the limit in the "
+            "task's decorator.",
+        )
     given_names = {str(limit).partition(":")[0] for limit in limits}
     for limit in declared.get("limits", ()):
         if limit.partition(":")[0] not in given_names:
@@ -518,7 +547,6 @@ class TaskTemplate:
             str(spec.expires_ms),
             str(spec.total_timeout_ms),
             spec.unique + self.on_duplicate,
-            str(spec.unique_ms),
         )
 
 

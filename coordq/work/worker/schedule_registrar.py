@@ -103,7 +103,7 @@ class _ShardProgress:
     """The revision at which it has last looked for schedules to delete. None: it has not yet."""
 
     @property
-    def is_new(self) -> bool:
+    def is_unchecked(self) -> bool:
         return self.revision is None
 
 
@@ -147,7 +147,7 @@ class ScheduleRegistrar:
 
     async def flush(self) -> None:
         """Makes the first check if a short-lived worker has not yet. Waits for a moment only."""
-        if any(state.is_new for state in self._shards):
+        if any(state.is_unchecked for state in self._shards):
             await last_call(self.check(), "the schedules could not be stored", log=_log)
 
     async def check(self) -> None:
@@ -159,8 +159,8 @@ class ScheduleRegistrar:
             state.started_ms = live.started_ms
             self._pause_s = min(max(live.workers / CHECKS_PER_S, PAUSE_MIN_S), PAUSE_MAX_S)
             await self._store_own(shard, state, live)
-            if live.revision != state.revision:
-                await self._delete_undeclared(shard, state.code, live)
+            has_changed = live.revision != state.revision
+            if has_changed and await self._delete_undeclared(shard, state.code, live):
                 state.revision = live.revision
 
     async def _store_own(self, shard: int, state: _ShardProgress, live: LiveDeclarations) -> None:
@@ -188,7 +188,7 @@ class ScheduleRegistrar:
         if not page.schedules:
             key = keys.schedule_paused(keys.root(engine.namespace, shard), name)
             was_paused = bool(await engine.execute(shard, "EXISTS", key))
-        elif not state.is_new:
+        elif not state.is_unchecked:
             stored = page.schedules[0].schedule
             # What a client has put in its place stays until a worker starts.
             if not stored.declared_by or stored.to_text() == text:
@@ -199,14 +199,18 @@ class ScheduleRegistrar:
 
     async def _delete_undeclared(
         self, shard: int, code: LoadedCode, live: LiveDeclarations
-    ) -> None:
-        """Deletes the schedules that were removed from this code, unless a live worker has them."""
+    ) -> bool:
+        """Deletes the schedules that were removed from this code, unless a live worker has them.
+
+        Returns False if one has changed or fired meanwhile, so that the next check tries again.
+        """
         engine = self._engine
         key = keys.schedules(keys.root(engine.namespace, shard))
         if not await engine.execute(shard, "EXISTS", key):
-            return
+            return True
         from coordq.work.schedules import calls, operations
 
+        is_complete = True
         for view in await operations.list_on_shard(engine, shard):
             name = view.name
             schedule = view.schedule
@@ -223,6 +227,9 @@ class ScheduleRegistrar:
                 )
             elif await engine.run(calls.delete_undeclared(shard, view, revision=live.revision)):
                 _log.info("schedule %s is deleted: no live worker declares it", name)
+            else:
+                is_complete = False
+        return is_complete
 
     async def _has_code_of(self, schedule: Schedule, code: LoadedCode) -> bool:
         """Returns whether this worker has the task of a schedule, or the module that had it.

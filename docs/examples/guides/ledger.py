@@ -15,5 +15,5 @@ async def book(ctx: coordq.Context, account: int, entry: str) -> list[str]:
 if __name__ == "__main__":
     coordq.get_client().limits.set("account", ordered=True)
     for entry in ["open", "deposit", "withdraw"]:
-        last = book.delay(17, entry)
+        last = book.options(tenant="acme").delay(17, entry)
     print(last.result(timeout=60))

@@ -2,8 +2,8 @@
 flows/lib/admit_flow: lets a flow start, or run again, if its queues have room.
 
 A flow is accepted as a whole, and its nodes are never refused afterwards. It needs room for the
-nodes that start at once, and for one task in each of its other queues. A flow with more such nodes
-than a queue's bounds needs that whole queue, or it could never start.
+nodes that start at once, and for one task in each of its other queues. If those could never fit, it
+needs only the room at which waiting producers go on, since a busy queue is never empty.
 
 The caller describes this as *needs*, a line for each queue: "<queue> <tasks> <bytes>", counting the
 nodes that start at once. A flow that is forced has no needs.
@@ -13,9 +13,10 @@ nodes that start at once. A flow that is forced has no needs.
 --- @include tasks/lib/queue
 local NEED = '(%S+) (%d+) (%d+)'
 
-local function clip_need(amount, bound)
-  amount = math.max(1, tonumber(amount))
-  return bound > 0 and math.min(amount, bound) or amount
+-- Returns the room that a flow needs for an amount of tasks or bytes.
+local function room_needed(amount, bound, resume_at)
+  local can_fit = bound == 0 or tonumber(amount) <= bound
+  return math.max(1, can_fit and tonumber(amount) or bound - resume_at)
 end
 
 -- Returns nil, or the reply {"no-room", queue, tasks, bytes} with the room that is missing.
@@ -25,8 +26,8 @@ local function admit_flow(needs)
     local left = room_in(queue)
     if left then
       local settings = get_queue_settings(queue)
-      local needed_tasks = clip_need(tasks, settings.high)
-      local needed_bytes = clip_need(bytes, settings.max_bytes)
+      local needed_tasks = room_needed(tasks, settings.high, settings.low)
+      local needed_bytes = room_needed(bytes, settings.max_bytes, settings.max_bytes)
       if left.tasks < needed_tasks or left.bytes < needed_bytes then
         return { 'no-room', queue, needed_tasks, needed_bytes }
       end
@@ -40,7 +41,8 @@ local function reserve_room(flow, needs)
   for queue, tasks in string.gmatch(needs, NEED) do
     if get_queue_settings(queue).bounded and still_reserved(flow, tonumber(tasks)) > 0 then
       local key = KEYS[1] .. 'queue:' .. queue
-      local others = redis.call('HGET', key, 'reserved') or ''
+      local _, others = count_reserved(redis.call('HGET', key, 'reserved') or '')
+      others = string.gsub(others, flow .. ':%d+ ', '') -- from its start, or an earlier retry
       redis.call('HSET', key, 'reserved', others .. flow .. ':' .. tasks .. ' ')
     end
   end

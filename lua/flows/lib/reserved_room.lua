@@ -4,8 +4,8 @@ flows/lib/reserved_room: counts the first nodes of flows that were admitted, but
 A large flow starts in pages, and so does each retry of a flow. Until the last page, these nodes
 count as a part of the backlog, or other producers would take the same room.
 
-The field `reserved` of HASH queue:<name> has "<flow>:<tasks> " for each such flow. Nothing has to
-release an entry, because it counts only while its flow is still starting.
+The field `reserved` of HASH queue:<name> has "<flow>:<tasks> " for each such flow. An entry counts
+only while its flow is still starting, and tasks/lib/queue removes it some time after that.
 ]]
 local RESERVATION = '(%w+):(%d+) '
 
@@ -20,18 +20,13 @@ local function still_reserved(flow, tasks)
   return math.min(tasks, redis.call('LLEN', KEYS[1] .. 'children:' .. flow) - started)
 end
 
--- Returns the tasks that are reserved in a queue, and removes the entries that no longer count.
-local function count_reserved(queue, reservations)
+-- Returns how many tasks the entries reserve, and those of the entries that still count.
+local function count_reserved(reservations)
   local total = 0
   local remaining = string.gsub(reservations, RESERVATION, function(flow, tasks)
     local left = still_reserved(flow, tonumber(tasks))
     total = total + left
     return left == 0 and '' or nil
   end)
-  if remaining == '' then
-    redis.call('HDEL', KEYS[1] .. 'queue:' .. queue, 'reserved')
-  elseif remaining ~= reservations then
-    redis.pcall('HSET', KEYS[1] .. 'queue:' .. queue, 'reserved', remaining)
-  end
-  return total
+  return total, remaining
 end

@@ -70,7 +70,7 @@ local function get_admission()
     if until_ms then return until_ms end
     if not limit or has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
     local free_slots = math.huge
-    if limit.concurrency > 0 then free_slots = limit.concurrency - limits.count_held(slot) end
+    if limit.concurrency > 0 then free_slots = limit.concurrency - limits.count_held(slot, task) end
     if free_slots <= 0 then return limits.FOR_EVER, true end
     local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
     if free_slots <= kept and limit.policy == LIMIT_POLICY.QUEUE then return now + INVITED_MS end
@@ -299,6 +299,7 @@ local function get_admission()
   -- quota may do for a cheaper task, and an invited task has its place.
   local function refuses_all(slot, limit)
     if not limit then return true end
+    if string.sub(slot, 1, 5) == 'once:' then return false end -- not its earlier call
     local has_invited = limit.is_shared and limits.shared().places_kept(slot) > 0
     return limit.quota == 0 and not has_invited
   end

@@ -73,10 +73,8 @@ local function get_limits()
     local names = { 'queue:' .. task.queue, 'task:' .. task.name }
     local tenant = option(task, OPTION.TENANT)
     if tenant then names[3] = 'tenant:' .. tenant end
-    -- A superseded task has the slot of its unique key until it ends, see count_held.
-    local has_once = has_flag(task, FLAG.SUPERSEDED) and not has_flag(task, FLAG.HOLDS_SLOTS)
     for name in string.gmatch(option(task, OPTION.LIMITS) or '', '[^,]+') do
-      if not (has_once and string.sub(name, 1, 5) == 'once:') then names[#names + 1] = name end
+      names[#names + 1] = name
     end
     return names
   end
@@ -133,13 +131,14 @@ local function get_limits()
     return until_ms > now and until_ms or nil
   end
 
-  function limits.count_held(slot)
+  -- Returns how many slots are taken. `task` is the one that wants a slot, if that is known.
+  function limits.count_held(slot, task)
     local held = read_or_nil('ZCARD', key('slots:', slot)) or 0
     local digest = held == 0 and string.match(slot, '^once:(.*)')
     if not digest then return held end
-    -- An earlier call of the unique key may be between two runs, see tasks/lib/keep_last.
+    -- An earlier call of the unique key may be between two runs, see tasks/lib/supersede.
     local earlier_id = read_or_nil('GET', key('earlier-call:', digest))
-    local earlier = earlier_id and load_record(earlier_id)
+    local earlier = earlier_id and earlier_id ~= (task and task.id) and load_record(earlier_id)
     return earlier and not has_ended(earlier) and 1 or 0
   end
 
@@ -332,7 +331,7 @@ local function get_limits()
     if not limit then return WAKE_MAX, now end
     local room = math.min(
       WAKE_MAX,
-      limit.concurrency > 0 and limit.concurrency - limits.count_held(slot) or WAKE_MAX
+      limit.concurrency > 0 and limit.concurrency - limits.count_held(slot, first) or WAKE_MAX
     )
     local later = now + (room == WAKE_MAX and LATE_MS / 5 or LATE_MS) -- there may be room for more
     if room <= 0 then return 0, FOR_EVER end
@@ -565,18 +564,18 @@ local function get_limits()
 
   -- Releases the slots of a claim that has ended. With `keep_paid`, the next run pays nothing.
   function limits.release(task, keep_paid)
-    local held_slots = has_flag(task, FLAG.HOLDS_SLOTS) and limits.slots_of(task)
+    local held = has_flag(task, FLAG.HOLDS_SLOTS)
     if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
     remove_flag(task, FLAG.HOLDS_SLOTS)
     if not keep_paid then remove_flag(task, FLAG.PAID_LIMITS) end
-    if not held_slots then return end
+    if not held then return end
     if not limits.is_shard_0 then
       send_to_shard(0, 'release', task.id, string.format('%.0f', now_us))
     end
     redis.call('ZREM', KEYS[1] .. 'due', DUE.KEPT_SLOTS .. task.id)
-    for _, slot in ipairs(held_slots) do
+    for _, slot in ipairs(limits.slots_of(task)) do
       if read_or_nil('ZREM', key('slots:', slot), task.id) == 1 then limits.wake(slot) end
     end
   end

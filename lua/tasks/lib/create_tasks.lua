@@ -31,11 +31,10 @@ end
 -- Returns the groups in a list of arguments, from the index `at` on. Ids and arguments are not
 -- copied: they alternate in `group.values`, from `group.first` to `group.last`.
 local function read_groups(values, at)
-  local FIELDS = 10
+  local FIELDS = 9
   local groups = {}
   while at <= #values do
-    -- The unused value is unique_ms, which the spec has too.
-    local spec, queue, list, delay, expires_ms, total_ms, unique, _, mailbox, amount =
+    local spec, queue, list, delay, expires_ms, total_ms, unique, mailbox, amount =
       unpack(values, at, at + FIELDS - 1)
     local group = {
       spec = spec,
@@ -266,6 +265,13 @@ local function choose_stored_spec(group)
   end
 end
 
+-- Stores what a later call of the same unique key has to know about this one.
+local function note_call_in_spec(group)
+  local delay = group.delay ~= '0' and ' ' .. OPTION.DELAY .. '=' .. group.delay or ''
+  local mode = group.mode ~= '' and ' ' .. OPTION.UNIQUE_MODE .. '=' .. group.mode or ''
+  group.stored_spec = group.stored_spec .. delay .. mode
+end
+
 local function write_groups(groups, mode, room_maker)
   -- MSETNX would notice a repeat only after tasks were shed for it, and not at all without a record.
   local must_look_first = room_maker or has_any_gone(groups)
@@ -326,9 +332,7 @@ end
 local function create_tasks(mode, groups, room_maker)
   for _, group in ipairs(groups) do
     choose_stored_spec(group)
-    if group.unique ~= '' and group.delay ~= '0' then -- for tasks/lib/replace_task
-      group.stored_spec = group.stored_spec .. ' ' .. OPTION.DELAY .. '=' .. group.delay
-    end
+    if group.unique ~= '' then note_call_in_spec(group) end
     prepare_candidate(group)
   end
   local success, answer = pcall(write_groups, groups, mode, room_maker)

@@ -233,8 +233,8 @@ local function end_task(task, state, outcome, detail)
   task.version = task.version + 1
   task.since = now
   if state == STATE.SUCCEEDED and has_checkpoint(task) then delete_checkpoint(task) end
-  local text = format_record(task, store_outcome(task, outcome))
   if not is_plain then clean_up_options(task) end
+  local text = format_record(task, store_outcome(task, outcome))
   write_ended_record(task, text)
   notify_clients(task, text, outcome)
 

@@ -49,10 +49,10 @@ end
 -- Returns true if it has created the task. Otherwise nothing has changed.
 -- The list `values` has the groups of tasks/enqueue, from the index `first` on.
 local function enqueue_plain(values, first)
-  local VALUES_OF_ONE_TASK = 12
+  local VALUES_OF_ONE_TASK = 11
   if #values - first + 1 ~= VALUES_OF_ONE_TASK then return false end
-  -- The two unused values are unique_ms, and the amount of tasks, which is 1.
-  local spec, queue, list, delay, expires_ms, total_ms, unique, _, mailbox, _, id, args =
+  -- The unused value is the amount of tasks, which is 1.
+  local spec, queue, list, delay, expires_ms, total_ms, unique, mailbox, _, id, args =
     unpack(values, first)
 
   local has_timer = delay ~= '0' or expires_ms ~= '0' or total_ms ~= '0'

@@ -55,24 +55,28 @@ local function change_counter(name, field, by)
   queue[field] = (queue[field] or 0) + by
 end
 
+-- As count_reserved of flows/lib/reserved_room, which few calls need.
+local function read_reservations(text)
+  --- @include flows/lib/reserved_room
+  return count_reserved(text)
+end
+
 -- Returns how many tasks wait, and how many bytes they take.
 local function backlog_of(name)
   local ready, scheduled, bytes, reserved = unpack(
     redis.call('HMGET', KEYS[1] .. 'queue:' .. name, 'ready', 'scheduled', 'bytes', 'reserved')
   )
   local backlog = (tonumber(ready) or 0) + (tonumber(scheduled) or 0)
-  if reserved then
-    --- @include flows/lib/reserved_room
-    backlog = backlog + count_reserved(name, reserved)
-  end
+  if reserved then backlog = backlog + read_reservations(reserved) end
   return backlog, tonumber(bytes) or 0
 end
 
 -- Wakes producers that wait for room with one token for each free place, if any of them asked
 -- lately. They ask again at least every two seconds, also those that find the queue full once more.
-local function wake_producers(name, settings)
+-- `wanted_text` is the queue's field `wanted`.
+local function wake_producers(name, settings, wanted_text)
   local WANTED_MS = 2500
-  local wanted = tonumber(redis.call('HGET', KEYS[1] .. 'queue:' .. name, 'wanted') or 0)
+  local wanted = tonumber(wanted_text or 0)
   if not wanted or now - wanted > WANTED_MS then return end
   local tasks, bytes = backlog_of(name)
   if settings.high > 0 and tasks > settings.low then return end
@@ -148,7 +152,12 @@ local function write_counters()
   for name, changes in pairs(counter_changes) do
     write_queue_counters(name, changes, history)
     local settings = get_queue_settings(name)
-    if settings.bounded then wake_producers(name, settings) end
+    if settings.bounded then
+      local key = KEYS[1] .. 'queue:' .. name
+      local wanted, reserved = unpack(redis.call('HMGET', key, 'wanted', 'reserved'))
+      if reserved and read_reservations(reserved) == 0 then redis.call('HDEL', key, 'reserved') end
+      wake_producers(name, settings, wanted)
+    end
   end
   counter_changes = {}
   if #history > 0 then write_history(history) end

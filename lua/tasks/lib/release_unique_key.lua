@@ -1,10 +1,10 @@
 --[[
 tasks/lib/release_unique_key: frees the unique key of a task that ends.
 
-See tasks/lib/unique_keys and tasks/lib/keep_last. This is a part of tasks/lib/finalize_task.
+See tasks/lib/unique_keys and tasks/lib/supersede. This is a part of tasks/lib/finalize_task.
 ]]
 --- @include limits/lib/limit_state
---- @include tasks/lib/keep_last
+--- @include tasks/lib/supersede
 --- @include tasks/lib/record
 --- @include tasks/lib/retention
 -- Lets the task start that has waited for this superseded one.
@@ -17,23 +17,25 @@ end
 
 local function remember_last_call(task, digest, was_holder)
   local key = KEYS[1] .. 'last-call:' .. digest
-  -- A task that has never held the key was shed as it came. So it is newer than all others.
-  if not was_holder then mark_superseded(redis.call('GETDEL', key)) end
-  local is_last = redis.call('SET', key, task.id, 'NX')
-  if is_last and task.state ~= STATE.FAILED then -- a dead letter does not expire
+  local was_shed_as_it_came = not was_holder and task.version == 2
+  if was_shed_as_it_came then mark_superseded(redis.call('GETDEL', key)) end
+  -- So a task that is there already is newer than this one.
+  if not redis.call('SET', key, task.id, 'NX') then return add_flag(task, FLAG.SUPERSEDED) end
+  if task.state ~= STATE.FAILED then -- a dead letter does not expire
     redis.call('PEXPIRE', key, string.format('%d', result_ttl_ms(task, task.text)))
   end
 end
 
--- The task is already in its final state.
+-- The task is already in its final state. The caller writes the record.
 local function release_unique_key(task, digest)
   if has_flag(task, FLAG.SUPERSEDED) then return release_later_call(task, digest) end
   local key = KEYS[1] .. 'unique:' .. digest
   local is_holder = redis.pcall('GET', key) == task.id
   local is_held_for_a_time = option(task, OPTION.UNIQUE_FOR) and redis.call('PTTL', key) > 0
   if is_holder and not is_held_for_a_time then redis.call('DEL', key) end
-  local keeps_last = string.find(task.options, 'once:' .. digest, 1, true)
   -- A task that has succeeded runs again only in a rewind, which needs a journal.
   local may_run_again = task.state ~= STATE.SUCCEEDED or has_flag(task, FLAG.HAS_JOURNAL)
-  if keeps_last and may_run_again then remember_last_call(task, digest, is_holder) end
+  if may_run_again and option(task, OPTION.UNIQUE_MODE) then
+    remember_last_call(task, digest, is_holder)
+  end
 end

@@ -1,7 +1,7 @@
 --[[
 tasks/lib/replace_task: gives the holder of a unique key the arguments and options of a newer call.
 
-The task keeps its id, its parent and those who wait for it. Its attempts and its timeouts start
+The task keeps its id, and those who wait for it. Its attempts, crashes, spending and timeouts start
 again. It keeps its place too, unless the call has another queue, priority, requirement or limit.
 
 Its start moves if the call has another OPTION.DELAY. With the same delay it does not, or steady
@@ -20,12 +20,25 @@ the key expires.
 --- @include tasks/lib/replace_spec
 --- @include tasks/lib/restart_timers
 --- @include tasks/lib/routes
--- Returns the spec of the call, with the options that say where the old task has come from.
+-- Returns the spec of the call for the old task. If somebody else than its parent has made the call,
+-- the task is no longer a child: cancelling or rewinding that parent must not drop the call.
 local function merge_spec(old, spec)
-  for _, letter in ipairs({ OPTION.SPAWNED_BY, OPTION.INHERITED_BUDGETS, OPTION.CONTENT_DIGEST }) do
-    spec = with_word(spec, letter, get_word(old.options, letter) or '')
+  local parent = option(old, OPTION.SPAWNED_BY)
+  if get_word(spec, OPTION.SPAWNED_BY) ~= parent then
+    spec = with_word(spec, OPTION.SPAWNED_BY, '')
+    if parent then
+      redis.call('ZADD', KEYS[1] .. 'needed-by:' .. old.id, 'XX', NEEDED_AS.OTHER, parent)
+    end
   end
-  return spec
+  return with_word(spec, OPTION.CONTENT_DIGEST, get_word(old.options, OPTION.CONTENT_DIGEST) or '')
+end
+
+-- Forgets what the runs with the old arguments have used up.
+local function reset_usage(task)
+  task.attempt = 0
+  task.crashes = 0
+  redis.call('UNLINK', KEYS[1] .. 'budget:' .. task.id)
+  remove_flag(task, '[' .. FLAG.HAS_BUDGET .. FLAG.REPORTED_SPENDING .. ']')
 end
 
 -- Applies another OPTION.UNIQUE_FOR, which still counts from the first call. Returns for how many
@@ -100,7 +113,6 @@ local function replace_task(id, candidate, args)
   replace_spec(task, merge_spec(old, candidate.stored_spec))
   adopt_blob(id, args)
   task.version = task.version + 1
-  task.attempt = 0
   replace_arguments(task, args)
   if has_ended(old) then -- a later task of the same call has shed it
     local outcome = cjson.encode({ type = 'shed', reason = 'shed', message = 'its queue was full' })
@@ -119,6 +131,7 @@ local function replace_task(id, candidate, args)
       register_route(task.queue, route_of(ready_list_of(task)))
     end
   end
+  reset_usage(task)
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
   restart_timers(task, delay_ms)
 

@@ -16,7 +16,7 @@ local function is_ahead_of_its_flow(task)
 end
 
 -- Returns the id of a task in OPTION.DEPENDS_ON that is not known to have succeeded, or nil. It
--- returns "" if the record may not list them all. `succeeded` has ids of other shards in a row.
+-- returns "" if that may be one which the record does not list. `succeeded` has ids of other shards in a row.
 local function find_unfinished_parent(task, succeeded)
   local LISTED_MAX = 100
   local has_started = task.fence ~= '0' or task.crashes > 0 or has_flag(task, FLAG.BEGUN_BY_WORKER)
@@ -28,7 +28,8 @@ local function find_unfinished_parent(task, succeeded)
     if not has_succeeded and not string.find(succeeded, id, 1, true) then return id end
     listed = listed + 1
   end
-  return listed == LISTED_MAX and '' or nil
+  -- A task that has ended while it waited has the version 2. Any other was let go by all its parents.
+  return listed == LISTED_MAX and task.version == 2 and '' or nil
 end
 
 -- Returns the status by which an ended task breaks the first rule of tasks/lib/admission, or nil.
@@ -56,6 +57,23 @@ local function admit_again(task, succeeded)
   local status = admit(candidate, task.id, size)
   if status == ENQUEUED.NO_ROOM then return string.format('%s%s %d', status, task.queue, size) end
   return status
+end
+
+-- Returns a task, and nil if it may be requeued or else the result of tasks/requeue_tasks. `from` has
+-- the letters of the states that the caller wants to requeue.
+local function load_for_requeue(id, from, succeeded)
+  local task = load_record(id)
+  if not task then
+    return nil, redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing'
+  end
+  if has_flag(task, FLAG.RELEASED_NEEDS) then return task, 'missing' end -- only its outcome is left
+  if has_flag(task, FLAG.CLEANS_UP) and not has_ended(task) then return task, STATE.RUNNING end
+  local is_wanted = string.find(from, task.state, 1, true)
+  local is_possible = string.find(STATE.SCHEDULED .. STATES.ENDED, task.state, 1, true)
+  if not is_wanted or not is_possible or option(task, OPTION.WAITS_FOR) then
+    return task, task.state
+  end
+  return task, admit_again(task, succeeded)
 end
 
 -- Puts a task that had ended at the end of its ordered key, if it has one.

@@ -199,7 +199,7 @@ local function get_retention()
     )
     if not task then return end
     remember_id(task, 0)
-    local unique = option(task, OPTION.UNIQUE) -- see tasks/lib/keep_last
+    local unique = option(task, OPTION.UNIQUE) -- see tasks/lib/supersede
     if unique and redis.pcall('GET', key('last-call:', unique)) == id then
       redis.call('DEL', key('last-call:', unique))
     end

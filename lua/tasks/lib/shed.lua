@@ -138,7 +138,7 @@ local function shed_for_room(group, id, args, left, size)
     left.tasks = left.tasks + 1
     left.bytes = left.bytes + freed_bytes
   end
-  local task = parse_record(STATE.READY .. '1\n' .. group.spec .. '\n' .. args)
+  local task = parse_record(STATE.READY .. '1\n' .. group.stored_spec .. '\n' .. args)
   task.id = id
   if group.mailbox ~= '' then task.mailbox = group.mailbox end
   shed(task, 'the queue was full of work at least as urgent')

@@ -109,7 +109,7 @@ local function read_spawn_request(text)
   }
 end
 
--- Gives a new child the time of its creation, and keeps the tasks whose budgets it spends.
+-- Gives a new child the time of its creation.
 local function complete_child(id, is_attached)
   local child = load_record(id)
   if not child then return end
@@ -119,6 +119,12 @@ local function complete_child(id, is_attached)
     if is_attached then add_flag(child, FLAG.NEEDED_BY_OTHERS) end -- it saves `need` a write
     redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
   end
+end
+
+-- Keeps the tasks whose budgets a child spends. A holder that the spawn has replaced has them too.
+local function keep_budget_owners(id)
+  local child = load_record(id)
+  if not child then return end
   for owner in string.gmatch(option(child, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
     get_retention().need(child, owner, false, true)
   end
@@ -153,6 +159,7 @@ local function create_child(request, parent, create, old)
     complete_child(child_id, request.is_attached)
     pass_on_signal_positions(parent, child_id)
   end
+  keep_budget_owners(child_id)
   -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
   if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
   get_retention().need(parent, request.is_attached and child_id, not holder)

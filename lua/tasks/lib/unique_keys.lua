@@ -8,7 +8,7 @@ tenant and the key, because the digest also chooses the shard.
 STRING replaced:<id> says that the call with this id has replaced the holder, so that a repeat of
 it does nothing. It has the id of the holder, and then the OPTION.CONTENT_DIGEST of the call.
 ]]
---- @include tasks/lib/keep_last
+--- @include tasks/lib/supersede
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/record
 -- Most calls replace nothing, so they do not pay for defining this.
@@ -106,8 +106,9 @@ local function make_unique_keys()
   local function write_holder(digest, holder)
     local replacement = holder.replacement
     if holder.candidate then write_key(digest, holder) end
-    if (replacement or holder).candidate.mode == UNIQUE_MODE.KEEP_LAST then
-      supersede_earlier_calls(digest, holder.previous and holder.previous.id)
+    local mode = (replacement or holder).candidate.mode
+    if mode ~= '' then
+      supersede_earlier_calls(digest, mode, holder.previous and holder.previous.id)
     end
     if replacement then get_replace_task()(holder.id, replacement.candidate, replacement.args) end
   end

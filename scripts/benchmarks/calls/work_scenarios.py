@@ -37,6 +37,7 @@ from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.catalog import calls as catalog
 from coordq.work.tasks.catalog import late_declarations
 from coordq.work.tasks.catalog.declared_options import get_declarations
+from coordq.work.tasks.dead_letters.calls import DEAD, check_requeue
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX
@@ -147,6 +148,8 @@ async def dead_letters(run: ScenarioRun) -> None:
     await run.work()
     await run.client.dead_letters.list(queue=run.name, limit=1000)
     await run.client.dead_letters.groups()
+    (newest,) = await run.client.dead_letters.list(queue=run.name, limit=1)
+    await run.client.engine.run(check_requeue([newest.id], states=DEAD))
     await run.client.dead_letters.requeue(everything=True, queue=run.name)
     await run.work()
     await run.client.dead_letters.purge(everything=True, queue=run.name)

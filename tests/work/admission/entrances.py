@@ -129,6 +129,18 @@ def spawn(*, waits: bool = False, in_flow: bool = False) -> Prepare:
     return one_by_one(prepare_one)
 
 
+def from_handler(prepare_one: PrepareOne) -> Prepare:
+    """With a client inside a running task, from which it inherits its tenant."""
+
+    def prepare_inside(shop: Shop, call: Call) -> Callable[[], str]:
+        options = dict(call.options)
+        tenant = options.pop("tenant", None)
+        shop.callbacks[call.label] = prepare_one(shop, replace(call, options=options))
+        return lambda: str(shop.client.tasks.run("caller", call.args, tenant=tenant))
+
+    return one_by_one(prepare_inside)
+
+
 def flow_of(call: Call, *, through_empty_map: bool = False) -> Flow:
     """Returns a flow whose node `call` is that task. The flow has the tenant."""
     options = dict(call.options)
@@ -142,14 +154,18 @@ def flow_of(call: Call, *, through_empty_map: bool = False) -> Flow:
     return flow
 
 
-def run_flow(*, through_empty_map: bool = False) -> Prepare:
+def run_flow(shop: Shop, call: Call, *, through_empty_map: bool = False) -> Callable[[], str]:
     """As a node of a new flow."""
+    flow = flow_of(call, through_empty_map=through_empty_map)
+    return lambda: shop.client.flows.run(flow, on_full="reject").get().node("call").id
 
-    def prepare_one(shop: Shop, call: Call) -> Callable[[], str]:
-        flow = flow_of(call, through_empty_map=through_empty_map)
-        return lambda: shop.client.flows.run(flow, on_full="reject").get().node("call").id
 
-    return one_by_one(prepare_one)
+def run_included_flow(shop: Shop, call: Call) -> Callable[[], str]:
+    """As a node that a flow with the tenant has copied from one without."""
+    options = dict(call.options)
+    outer = Flow("outer", tenant=options.pop("tenant", None))
+    outer.include(flow_of(replace(call, options=options)))
+    return lambda: shop.client.flows.run(outer, on_full="reject").get().node("shop.call").id
 
 
 def add_to_flow(shop: Shop, call: Call) -> Callable[[], str]:
@@ -291,8 +307,15 @@ ENTRANCES = [
     # The nodes of a running flow are never refused for want of room.
     Entrance("spawn in a flow", spawn(in_flow=True), refuses="order unique", lacks="room"),
     Entrance("addition to a flow", one_by_one(add_to_flow), refuses="order unique", lacks="room"),
-    Entrance("flow", run_flow(), refuses="order unique"),
-    Entrance("flow with an empty map", run_flow(through_empty_map=True), refuses="order unique"),
+    Entrance("flow", one_by_one(run_flow), refuses="order unique"),
+    Entrance(
+        "flow with an empty map",
+        one_by_one(partial(run_flow, through_empty_map=True)),
+        refuses="order unique",
+    ),
+    Entrance("included flow", one_by_one(run_included_flow), refuses="order unique"),
+    Entrance("enqueue in a handler", from_handler(enqueue)),
+    Entrance("flow in a handler", from_handler(run_flow), refuses="order unique"),
     Entrance("schedule", one_by_one(run_schedule), "unique", "order", lacks="parents"),
     Entrance("task of a plan", start_plan_item(), "unique", "order", lacks="parents"),
     Entrance("flow of a plan", start_plan_item(as_flow=True), refuses="order unique"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
@@ -43,6 +44,8 @@ class Shop:
         self.held: dict[str, threading.Event] = {}
         """Tasks with these labels run until their event is set."""
         self.spawns: dict[str, tuple[Call, dict[str, Any]]] = {}
+        self.callbacks: dict[str, Callable[[], str]] = {}
+        """What the task `caller` does, by its label."""
         self._numbers = count()
         self.agent = self._make_agent()
 
@@ -59,8 +62,8 @@ class Shop:
                 await asyncio.to_thread(event.wait)
 
         @agent.task(queue=QUEUE, limits=["chat:{tenant}:7"])
-        async def chat(ctx: Context, label: str, tenant: str = "from-argument") -> None:
-            del tenant  # the key must have the task's tenant, and not this argument
+        async def chat(ctx: Context, label: str, tenant: str = "default") -> None:
+            del tenant  # the key must have the task's tenant, and not this default
             await job(ctx, label)
 
         @agent.task
@@ -71,6 +74,10 @@ class Shop:
         async def spawner(ctx: Context, label: str) -> str:
             call, options = self.spawns[label]
             return await ctx.spawn(call.name, call.args, **options)
+
+        @agent.task(max_attempts=1)
+        def caller(label: str) -> str:
+            return self.callbacks[label]()
 
         return agent
 

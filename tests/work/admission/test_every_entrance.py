@@ -109,7 +109,7 @@ def cancels_no_task_of_another_tenant(shop: Shop, entrance: Entrance, on_conflic
     callers = [[Call(shop.new_name(), {"limits": [limit], "tenant": t})] for t in ("b", "c")]
     senders = prepare(shop, entrance, callers)
     shop.client.queues.resume(QUEUE)
-    shop.client.limits.set(limit, concurrency=1, on_conflict=on_conflict)  # type: ignore[arg-type]
+    shop.client.limits.set(limit, concurrency=1, on_conflict=on_conflict)
     shop.held[limit] = threading.Event()
     holder = shop.client.tasks.enqueue("job", {"label": limit}, limits=[limit], tenant="a")
     wait_until(lambda: limit in shop.runs)

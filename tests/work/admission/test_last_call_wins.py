@@ -141,6 +141,52 @@ def test_the_last_call_has_all_its_attempts(client: Client) -> None:
     assert (task.attempt, task.error, due_in_hours(client, task_id)) == (0, None, 1)
 
 
+def test_the_last_call_has_its_whole_budget_and_no_crashes(
+    client: Client, shard: ShardClient
+) -> None:
+    """Otherwise it could become a dead letter for what other arguments have done."""
+    agent = Agent("prices")
+
+    @agent.task
+    async def job(ctx: Context, price: int) -> None:
+        ctx.spend(price)
+        raise coordq.Retry(after="1h")
+
+    task_id = call(client, 6, budget=7)
+    shard.release(shard.claim_only(), reason="crash")
+    run_burst(client, agent)
+    assert (client.tasks.get(task_id).crashes, client.tasks.budgets(task_id)[0].spent) == (1, 6)
+
+    call(client, 5, budget=7)
+
+    assert (client.tasks.get(task_id).crashes, client.tasks.budgets(task_id)[0].spent) == (0, 0)
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_a_child_that_another_parent_has_replaced_belongs_to_that_call(
+    url: str, shards: int
+) -> None:
+    """It spends that parent's budget, and is not cancelled with its first parent."""
+    agent = Agent("prices")
+
+    @agent.task(budget=10)
+    async def parent(ctx: Context, price: int) -> None:
+        options: Any = {"unique": "price", "on_duplicate": "keep-last"}
+        await ctx.wait_for([await ctx.spawn("job", {"price": price}, **options)])
+
+    with coordq.connect(f"{url}-own&shards={shards}") as client:
+        parents = []
+        for price in (1, 2):
+            parents.append(parent.enqueue(client, price))
+            run_burst(client, agent)
+
+        parents[0].cancel()
+
+        (child,) = client.tasks.list(name="job")
+        assert (child.state, child.args) == ("ready", {"price": 2})
+        assert child.spec.inherited_budgets == (parents[1].id,)
+
+
 def test_large_arguments_of_the_last_call_live_as_long_as_the_task(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -270,6 +316,34 @@ def test_an_operator_cannot_run_an_earlier_call_last(client: Client, *, fails_fi
     if not fails_first:
         fail(client, running)
     succeed(client, claim_task(client))
+
+    with pytest.raises(Conflict, match="superseded"):
+        client.tasks.retry(old)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_requeue_does_not_overwrite_the_result_of_a_later_call(
+    client: Client, shard: ShardClient, mode: str
+) -> None:
+    """`why` does not recommend it either."""
+    old = call(client, 10, mode, delay=60)
+    shard.make_due(old)
+    fail(client, claim_task(client))
+    shard.make_due(call(client, 20, mode, delay=60))
+    succeed(client, claim_task(client))
+
+    assert client.dead_letters.requeue(everything=True) == 0
+    assert "cannot be retried" in client.tasks.why(old)
+
+
+def test_a_call_that_was_shed_supersedes_the_running_one(client: Client) -> None:
+    """It never held the key, but it is the later call."""
+    old = call(client, 10)
+    running = claim_task(client)
+    client.queues.set("default", max_bytes=10)
+    call(client, 20, on_full="shed")
+    client.queues.set("default", max_bytes=0)
+    fail(client, running)
 
     with pytest.raises(Conflict, match="superseded"):
         client.tasks.retry(old)

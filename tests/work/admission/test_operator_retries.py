@@ -11,7 +11,7 @@ from coordq import Agent, Backoff, Client, Context, Flow, Reject
 from coordq.errors import Conflict, DuplicateTask, NotFound, QueueFull
 from coordq.testing import run_burst
 from tests.fixtures.commands import Shell
-from tests.work.manual_worker import claim_task, fail, finish_task, succeed
+from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.usefixtures("shard")  # it audits the indexes afterwards
@@ -64,6 +64,35 @@ def test_a_requeue_says_what_it_has_kept(client: Client, shell: Shell) -> None:
 
     assert "requeued 1 dead letter\n" in output
     assert f"kept {second} and 1 more: its queue 'default' is full" in output
+
+
+def test_a_requeue_keeps_the_order_in_which_tasks_were_enqueued(client: Client) -> None:
+    """The later task of the key is shed, and so becomes a dead letter before the earlier one."""
+    client.limits.set("account", ordered=True)
+    first = client.tasks.enqueue("job", limits=["account:a"]).id
+    client.queues.set("default", max_backlog=1)
+    second = client.tasks.enqueue("job", limits=["account:a"], on_full="shed").id
+    fail(client, claim_task(client))
+    client.queues.set("default", max_backlog=0)
+
+    assert client.dead_letters.requeue(second, first) == 2
+
+    assert [claim.id for claim in claim_tasks(client, want=2)] == [first]
+
+
+def test_a_task_with_very_many_parents_is_retried_if_they_had_let_it_go(client: Client) -> None:
+    """Its record lists only the first hundred, so the others cannot be checked."""
+    parents = client.tasks.enqueue_many([("parent", {})] * 101)
+    early, late = (client.tasks.enqueue("job", depends_on=parents) for _ in range(2))
+    early.cancel()
+    while claims := claim_tasks(client, "parent", want=200):
+        for claim in claims:
+            succeed(client, claim)
+    late.cancel()
+
+    assert client.tasks.retry(late.id).state == "ready"
+    with pytest.raises(Conflict, match="too many to check"):
+        client.tasks.retry(early.id)
 
 
 def test_work_that_was_accepted_needs_no_room(client: Client, shard: ShardClient) -> None:
@@ -127,11 +156,11 @@ def release(**options: Any) -> Agent:
     """Returns one version of an application, whose task fails after a step."""
     agent = Agent("reports")
 
-    @agent.task(**options)
     async def job(ctx: Context) -> None:
         await ctx.step("query", str, "rows")
         raise Reject("too slow")
 
+    agent.task(**options)(job)
     return agent
 
 
@@ -195,15 +224,15 @@ def wide_flow(first_nodes: int) -> Flow:
 
 
 def test_a_flow_needs_room_for_all_its_first_nodes(client: Client) -> None:
-    """One that has more than the bound needs the empty queue."""
-    client.queues.set("default", max_backlog=5)
+    """One that could never fit needs as much as a producer that has waited."""
+    client.queues.set("default", max_backlog=5, resume_at=2)
     first = client.flows.run(wide_flow(3), on_full="reject")
 
     for first_nodes in (3, 9):
-        with pytest.raises(QueueFull):
+        with pytest.raises(QueueFull, match=r"need 3 places .* 3 of 5 tasks are waiting"):
             client.flows.run(wide_flow(first_nodes), on_full="reject")
 
-    first.cancel()
+    client.tasks.cancel(first.get().nodes[0].id)
     assert client.flows.run(wide_flow(9), on_full="reject").id
 
 

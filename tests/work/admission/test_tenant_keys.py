@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Client, Context, Flow, Middleware, OutgoingTask
+from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
 from tests.work.manual_worker import claim_task, fail
 from tests.work.shard_client import ShardClient
@@ -57,6 +58,56 @@ def test_a_key_has_the_tenant_that_the_task_ends_up_with(
     assert (task.spec.limits, task.result) == (("chat:acme:7",), "acme")
 
 
+def test_a_map_over_a_result_in_an_included_flow_has_the_tenant(client: Client) -> None:
+    """A worker creates its tasks from a spec that was written before the flow was included."""
+    chats = Agent("chats")
+
+    @chats.task
+    def list_chats() -> list[str]:
+        return ["7"]
+
+    inner = Flow("inner")
+    inner.map(answer, inner.task(list_chats), into="chat_id")
+    outer = Flow("outer", tenant="acme")
+    outer.include(inner)
+    handle = client.flows.run(outer)
+
+    run_burst(client, agent, chats)
+
+    (node,) = (node for node in handle.get().nodes if node.name == "answer")
+    task = client.tasks.get(node.id)
+    assert (task.spec.limits, task.result) == (("chat:acme:7",), "acme")
+
+
+def test_a_handler_passes_its_tenant_on_unless_the_call_has_its_own(client: Client) -> None:
+    """With None, the task belongs to nobody."""
+    parents = Agent("parents")
+
+    @parents.task
+    async def parent(ctx: Context) -> list[str]:
+        items: list[Any] = [
+            ("job", {}),
+            ("job", {}, {"tenant": "own"}),
+            ("job", {}, {"tenant": None}),
+        ]
+        return [handle.id for handle in await ctx.client.tasks.enqueue_many(items)]
+
+    handle = parent.options(tenant="acme").enqueue(client)
+    run_burst(client, parents)
+
+    tenants = [client.tasks.get(task_id).spec.tenant for task_id in handle.result(60)]
+    assert tenants == ["acme", "own", ""]
+
+
+def test_a_call_that_expects_its_limit_to_be_filled_gets_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Only the keys of a decorator are templates."""
+    answer.options(limits=["chat:{tenant}:7"])
+
+    assert "all tenants share the key" in caplog.text
+
+
 def test_a_hook_may_choose_the_tenant(client: Client) -> None:
     """That is how a web application passes on the tenant of its request."""
     tenants = ["acme", "globex"]
@@ -83,15 +134,23 @@ def test_tasks_without_a_tenant_share_a_key_of_their_own(client: Client) -> None
     assert answer(FakeContext(tenant="acme"), "7") == "acme"
 
 
-def test_without_a_tenant_a_parameter_of_that_name_fills_the_key(client: Client) -> None:
-    """In version 0.1.0, that was the only meaning of the field."""
+def test_a_parameter_called_tenant_fills_the_key(client: Client) -> None:
+    """In version 0.1.0, that was the only meaning of the field. It must not hide the real one."""
     older = Agent("older")
 
     @older.task(limits=["api:{tenant}"])
     def export(tenant: str) -> None:
         del tenant
 
+    @older.task(unique="report:{tenant}")
+    def report(tenant: str) -> None:
+        del tenant
+
     assert export.enqueue(client, "acme").get().spec.limits == ("api:acme",)
+    with pytest.raises(InvalidArguments, match="differs from the task's tenant 'globex'"):
+        export.options(tenant="globex").enqueue(client, "acme")
+    by_operations = report.options(tenant="operations")
+    assert all(by_operations.enqueue(client, name).created for name in ("acme", "globex"))
 
 
 @pytest.mark.parametrize(

@@ -486,6 +486,18 @@ def add_event(_: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def check_requeue(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Asking has no effect."""
+    task_id = shard.enqueue()
+    shard.cancel(task_id)
+
+    def check(answers: Any) -> None:
+        assert (answers, shard.state(task_id)) == ([("ok", "")], "cancelled")
+
+    return calls.check_requeue([task_id], states=calls.RETRYABLE), check
+
+
+@case
 def get_task(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
     task_id = shard.enqueue()

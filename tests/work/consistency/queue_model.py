@@ -113,6 +113,10 @@ class ModelMachine(RuleBasedStateMachine):
         waiting = {TaskState.READY, TaskState.SCHEDULED}
         return sum(each.queue == queue and each.state in waiting for each in self.tasks.values())
 
+    def is_full(self, queue: str) -> bool:
+        """Whether a queue has a `max_backlog`, and has reached it."""
+        return 0 < self.high[queue] <= self.backlog(queue)
+
     # -- what must hold ------------------------------------------------------------------------
 
     @invariant()

@@ -90,15 +90,14 @@ class QueueMachine(ModelMachine):
         times: dict[str, Any] = {"expires": 9000, "total_timeout": 90_000} if limits else {}
         made = task_request("job", {"text": "x" * size}, **options, **times)
         queue, unique = options["queue"], made.template.spec.unique
-        high = self.high[queue]
-        full = mode != "force" and high and self.backlog(queue) >= high
+        full = mode != "force" and self.is_full(queue)
         if full and mode == "reject":
             mode = "wait"
         receipt = self.shard.enqueue_request(made, on_full=mode)
-        if full:
-            assert receipt.no_room
-        elif unique and unique in self.holders:
+        if unique and unique in self.holders:
             assert receipt == EnqueueResult(self.holders[unique], created=False)
+        elif full:
+            assert receipt.no_room
         else:
             assert receipt == EnqueueResult(made.id)
             state = TaskState.SCHEDULED if options["delay"] else TaskState.READY
@@ -270,11 +269,17 @@ class QueueMachine(ModelMachine):
         if model.state not in {TaskState.FAILED, TaskState.CANCELLED, TaskState.SCHEDULED}:
             assert answer == model.state.value
             return
+        if model.state in TERMINAL and model.unique in self.holders:
+            assert answer == "duplicate"
+            return
+        if model.state in TERMINAL and self.is_full(model.queue):
+            assert answer == "no-room"
+            return
         assert answer == "ok"
         model.set_state(TaskState.READY)
         model.attempt, model.crashes, model.fence, model.asked = 0, 0, 0, ""
         if model.unique:
-            self.holders.setdefault(model.unique, model.order.id)
+            self.holders[model.unique] = model.order.id
 
     @rule(number=any_of)
     def forget(self, number: int) -> None:

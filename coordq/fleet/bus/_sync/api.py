@@ -76,7 +76,6 @@ class BusAPI(APIBase):
         self._batcher = per_loop(lambda: Batcher(engine, publishing.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: ReplyWaiter(engine))
         self._subscriptions: WeakSet[Subscription] = WeakSet()
-        """Each open subscription, with the id of the process that opened it."""
 
     @classmethod
     def for_client(cls, client: Client) -> Self:

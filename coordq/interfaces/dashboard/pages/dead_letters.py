@@ -54,7 +54,7 @@ def _requeue(visit: Visit) -> str:
     note = ""
     if kept:
         task_id, reason = next(iter(kept.items()))
-        note = f" Kept {len(kept):,} that cannot run now, such as {task_id}: {reason}."
+        note = f" Kept {len(kept):,} that cannot run now. The reason for {task_id}: {reason}."
     return f"Requeued {pluralize(done, 'dead letter')}.{note}"
 
 

@@ -272,7 +272,7 @@ def _run_flow_node(engine: Engine, node: Claim) -> Any:
 
     if node.name == SYNTHESIZE:
         return run_synthesis(read_json(node.args))
-    expansion = expand(node.id, read_json(node.args))
+    expansion = expand(node.id, read_json(node.args), node.spec.tenant)
     nodes = prepare_nodes(engine, expansion.nodes)
     for call in add_tasks(node.spec.flow, nodes, expansion.edges, added_by=node.key):
         engine.run(call)

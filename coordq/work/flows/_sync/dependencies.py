@@ -66,16 +66,21 @@ def enqueue_prepared(
     try:
         results = _enqueue_all(engine, tasks)
     except QueueFull as error:
+        _tell_parents(engine, shards, parents)  # some tasks may have been accepted
         raise with_task_ids(error, ids) from None
     except NotReplicated as error:
         raise with_ids(error, ids) from None
-    # Other shards are told now, since a parent may expire before a worker does it.
+    _tell_parents(engine, shards, parents)
+    return results
+
+
+def _tell_parents(engine: Engine, shards: set[int], parents: Sequence[str]) -> None:
+    """Tells the other shards of new tasks now, since a parent may expire before a worker does."""
     for shard in shards:
         for other in set(map(shard_of, parents)) - {shard}:
             with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
                 flush_outbox(engine, shard, other)
                 flush_outbox(engine, other, shard)
-    return results
 
 
 def _enqueue_all(

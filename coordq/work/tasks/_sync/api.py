@@ -46,7 +46,12 @@ from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options import TaskTemplate, options_key, with_parent_ids
+from coordq.work.tasks.options import (
+    TaskTemplate,
+    options_key,
+    with_current_tenant,
+    with_parent_ids,
+)
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
@@ -269,7 +274,7 @@ class TasksAPI(APIBase):
         of the list. With on_full="reject", each batch (500 items or 256 KiB) is
         all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
         QueueFull and NotReplicated have the `ids` of all items in order, to repeat the call with.
-        `depends_on` holds for all items.
+        `depends_on` holds for all items, and makes each of them a batch of its own.
         """
         task_name = None
         if tracing.tracer is not None:
@@ -305,7 +310,7 @@ class TasksAPI(APIBase):
             except TypeError:  # an option is not hashable, such as a mapping
                 template = key = None
             if template is None:
-                options = self._catalog.resolve(name, {**common, **own})
+                options = with_current_tenant(self._catalog.resolve(name, {**common, **own}))
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
                 if filled is options:  # otherwise each item has keys of its own
@@ -666,8 +671,8 @@ class TasksAPI(APIBase):
         Raises:
             TaskNotFound: There is no such task, or it has expired.
             Conflict: The task has another state or version, it never started and its parents have
-                not succeeded, or a later `keep-last` call has superseded it. With `from_step`, also
-                if another task or a flow has used its outcome.
+                not succeeded, or a later call of its unique key has superseded it. With
+                `from_step`, also if another task or a flow has used its outcome.
             DuplicateTask: Another task holds its unique key.
             QueueFull: Its queue is at its `max_backlog` or `max_bytes`.
             NotFound: With `current_options`, no worker has declared the task (`unknown-task`).
@@ -676,12 +681,19 @@ class TasksAPI(APIBase):
         """
         with features.loading:
             from coordq.work.tasks._sync import budgets
-            from coordq.work.tasks.dead_letters._sync.requeue import read_changes, requeue_one
-            from coordq.work.tasks.dead_letters.calls import RETRYABLE
+            from coordq.work.tasks.dead_letters._sync.requeue import (
+                read_changes,
+                read_tasks,
+                requeue_one,
+            )
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
-        changes = read_changes(self._engine, [task_id]) if current_options else {}
+        changes = {}
+        if current_options:
+            tasks = read_tasks(self._engine, [task_id])
+            changes = read_changes(self._engine, tasks.values())
         if from_step is not None:
             rewind(
                 self._client,
@@ -696,10 +708,13 @@ class TasksAPI(APIBase):
             raise InvalidOption("expected_version needs from_step.", option="expected_version")
         if advice := read_advice(self._engine, task_id):
             _log.warning("Task %s may only fail again. %s", task_id, advice)
+        on_full = "wait"
         if budget is not None:
-            requeue_one(self._engine, task_id, RETRYABLE, check_only=True)
+            requeue_one(self._engine, task_id, partial(check_requeue, states=RETRYABLE))
+            on_full = "force"  # its descendants come first, and must not take the room that it had
             budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
-        answer = requeue_one(self._engine, task_id, RETRYABLE, changes=changes)
+        make_call = partial(requeue_tasks, on_full=on_full, changes=changes)
+        answer = requeue_one(self._engine, task_id, make_call)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 with features.loading:

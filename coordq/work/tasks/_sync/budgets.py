@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -16,7 +17,7 @@ from coordq.work.limits.model import check_units
 from coordq.work.tasks.calls.budgets import Budget, set_cap, update_budget
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters._sync.requeue import requeue
-from coordq.work.tasks.dead_letters.calls import DEAD, describe_refusal
+from coordq.work.tasks.dead_letters.calls import DEAD, describe_refusal, requeue_tasks
 from coordq.work.tasks.model import Task, TaskState
 
 _log = logging.getLogger("coordq.tasks")
@@ -70,7 +71,7 @@ def set_budget(engine: Engine, task: Task, cap: float, *, leave: Collection[str]
     parents = {child.id: child.spec.parent for child in stopped}
     # children first, or a parent would find them failed again
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
-        answer = (requeue(engine, [task_id], DEAD))[task_id]
+        answer = (requeue(engine, [task_id], partial(requeue_tasks, states=DEAD)))[task_id]
         if answer.is_refusal:
             _log.warning("Task %s stays a dead letter: %s.", task_id, describe_refusal(answer))
 

@@ -118,13 +118,18 @@ def _read_all(reply: Any, requests: Sequence[TaskRequest]) -> list[EnqueueResult
     return [_read_one(request, answer) for request, answer in zip(requests, reply[1:], strict=True)]
 
 
+def describe_backlog(depth: int, max_backlog: int, size: int, max_bytes: int) -> str:
+    """Says how much of the bounds of a queue is used, as in "3 of 5 tasks"."""
+    limits = [f"{depth} of {max_backlog} tasks"] if max_backlog else []
+    limits += [f"{size:,} of {max_bytes:,} bytes"] if max_bytes else []
+    return " and ".join(limits)
+
+
 def queue_full_error(reply: Any) -> QueueFull:
     """Returns the error for a refusal by tasks/enqueue."""
     name = reply[1].decode()
     depth, max_backlog, size, max_bytes = map(int, reply[2:])
-    limits = [f"{depth} of {max_backlog} tasks"] if max_backlog else []
-    limits += [f"{size:,} of {max_bytes:,} bytes"] if max_bytes else []
-    limit = " and ".join(limits)
+    limit = describe_backlog(depth, max_backlog, size, max_bytes)
     advice = f"Try again in about {RETRY_AFTER_S:g} s, add workers"
     if not depth:
         advice = "What you enqueue does not fit into the empty queue. Enqueue less at once"

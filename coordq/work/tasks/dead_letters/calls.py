@@ -35,8 +35,8 @@ _REASONS: Final = {
         "enqueue it again without depends_on"
     ),
     "superseded": (
-        "a later call with its unique key has superseded it, and with keep-last the last call runs "
-        "last. To run it anyway, enqueue it again"
+        "a later call with its unique key has superseded it, and it could overwrite the result of "
+        "that call. To run it anyway, enqueue it again"
     ),
     "duplicate": "task {} holds its unique key. Retry it when that key is free again",
     "no-room": (
@@ -86,27 +86,41 @@ def requeue_tasks(
     ids: Sequence[str],
     *,
     states: frozenset[TaskState] = RETRYABLE,
-    check_only: bool = False,
+    on_full: str = "wait",
     succeeded: Iterable[str] = (),
     changes: Mapping[str, str] | None = None,
 ) -> Call[list[RequeueAnswer]]:
     """Makes a page of tasks of one shard ready again, with no attempts and crashes counted.
 
     Args:
-        check_only: Changes nothing, and only gives the answers.
+        on_full: With "wait", a task without room gets the answer `no-room`. "force" ignores that.
         succeeded: Parents on other shards that are known to have succeeded.
         changes: By id, what `changes_from` has returned.
     """
     args: NamedArguments = {
-        "from": "".join(sorted(state.letter for state in states)),
-        "mode": "check" if check_only else "requeue",
+        "from": _letters(states),
+        "on_full": on_full,
         "succeeded": "".join(succeeded),
-        "changes": json.dumps(changes or {}),
+        "changes": json.dumps({one: changes[one] for one in ids if changes and one in changes}),
         "ids": ids,
     }
-    return named_call(
-        "tasks/requeue_tasks", shard_of(ids[0]), args, lambda reply: list(map(read_answer, reply))
-    )
+    return named_call("tasks/requeue_tasks", shard_of(ids[0]), args, _read_answers)
+
+
+def check_requeue(
+    ids: Sequence[str], *, states: frozenset[TaskState], succeeded: Iterable[str] = ()
+) -> Call[list[RequeueAnswer]]:
+    """Reads the answers that `requeue_tasks` would give, and changes nothing."""
+    args = (_letters(states), "".join(succeeded), *ids)
+    return Call("tasks/check_requeue", shard_of(ids[0]), args, _read_answers)
+
+
+def _letters(states: frozenset[TaskState]) -> str:
+    return "".join(sorted(state.letter for state in states))
+
+
+def _read_answers(reply: list[bytes]) -> list[RequeueAnswer]:
+    return list(map(read_answer, reply))
 
 
 def changes_from(name: str, declared: Mapping[str, Any]) -> str:

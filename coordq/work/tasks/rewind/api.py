@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import monotonic
@@ -20,7 +21,7 @@ from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.budgets import check_new_cap, set_budget
 from coordq.work.tasks.calls.queries import check_task_id, get_task
-from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.dead_letters.calls import check_requeue
 from coordq.work.tasks.dead_letters.requeue import raise_if_refused, requeue_one, warn_about_flow
 from coordq.work.tasks.journal.api import get_children, get_history
 from coordq.work.tasks.journal.calls import reading_journal
@@ -67,7 +68,7 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
         raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
     if details.retention.outcome_only:
         raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
-    (answer,) = await engine.run(requeue_tasks([task_id], states=TERMINAL, check_only=True))
+    (answer,) = await engine.run(check_requeue([task_id], states=TERMINAL))
     if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
         await raise_if_refused(engine, task_id, answer)
     history = await get_history(engine, task_id)
@@ -112,7 +113,7 @@ async def rewind(
     if budget is not None:
         check_new_cap(plan.task, budget)
     # A refusal has to come before the children are cancelled.
-    await requeue_one(engine, task_id, TERMINAL, check_only=True)
+    await requeue_one(engine, task_id, partial(check_requeue, states=TERMINAL))
     await _cancel_children(client, plan)
     if budget is not None:
         dropped = {child.id for child in plan.dropped_children}
@@ -125,6 +126,8 @@ async def rewind(
         dropped_nodes=plan.dropped_nodes,
         needed_again=plan.needed_again,
         changes=changes,
+        # The descendants that a budget has requeued must not take the room that it had.
+        on_full="wait" if budget is None else "force",
     )
     answer = await engine.run(call)
     while answer.status == "no-room" and not await find_room(engine, answer.room_needed(task_id)):

@@ -26,6 +26,7 @@ def rewind_task(
     dropped_nodes: Sequence[str] = (),
     needed_again: Sequence[str] = (),
     changes: str = "",
+    on_full: str = "wait",
 ) -> Call[RequeueAnswer]:
     """Drops a step and what came after it, and makes the task ready.
 
@@ -39,5 +40,5 @@ def rewind_task(
 
     dropped = " ".join(dropped_nodes)
     needed = " ".join(needed_again[:OTHERS_MAX])  # the run keeps the rest when it waits for them
-    args = (task.id, expected, step.number, entry.dump(), dropped, needed, changes)
+    args = (task.id, expected, step.number, entry.dump(), dropped, needed, changes, on_full)
     return Call("journal/rewind", shard, args, read_answer)

@@ -34,7 +34,7 @@ def builtin() -> Agent:
         """Adds the tasks of a map to its flow; returns their ids. See work/flows/dynamic_map.py."""
         from coordq.work.flows.dynamic_map import expand
 
-        expansion = expand(ctx.task_id, args)
+        expansion = expand(ctx.task_id, args, ctx.tenant or "")
         await run_control.add_tasks(ctx, expansion.nodes, expansion.edges)
         return expansion.result
 

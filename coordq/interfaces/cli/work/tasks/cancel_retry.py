@@ -140,6 +140,11 @@ def retry_command(
         except TaskNotFound as error:
             from coordq.interfaces.rq_jobs import find_task_of_job
 
+            if current_options and "flow" in error.facts:
+                raise click.UsageError(
+                    f"{task_id} is a flow, and --current-options is for tasks. Give the ids of its "
+                    f"failed nodes from `coordq flow show {task_id}`."
+                ) from None
             if budget is not None or current_options:
                 raise
             if "flow" in error.facts:

@@ -18,7 +18,7 @@ from coordq.engine.schema import read_time
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.dead_letters import calls
-from coordq.work.tasks.dead_letters._sync.requeue import read_changes, requeue
+from coordq.work.tasks.dead_letters._sync.requeue import requeue_dead_letters
 from coordq.work.tasks.dead_letters.calls import describe_kept
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import (
@@ -31,7 +31,7 @@ from coordq.work.tasks.listing.model import (
 )
 from coordq.work.tasks.options import to_seconds
 
-_log = logging.getLogger("coordq.flows")
+_log = logging.getLogger("coordq.tasks")
 
 
 class DeadLettersAPI(APIBase):
@@ -76,7 +76,7 @@ class DeadLettersAPI(APIBase):
         on_kept: Callable[[str, str], object] | None = None,
         **filters: Unpack[DeadLetterFilters],
     ) -> int:
-        """Makes dead letters ready again, the oldest first. Returns their number.
+        """Makes dead letters ready again, in the order they were enqueued. Returns their number.
 
         A node continues its failed flow. A warning is logged if a flow does not go on at once.
 
@@ -90,23 +90,19 @@ class DeadLettersAPI(APIBase):
         chosen = self._choose(
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
-        changes = read_changes(self._engine, chosen) if current_options else None
-        done = 0
-        kept: dict[str, str] = {}
-        for group in by_shard(list(dict.fromkeys(chosen)), SMALL_PAGE):
-            answers = requeue(self._engine, group, calls.DEAD, changes=changes)
-            for task_id, answer in answers.items():
-                if answer.status == "ok":
-                    done += 1
-                elif answer.is_refusal:
-                    kept[task_id] = calls.describe_refusal(answer)
+        answers = requeue_dead_letters(self._engine, chosen, current_options=current_options)
+        kept = {
+            task_id: calls.describe_refusal(answer)
+            for task_id, answer in answers.items()
+            if answer.is_refusal
+        }
         if on_kept:
             for task_id, reason in kept.items():
                 on_kept(task_id, reason)
         else:
             for sentence in calls.summarize_refusals(kept):
                 _log.warning("The requeue %s.", sentence)
-        return done
+        return sum(answer.status == "ok" for answer in answers.values())
 
     def purge(
         self,
@@ -152,6 +148,4 @@ class DeadLettersAPI(APIBase):
             return [as_id(task_id) for task_id in ids]
         checked_limit = None if limit is None else whole("limit", limit)
         rows = TaskSearch(self._engine, wanted).rows()
-        newest = sorted(rows, key=lambda row: (row.since_ms, row.id), reverse=True)[:checked_limit]
-        # The tasks of an ordered key have failed in their order, and a requeue has to keep that.
-        return [row.id for row in reversed(newest)]
+        return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:checked_limit]]

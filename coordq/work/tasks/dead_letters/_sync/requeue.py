@@ -4,13 +4,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordq.base import features
-from coordq.base.ids import shard_of
-from coordq.engine.call import chunks
+from coordq.base.ids import created_ms, shard_of
+from coordq.engine.call import SMALL_PAGE, Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     Conflict,
@@ -23,42 +24,36 @@ from coordq.errors import (
     UnrecognizedData,
 )
 from coordq.work.tasks.blobs._sync.api import read_records
-from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.calls.queries import by_shard, get_task
 from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.dead_letters.calls import RequeueAnswer
-from coordq.work.tasks.model import TaskState, read_task
+from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.shards._sync.api import find_room, read_backlog
 from coordq.work.tasks.shards.calls import full_error
 
 if TYPE_CHECKING:
     from coordq.work.flows.status.view import FlowView
 
+MakeRequeueCall = Callable[..., Call[list[RequeueAnswer]]]
+"""`calls.requeue_tasks` or `calls.check_requeue`, which still takes its ids and `succeeded`."""
 _log: Final = logging.getLogger("coordq.flows")
 
 
 def requeue(
-    engine: Engine,
-    ids: Sequence[str],
-    states: frozenset[TaskState],
-    *,
-    check_only: bool = False,
-    changes: Mapping[str, str] | None = None,
+    engine: Engine, ids: Sequence[str], make_call: MakeRequeueCall
 ) -> dict[str, RequeueAnswer]:
-    """Requeues a page of tasks of one shard, and returns the answer for each.
+    """Runs a call for a page of tasks of one shard, and returns the answer for each.
 
     A script sees only its own shard. So this looks for room and for parents on the others, and
     then asks again. It logs a warning for each flow that does not go on at once.
     """
     answers: dict[str, RequeueAnswer] = {}
     succeeded: set[str] = set()
-    own_changes = {task_id: changes[task_id] for task_id in ids if changes and task_id in changes}
     open_ids = list(ids)
     while open_ids:
-        call = calls.requeue_tasks(
-            open_ids, states=states, check_only=check_only, succeeded=succeeded, changes=own_changes
-        )
-        latest = dict(zip(open_ids, engine.run(call), strict=True))
+        reply = engine.run(make_call(open_ids, succeeded=succeeded))
+        latest = dict(zip(open_ids, reply, strict=True))
         answers |= latest
         open_ids = _ask_other_shards(engine, latest, succeeded) if engine.shards > 1 else []
     flow_ids = (answer.detail for answer in answers.values() if answer.status == "ok")
@@ -98,16 +93,37 @@ def _has_succeeded(engine: Engine, task_id: str) -> bool:
     return False
 
 
-def requeue_one(
-    engine: Engine,
-    task_id: str,
-    states: frozenset[TaskState],
-    *,
-    check_only: bool = False,
-    changes: Mapping[str, str] | None = None,
-) -> str:
-    """Requeues a task, and returns the status of its answer. Raises an error for a refusal."""
-    answers = requeue(engine, [task_id], states, check_only=check_only, changes=changes)
+def requeue_dead_letters(
+    engine: Engine, ids: Sequence[str], *, current_options: bool
+) -> dict[str, RequeueAnswer]:
+    """Requeues dead letters in the order in which they were enqueued. Returns their answers."""
+    tasks = read_tasks(engine, ids)
+    changes = read_changes(engine, tasks.values()) if current_options else {}
+    answers: dict[str, RequeueAnswer] = {}
+    no_room: dict[str, RequeueAnswer] = {}  # by queue
+    in_order = [task.id for task in sorted(tasks.values(), key=_place_in_order)]
+    for page in by_shard(in_order, SMALL_PAGE):
+        # If a queue had no room for a task, a later one must not overtake it when there is some.
+        for task_id in page:
+            if tasks[task_id].queue in no_room:
+                answers[task_id] = no_room[tasks[task_id].queue]
+        open_ids = [task_id for task_id in page if task_id not in answers]
+        make_call = partial(calls.requeue_tasks, states=calls.DEAD, changes=changes)
+        for task_id, answer in (requeue(engine, open_ids, make_call)).items():
+            answers[task_id] = answer
+            if answer.status == "no-room":
+                no_room[tasks[task_id].queue] = answer
+    return answers
+
+
+def _place_in_order(task: Task) -> tuple[int, str]:
+    # The id of a child has the time of its parent. But the children of a key fail in their order.
+    return task.since_ms if task.spec.parent else created_ms(task.id), task.id
+
+
+def requeue_one(engine: Engine, task_id: str, make_call: MakeRequeueCall) -> str:
+    """Runs a call for one task, and returns the status. Raises an error for a refusal."""
+    answers = requeue(engine, [task_id], make_call)
     raise_if_refused(engine, task_id, answers[task_id])
     return answers[task_id].status
 
@@ -130,7 +146,18 @@ def raise_if_refused(engine: Engine, task_id: str, answer: RequeueAnswer) -> Non
     raise Conflict(message, id=task_id)
 
 
-def read_changes(engine: Engine, ids: Sequence[str]) -> dict[str, str]:
+def read_tasks(engine: Engine, ids: Sequence[str]) -> dict[str, Task]:
+    """Returns those of the tasks that exist and can be read, by id."""
+    tasks = {}
+    for page in by_shard(ids):
+        for task_id, record in (read_records(engine, page)).items():
+            with suppress(UnrecognizedData):  # no script would requeue it
+                if record is not None:
+                    tasks[task_id] = read_task(task_id, record)
+    return tasks
+
+
+def read_changes(engine: Engine, tasks: Iterable[Task]) -> dict[str, str]:
     """Returns by id what gives tasks the timeouts, attempts and backoff that they declare now.
 
     Raises:
@@ -138,26 +165,19 @@ def read_changes(engine: Engine, ids: Sequence[str]) -> dict[str, str]:
     """
     changes = {}
     declarations: dict[str, list[Declaration]] = {}  # not from the cache, which may be older
-    for page in chunks(ids):
-        for task_id, record in (read_records(engine, page)).items():
-            if record is None:
-                continue
-            try:
-                spec = read_task(task_id, record).spec
-            except UnrecognizedData:  # the script leaves such a task alone too
-                continue
-            if spec.name not in declarations:
-                declarations[spec.name] = engine.run(get_declarations(spec.name))
-            if not declarations[spec.name]:
-                raise NotFound(
-                    f"No worker has declared task {spec.name!r}, so {task_id} cannot get its "
-                    "current options. Start such a worker, or retry with the old options. Nothing "
-                    "was changed.",
-                    code="unknown-task",
-                )
-            routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
-            declared = choose(declarations[spec.name], routing).options
-            changes[task_id] = calls.changes_from(spec.name, declared)
+    for task in tasks:
+        spec = task.spec
+        if spec.name not in declarations:
+            declarations[spec.name] = engine.run(get_declarations(spec.name))
+        if not declarations[spec.name]:
+            raise NotFound(
+                f"No worker has declared task {spec.name!r}, so {task.id} cannot get its current "
+                "options. Start such a worker, or retry with the old options. Nothing was changed.",
+                code="unknown-task",
+            )
+        routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
+        declared = choose(declarations[spec.name], routing).options
+        changes[task.id] = calls.changes_from(spec.name, declared)
     return changes
 
 

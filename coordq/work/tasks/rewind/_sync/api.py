@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import monotonic
@@ -24,7 +25,7 @@ from coordq.work.tasks.dead_letters._sync.requeue import (
     requeue_one,
     warn_about_flow,
 )
-from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.dead_letters.calls import check_requeue
 from coordq.work.tasks.journal._sync.api import get_children, get_history
 from coordq.work.tasks.journal.calls import reading_journal
 from coordq.work.tasks.journal.history import JournalHistory, spawned_ids
@@ -70,7 +71,7 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
         raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
     if details.retention.outcome_only:
         raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
-    (answer,) = engine.run(requeue_tasks([task_id], states=TERMINAL, check_only=True))
+    (answer,) = engine.run(check_requeue([task_id], states=TERMINAL))
     if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
         raise_if_refused(engine, task_id, answer)
     history = get_history(engine, task_id)
@@ -115,7 +116,7 @@ def rewind(
     if budget is not None:
         check_new_cap(plan.task, budget)
     # A refusal has to come before the children are cancelled.
-    requeue_one(engine, task_id, TERMINAL, check_only=True)
+    requeue_one(engine, task_id, partial(check_requeue, states=TERMINAL))
     _cancel_children(client, plan)
     if budget is not None:
         dropped = {child.id for child in plan.dropped_children}
@@ -128,6 +129,8 @@ def rewind(
         dropped_nodes=plan.dropped_nodes,
         needed_again=plan.needed_again,
         changes=changes,
+        # The descendants that a budget has requeued must not take the room that it had.
+        on_full="wait" if budget is None else "force",
     )
     answer = engine.run(call)
     while answer.status == "no-room" and not find_room(engine, answer.room_needed(task_id)):

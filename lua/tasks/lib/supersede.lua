@@ -1,9 +1,9 @@
 --[[
-tasks/lib/keep_last: makes sure that the last call of a unique key is the one that runs last.
+tasks/lib/supersede: keeps the earlier calls of a unique key from running after the last one.
 
-With UNIQUE_MODE.KEEP_LAST, a call that cannot replace the holder creates a task, which takes the
-key. The earlier task gets FLAG.SUPERSEDED. It goes on until it ends, also through retries and waits,
-but it cannot be requeued afterwards. The new task waits for it in the limit once:<digest>.
+A call with a UNIQUE_MODE gives FLAG.SUPERSEDED to the last task of its key, unless it can replace
+that task. Such a task goes on until it ends, also through retries and waits, but it cannot be
+requeued afterwards. With KEEP_LAST, the new task also waits for it, in the limit once:<digest>.
 
   STRING earlier-call:<digest>  the superseded task, until it ends. limits/lib/limit_state counts it
                                 as the holder of that limit's only slot, in whatever state it is
@@ -23,15 +23,16 @@ local function mark_superseded(id)
 end
 
 -- To be called for each call that is accepted. `previous_id` has held the key until now, or is nil.
-local function supersede_earlier_calls(digest, previous_id)
+local function supersede_earlier_calls(digest, mode, previous_id)
+  mark_superseded(redis.call('GETDEL', KEYS[1] .. 'last-call:' .. digest))
+  local previous = mark_superseded(previous_id)
+  if mode ~= UNIQUE_MODE.KEEP_LAST then return end
   local ONE_AT_ONCE = '0 0 0 '
     .. LIMIT_WINDOW.BUCKET
     .. ' 1 '
     .. LIMIT_POLICY.QUEUE
     .. ' 0 0 {"concurrency":1}'
   redis.call('HSETNX', KEYS[1] .. 'limits', 'once', ONE_AT_ONCE)
-  mark_superseded(redis.call('GETDEL', KEYS[1] .. 'last-call:' .. digest))
-  local previous = mark_superseded(previous_id)
   if previous and not has_ended(previous) then
     redis.call('SET', KEYS[1] .. 'earlier-call:' .. digest, previous_id)
   end

@@ -1,0 +1,19 @@
+--[[
+tasks/check_requeue: tells whether tasks/requeue_tasks would accept tasks. It changes nothing.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  from      as in tasks/requeue_tasks
+ARGV[2]  succeeded  as in tasks/requeue_tasks
+ARGV[3...] ids     at most 500
+
+Returns  {result, ...}  as tasks/requeue_tasks does, but without a flow after "ok"
+]]
+--- @include tasks/lib/requeue_task
+begin_admission('wait')
+local results = {}
+for at = ARG_INDEX.ids, #ARGV do
+  local _, refusal = load_for_requeue(ARGV[at], ARG.from, ARG.succeeded)
+  results[#results + 1] = refusal or 'ok'
+end
+return results
