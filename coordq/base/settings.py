@@ -203,7 +203,7 @@ def environment(**changes: str) -> dict[str, str]:
     return values
 
 
-def replacing(values: Mapping[str, str]) -> dict[str, str]:
+def override_variables(values: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables that give a child these settings, and tell it what they replace."""
     variables = {PREFIX + name: value for name, value in values.items()}
     for name, value in values.items():

@@ -38,8 +38,8 @@ class EngineBase:
         self.rights_checked: set[int] = set()
         """The shards on which `acl.check_rights` has passed since the last outage or denial."""
         self.loss_detector = LossDetector(address.kind, address.path)
-        self.is_fallback = False
-        """Whether it is the default client's, and uses the embedded server for want of a URL."""
+        self.uses_default_url = False
+        """Whether it is the default client's, and uses the embedded server as no URL is set."""
         self._name = name
         self._shards = 1
         self._closed = False

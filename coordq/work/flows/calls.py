@@ -45,8 +45,9 @@ def needs_of_start(flow: CompiledFlow) -> str:
     for node in flow.nodes:
         if node.is_subject_to_backpressure:
             queue = node.template.spec.queue
-            tasks[queue] += node.starts_with_flow
+            tasks.setdefault(queue, 0)  # the queues of later nodes must not be full either
             if node.starts_with_flow:
+                tasks[queue] += 1
                 sizes[queue] += len(encode_spec(flow.id, node)) + 1 + len(node.args)
     return _write_needs(tasks, sizes)
 
@@ -273,7 +274,9 @@ def add_dependent_task(
     return named_call("flows/add_tasks", shard_of(task.id), args, read)
 
 
-def call_after(parents: Sequence[str], delay_ms: int, succeeded: Sequence[str]) -> MakeCall:
+def dependent_task_call(
+    parents: Sequence[str], delay_ms: int, succeeded: Sequence[str]
+) -> MakeCall:
     """Returns `add_dependent_task` as `operations.enqueue` takes it."""
     edges = tuple(map(Edge, parents))
     return partial(add_dependent_task, parents=edges, delay_ms=delay_ms, succeeded=succeeded)

@@ -22,7 +22,7 @@ from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_
 from coordq.work.tasks.key_templates import filled_limits
 from coordq.work.tasks.options import TaskTemplate, current_tenant, to_seconds
 from coordq.work.tasks.result_refs import split_inputs
-from coordq.work.tasks.spec import TaskSpec, read_spec, write_spec
+from coordq.work.tasks.spec import read_spec
 
 
 async def prepare_nodes(
@@ -67,13 +67,13 @@ async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) ->
     mapped = read_spec(read_json(node.args)["spec"].encode())
     if mapped.given_options is None:
         return node.template
-    template, _ = await _declared(catalog, node.key, _with_spec(node.template, mapped))
+    template, _ = await _declared(catalog, node.key, node.template.with_spec(mapped))
     mapped = template.spec
     tenant = mapped.tenant or node.template.spec.tenant
     spec = replace(node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=tenant)
     if mapped.given_options is not None:  # the scripts move it when the task is declared
         spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
-    return _with_spec(template, spec)
+    return template.with_spec(spec)
 
 
 async def _declared(
@@ -93,7 +93,7 @@ async def _declared(
             option="unique",
         )
     delay = 0 if "delay" in (spec.given_options or ()) else declared.get("delay", 0)
-    template = _with_spec(template, with_declared_options(spec, declared))
+    template = template.with_spec(with_declared_options(spec, declared))
     template = inherit_on_full_force(template, declared.get("on_full"))
     return template, math.ceil(to_seconds("delay", delay) * 1000)
 
@@ -104,8 +104,4 @@ def _with_filled_limits(template: TaskTemplate, stored_args: bytes) -> TaskTempl
     limits = filled_limits(template.spec, args, deferred=inputs)
     if limits is None:
         return template
-    return _with_spec(template, replace(template.spec, limits=limits, limit_templates=""))
-
-
-def _with_spec(template: TaskTemplate, spec: TaskSpec) -> TaskTemplate:
-    return replace(template, spec=spec, spec_line=write_spec(spec))
+    return template.with_spec(replace(template.spec, limits=limits, limit_templates=""))

@@ -13,7 +13,7 @@ from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.durability import with_ids
 from coordq.errors import InvalidOption, NotReplicated, QueueFull, RedisUnreachable
-from coordq.work.flows.calls import call_after
+from coordq.work.flows.calls import dependent_task_call
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import (
@@ -61,7 +61,7 @@ async def enqueue_prepared(
     found = [(await engine.run(get_task(parent))).task for parent in remote]
     succeeded = [parent.id for parent in found if parent.state is TaskState.SUCCEEDED]
     tasks = [
-        (request, call_after(parents, delay_ms, succeeded))
+        (request, dependent_task_call(parents, delay_ms, succeeded))
         for request, (_, delay_ms) in zip(requests, checked, strict=True)
     ]
     try:

@@ -13,7 +13,6 @@ from coordq.base.ids import shard_of
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.tasks.options import TaskTemplate
-from coordq.work.tasks.spec import write_spec
 
 NODES_MAX: Final = 100_000
 """Nodes of one flow."""
@@ -119,8 +118,7 @@ def inherit_tenant(template: TaskTemplate, tenant: str) -> TaskTemplate:
     """Returns the template of a node with this tenant, unless it has one of its own."""
     if not tenant or template.spec.tenant:
         return template
-    spec = replace(template.spec, tenant=tenant)
-    return replace(template, spec=spec, spec_line=write_spec(spec))
+    return template.with_spec(replace(template.spec, tenant=tenant))
 
 
 def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:

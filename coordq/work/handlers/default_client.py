@@ -48,7 +48,7 @@ def get_client() -> Client:
     if not _sync_clients:
         options = _connect_options()
         client = coordq.connect(**options)
-        client.engine.is_fallback = _is_fallback(options)
+        client.engine.uses_default_url = _uses_default_url(options)
         if _sync_clients.setdefault(None, client) is not client:
             client.close()
     return _sync_clients[None]
@@ -69,7 +69,7 @@ async def get_async_client() -> AsyncClient:
     if not _async_clients:
         options = _connect_options()
         client = await coordq.connect_async(**options)
-        client.engine.is_fallback = _is_fallback(options)
+        client.engine.uses_default_url = _uses_default_url(options)
         if _async_clients.setdefault(None, client) is not client:
             await client.close()
     return _async_clients[None]
@@ -111,7 +111,7 @@ def connect_defaults() -> dict[str, Any]:
     return _connect_options()
 
 
-def _is_fallback(options: dict[str, Any]) -> bool:
+def _uses_default_url(options: dict[str, Any]) -> bool:
     """Returns whether nobody has chosen a Redis. In a pod, connecting has warned of that."""
     is_chosen = options.get("url") or settings.get("URL")
     return not is_chosen and not settings.is_in_kubernetes()

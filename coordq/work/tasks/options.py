@@ -507,6 +507,10 @@ class TaskTemplate:
     may_be_ordered: bool = False
     """Whether a later declaration may give it an ordered key, which needs the limits' shard."""
 
+    def with_spec(self, spec: TaskSpec) -> TaskTemplate:
+        """Returns this template with another spec."""
+        return replace(self, spec=spec, spec_line=write_spec(spec))
+
     def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
         """Returns a copy for a task that `parent` spawns.
 
@@ -529,7 +533,7 @@ class TaskTemplate:
         return " ".join([*others, f"h={write_headers({**context, **headers})}"])
 
     @cached_property
-    def depends_on_order(self) -> bool:
+    def is_order_sensitive(self) -> bool:
         """Whether it has a unique key, or may have an ordered one now or once it is declared."""
         spec = self.spec
         is_undeclared = spec.given_options is not None

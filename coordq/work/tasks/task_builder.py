@@ -21,7 +21,6 @@ from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, with_current_tenant
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
-from coordq.work.tasks.spec import write_spec
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -113,7 +112,7 @@ def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate,
     args, options = reveal(translate_lazy_texts(args), {"headers": template.spec.headers})
     text = dump_args(template.spec.name, args, VALUE_MAX)
     spec = replace(template.spec, headers=options["headers"])
-    return replace(template, spec=spec, spec_line=write_spec(spec)), text
+    return template.with_spec(spec), text
 
 
 def split_items(items: Iterable[Item]) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
@@ -173,7 +172,7 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[Bat
             shard = 0 if shards == 1 else shard_of(request.id)
             lane = shard, on_full, template.force
         positions = open_batches.get(lane)
-        if positions is not last_batches.get(lane[0]) and request.template.depends_on_order:
+        if positions is not last_batches.get(lane[0]) and request.template.is_order_sensitive:
             positions = None  # it would get ahead of the batches that were begun since
         if positions is None or costs[lane] >= BULK_MAX or sizes[lane] >= PAGE_BYTES:
             positions = open_batches[lane] = last_batches[lane[0]] = []
@@ -198,7 +197,7 @@ def split_into_rounds(requests: Sequence[TaskRequest], shards: int) -> list[list
     """
     batches = split_into_batches(requests, shards)
     is_small = len(requests) <= BULK_MAX
-    if not is_small and not any(request.template.depends_on_order for request in requests):
+    if not is_small and not any(request.template.is_order_sensitive for request in requests):
         return [batches]
     by_shard: dict[int, list[Batch]] = {}
     for batch in batches:

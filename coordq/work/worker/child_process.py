@@ -209,7 +209,7 @@ def _environment(worker: WorkerSettings) -> dict[str, str]:
     if worker.rq is not None and worker.rq.django:
         return settings.environment()  # the project may keep its tasks apart from its RQ queues
     values = parse(worker.url, namespace=worker.namespace).as_settings()
-    return settings.environment(**settings.replacing(values))
+    return settings.environment(**settings.override_variables(values))
 
 
 def _start(

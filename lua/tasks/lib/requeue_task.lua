@@ -16,7 +16,8 @@ local function is_ahead_of_its_flow(task)
 end
 
 -- Returns the id of a task in OPTION.DEPENDS_ON that is not known to have succeeded, or nil. It
--- returns "" if that may be one which the record does not list. `succeeded` has ids of other shards in a row.
+-- returns "" if the task has more parents than its record lists, so that nobody can tell.
+-- `succeeded` has the ids of the parents on other shards that have succeeded, without separators.
 local function find_unfinished_parent(task, succeeded)
   local LISTED_MAX = 100
   local has_started = task.fence ~= '0' or task.crashes > 0 or has_flag(task, FLAG.BEGUN_BY_WORKER)

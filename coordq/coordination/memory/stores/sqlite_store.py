@@ -219,9 +219,9 @@ class SQLiteStore:
             is_file = self._path != IN_MEMORY
             same_file = [one for one in _stores if one._path == self._path] if is_file else [self]  # noqa: SLF001
             for store in same_file:
-                store._take_over()  # noqa: SLF001 - of this class
+                store._close_inherited_file()  # noqa: SLF001 - of this class
 
-    def _take_over(self) -> None:
+    def _close_inherited_file(self) -> None:
         if self._pid == os.getpid():
             return
         if self._lock.locked():  # closing would roll back the transaction of the parent

@@ -682,7 +682,7 @@ class TasksAPI(APIBase):
         with features.loading:
             from coordq.work.tasks._sync import budgets
             from coordq.work.tasks.dead_letters._sync.requeue import (
-                read_changes,
+                read_option_changes,
                 read_tasks,
                 requeue_one,
             )
@@ -693,7 +693,7 @@ class TasksAPI(APIBase):
         changes = {}
         if current_options:
             tasks = read_tasks(self._engine, [task_id])
-            changes = read_changes(self._engine, tasks.values())
+            changes = read_option_changes(self._engine, tasks.values())
         if from_step is not None:
             rewind(
                 self._client,

@@ -95,7 +95,7 @@ def requeue_tasks(
     Args:
         on_full: With "wait", a task without room gets the answer `no-room`. "force" ignores that.
         succeeded: Parents on other shards that are known to have succeeded.
-        changes: By id, what `changes_from` has returned.
+        changes: By id, what `option_changes` has returned.
     """
     args: NamedArguments = {
         "from": _letters(states),
@@ -123,7 +123,7 @@ def _read_answers(reply: list[bytes]) -> list[RequeueAnswer]:
     return list(map(read_answer, reply))
 
 
-def changes_from(name: str, declared: Mapping[str, Any]) -> str:
+def option_changes(name: str, declared: Mapping[str, Any]) -> str:
     """Returns the words that give a task the `RETRY_OPTIONS` of a declaration."""
     options = DEFAULTS.merge(**{**declared, "unique": None, "unique_for": 0})
     _queue, _name, *words = make_template(name, options).spec_line.split(" ")

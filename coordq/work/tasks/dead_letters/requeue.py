@@ -99,10 +99,10 @@ async def requeue_dead_letters(
 ) -> dict[str, RequeueAnswer]:
     """Requeues dead letters in the order in which they were enqueued. Returns their answers."""
     tasks = await read_tasks(engine, ids)
-    changes = await read_changes(engine, tasks.values()) if current_options else {}
+    changes = await read_option_changes(engine, tasks.values()) if current_options else {}
     answers: dict[str, RequeueAnswer] = {}
     no_room: dict[str, RequeueAnswer] = {}  # by queue
-    in_order = [task.id for task in sorted(tasks.values(), key=_place_in_order)]
+    in_order = [task.id for task in sorted(tasks.values(), key=_enqueue_order)]
     for page in by_shard(in_order, SMALL_PAGE):
         # If a queue had no room for a task, a later one must not overtake it when there is some.
         for task_id in page:
@@ -117,7 +117,7 @@ async def requeue_dead_letters(
     return answers
 
 
-def _place_in_order(task: Task) -> tuple[int, str]:
+def _enqueue_order(task: Task) -> tuple[int, str]:
     # The id of a child has the time of its parent. But the children of a key fail in their order.
     return task.since_ms if task.spec.parent else created_ms(task.id), task.id
 
@@ -158,7 +158,7 @@ async def read_tasks(engine: AsyncEngine, ids: Sequence[str]) -> dict[str, Task]
     return tasks
 
 
-async def read_changes(engine: AsyncEngine, tasks: Iterable[Task]) -> dict[str, str]:
+async def read_option_changes(engine: AsyncEngine, tasks: Iterable[Task]) -> dict[str, str]:
     """Returns by id what gives tasks the timeouts, attempts and backoff that they declare now.
 
     Raises:
@@ -178,7 +178,7 @@ async def read_changes(engine: AsyncEngine, tasks: Iterable[Task]) -> dict[str, 
             )
         routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
         declared = choose(declarations[spec.name], routing).options
-        changes[task.id] = calls.changes_from(spec.name, declared)
+        changes[task.id] = calls.option_changes(spec.name, declared)
     return changes
 
 

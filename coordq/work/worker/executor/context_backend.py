@@ -202,9 +202,9 @@ class ContextBackend:
         request = request._replace(id=task_id, template=template)
         request = await blobs.store_args(self._engine, request)
         if child.after:
-            from coordq.work.flows.calls import call_after
+            from coordq.work.flows.calls import dependent_task_call
 
-            make_call = call_after(child.after, math.ceil(delay_s * 1000), succeeded)
+            make_call = dependent_task_call(child.after, math.ceil(delay_s * 1000), succeeded)
             return await self._enqueue_child(claim, child, request, make_call, **journaled)
         if shard_of(task_id) == shard_of(claim.id):
             return await self._enqueue_child(claim, child, request, **journaled)

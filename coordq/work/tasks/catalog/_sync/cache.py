@@ -79,8 +79,8 @@ class CatalogCache:
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
 
     def warn_if_undeclared(self, name: object) -> None:
-        """Warns that no worker may ever use this Redis, if the engine is a fallback."""
-        if not self._engine.is_fallback or not isinstance(name, str):
+        """Warns if no URL is set, and no worker has declared the task on the embedded server."""
+        if not self._engine.uses_default_url or not isinstance(name, str):
             return
         if not name.startswith(RESERVED) and not self.declarations(name):
             warn_once(

@@ -98,10 +98,10 @@ def requeue_dead_letters(
 ) -> dict[str, RequeueAnswer]:
     """Requeues dead letters in the order in which they were enqueued. Returns their answers."""
     tasks = read_tasks(engine, ids)
-    changes = read_changes(engine, tasks.values()) if current_options else {}
+    changes = read_option_changes(engine, tasks.values()) if current_options else {}
     answers: dict[str, RequeueAnswer] = {}
     no_room: dict[str, RequeueAnswer] = {}  # by queue
-    in_order = [task.id for task in sorted(tasks.values(), key=_place_in_order)]
+    in_order = [task.id for task in sorted(tasks.values(), key=_enqueue_order)]
     for page in by_shard(in_order, SMALL_PAGE):
         # If a queue had no room for a task, a later one must not overtake it when there is some.
         for task_id in page:
@@ -116,7 +116,7 @@ def requeue_dead_letters(
     return answers
 
 
-def _place_in_order(task: Task) -> tuple[int, str]:
+def _enqueue_order(task: Task) -> tuple[int, str]:
     # The id of a child has the time of its parent. But the children of a key fail in their order.
     return task.since_ms if task.spec.parent else created_ms(task.id), task.id
 
@@ -157,7 +157,7 @@ def read_tasks(engine: Engine, ids: Sequence[str]) -> dict[str, Task]:
     return tasks
 
 
-def read_changes(engine: Engine, tasks: Iterable[Task]) -> dict[str, str]:
+def read_option_changes(engine: Engine, tasks: Iterable[Task]) -> dict[str, str]:
     """Returns by id what gives tasks the timeouts, attempts and backoff that they declare now.
 
     Raises:
@@ -177,7 +177,7 @@ def read_changes(engine: Engine, tasks: Iterable[Task]) -> dict[str, str]:
             )
         routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
         declared = choose(declarations[spec.name], routing).options
-        changes[task.id] = calls.changes_from(spec.name, declared)
+        changes[task.id] = calls.option_changes(spec.name, declared)
     return changes
 
 
