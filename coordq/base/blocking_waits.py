@@ -82,6 +82,8 @@ def allow_blocking_waits() -> Iterator[None]:
 
     The task counts towards its limits while it waits, and only tasks with other names get its slot.
     That is safe only if the awaited work needs neither. Prefer `ctx.wait_for`.
+
+    A wait for work of the task's own tenant is still refused if that has a limit on concurrency.
     """
     token = refused_namespace.set("")
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
+import gc
 import json
 import os
 import signal
@@ -26,11 +26,44 @@ from coordq.base import clock, features, settings
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.errors import CoordqError
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
+
+def find_hook_lists() -> list[list[object]]:
+    """Returns the three lists in which the interpreter keeps the hooks of `os.register_at_fork`."""
+
+    def marker() -> None:
+        pass
+
+    os.register_at_fork(before=marker, after_in_parent=marker, after_in_child=marker)
+    lists = [found for found in gc.get_referrers(marker) if isinstance(found, list)]
+    assert len(lists) == 3
+    return lists
+
+
+HOOK_LISTS = find_hook_lists()
+
+
+def fork_without_hooks() -> int:
+    """Forks as C does, except that the interpreter repairs its own global lock.
+
+    After a bare fork in C, the child hangs if any thread of pytest or of the client happened to be
+    waiting for that lock.
+    """
+    saved = [list(hooks) for hooks in HOOK_LISTS]
+    for hooks in HOOK_LISTS:
+        hooks.clear()
+    try:
+        return os.fork()
+    finally:
+        for hooks, before in zip(HOOK_LISTS, saved, strict=True):
+            hooks[:0] = before
+
 
 def in_fork(work: Callable[[], object]) -> Any:
-    """Returns what `work` returns in a process that C has forked, or the error that it raises."""
+    """Returns what `work` returns in a fork without hooks, or the error that it raises."""
     reader, writer = os.pipe()
-    pid = ctypes.PyDLL(None).fork()
+    pid = fork_without_hooks()
     if pid == 0:
         try:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)

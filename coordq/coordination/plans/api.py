@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Self
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
-from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
@@ -93,10 +92,9 @@ class AsyncPlansAPI(AsyncAPIBase):
             UnrecognizedData: What is stored cannot be read by this version.
         """
         cursor = first_cursor(name, self._shards)
-        key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
-        window_ms = count_or_zero(await self._engine.execute(cursor.shard, "HGET", key, "window"))
+        options = await storage.read_options(self._engine, cursor)
         stored = await storage.load(self._engine, cursor)
-        return PlanView(await run_in_thread(lambda: read_only_replica(stored, window_ms)))
+        return PlanView(await run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
 
     async def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""

@@ -32,7 +32,7 @@ from coordq.work.tasks.options import (
     merge_options,
     template_of_call,
     to_seconds,
-    with_tenant_of,
+    with_tenant,
 )
 from coordq.work.tasks.payload import FLAT, dump_args
 from coordq.work.tasks.result_refs import Mark
@@ -138,7 +138,7 @@ class CheckedTaskBuilder:
         if self._defaults:
             options = merge_options(self._defaults, options)
         if self._parent:
-            options = with_tenant_of(self._parent, options)
+            options = with_tenant(options, self._parent.tenant)
         if not FLAT.issuperset(map(type, values.values())):
             values, options = reveal(values, options)
         if AmbiguousValue in map(type, values.values()):

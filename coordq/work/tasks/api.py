@@ -48,14 +48,16 @@ from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskP
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import (
     TaskTemplate,
+    current_tenant,
     options_key,
-    with_current_tenant,
     with_parent_ids,
+    with_tenant,
 )
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
+from coordq.work.tasks.results.tenant_slot import check_tenant_slot
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import EnqueueCalls, Item, TaskBuilder, split_items
@@ -310,7 +312,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             except TypeError:  # an option is not hashable, such as a mapping
                 template = key = None
             if template is None:
-                options = with_current_tenant(await self._catalog.resolve(name, {**common, **own}))
+                options = await self._catalog.resolve(name, {**common, **own})
+                options = with_tenant(options, current_tenant())
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
                 if filled is options:  # otherwise each item has keys of its own
@@ -356,6 +359,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         with ExitStack() as stack:
             with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
+                if tenant := request.template.spec.tenant:
+                    await check_tenant_slot(self._engine, f"task {name!r}", tenant)
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)
                 note([enqueued])

@@ -376,32 +376,24 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     return merged
 
 
-def with_tenant_of(parent: TaskSpec, options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns the options of a child, which has its parent's tenant unless it names its own.
-
-    This comes before its keys are made, because they depend on the tenant.
-    """
-    if parent.tenant and not options.get("tenant"):
-        return {**options, "tenant": parent.tenant}
-    return options
-
-
 def current_tenant() -> str:
     """Returns the tenant of the handler that runs in this context, or "" if there is none."""
-    specs = [getattr(claim, "spec", None) for claim in current_claims.get()]
+    claims = current_claims.get()
+    if not claims:
+        return ""
+    specs = [getattr(claim, "spec", None) for claim in claims]  # a listener's claim has none
     tenants: set[str] = {getattr(spec, "tenant", "") for spec in specs}
     return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
 
 
-def with_current_tenant(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns the options of a task that a handler enqueues, with that handler's tenant.
+def with_tenant(options: Mapping[str, Any], inherited: str) -> Mapping[str, Any]:
+    """Returns options with the tenant of the handler that starts the task, unless they name one.
 
-    A call or a declaration that names a tenant keeps it, and so does one with `tenant=None`.
+    This comes before the task's keys are made, because they depend on the tenant.
     """
-    if not current_claims.get() or "tenant" in options:
-        return options
-    tenant = current_tenant()
-    return {**options, "tenant": tenant} if tenant else options
+    if inherited and options.get("tenant") is None:
+        return {**options, "tenant": inherited}
+    return options
 
 
 def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -18,7 +18,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, with_current_tenant
+from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, current_tenant, with_tenant
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 
@@ -49,7 +49,7 @@ class TaskBuilder:
         Args:
             near: The id of a task whose shard it shares, if it can.
         """
-        options = with_current_tenant(options)
+        options = with_tenant(options, current_tenant())
         template = self.template(name, fill_keys(name, args, options) if options else options)
         return self.request(template, args, options.get("id"), mailbox, near)
 

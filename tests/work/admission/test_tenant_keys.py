@@ -7,7 +7,16 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client, Context, Flow, Middleware, OutgoingTask
+from coordq import (
+    Agent,
+    AsyncClient,
+    Client,
+    Context,
+    Flow,
+    Middleware,
+    OutgoingTask,
+    allow_blocking_waits,
+)
 from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
 from tests.work.manual_worker import claim_task, fail
@@ -80,7 +89,7 @@ def test_a_map_over_a_result_in_an_included_flow_has_the_tenant(client: Client) 
 
 
 def test_a_handler_passes_its_tenant_on_unless_the_call_has_its_own(client: Client) -> None:
-    """With None, the task belongs to nobody."""
+    """None is the default, so it names no tenant."""
     parents = Agent("parents")
 
     @parents.task
@@ -96,7 +105,72 @@ def test_a_handler_passes_its_tenant_on_unless_the_call_has_its_own(client: Clie
     run_burst(client, parents)
 
     tenants = [client.tasks.get(task_id).spec.tenant for task_id in handle.result(60)]
-    assert tenants == ["acme", "own", ""]
+    assert tenants == ["acme", "own", "acme"]
+
+
+async def run_task(client: AsyncClient, tenant: str | None) -> None:
+    """Enqueues and waits in one call."""
+    await client.tasks.run("answer", {"chat_id": "7"}, tenant=tenant)
+
+
+async def wait_for_task(client: AsyncClient, tenant: str | None) -> None:
+    """The task is known only by its id."""
+    handle = await client.tasks.enqueue("answer", {"chat_id": "7"}, tenant=tenant)
+    await handle.result()
+
+
+async def stream_task(client: AsyncClient, tenant: str | None) -> None:
+    """A stream ends with its task."""
+    handle = await client.tasks.enqueue("answer", {"chat_id": "7"}, tenant=tenant)
+    async for _ in client.tasks.stream(handle.id):
+        pass
+
+
+async def wait_for_flow(client: AsyncClient, tenant: str | None) -> None:
+    """Its nodes inherit the tenant."""
+    flow = Flow("chat", tenant=tenant)
+    flow.task(answer, {"chat_id": "7"})
+    await (await client.flows.run(flow)).result()
+
+
+@pytest.mark.parametrize(
+    ("wait", "concurrency", "awaited_tenant", "is_refused"),
+    [
+        (run_task, 1, None, True),
+        (run_task, 5, None, True),  # five such parents would fill it
+        (run_task, None, None, False),
+        (run_task, 1, "system", False),
+        (wait_for_task, 1, None, True),
+        (wait_for_task, 1, "system", False),
+        (stream_task, 1, None, True),
+        (wait_for_flow, 1, None, True),
+    ],
+)
+def test_a_handler_may_not_block_on_work_that_needs_its_tenants_slot(
+    client: Client,
+    wait: Callable[..., Any],
+    concurrency: int | None,
+    awaited_tenant: str | None,
+    *,
+    is_refused: bool,
+) -> None:
+    """The awaited work has inherited the tenant, so it would never start."""
+    parents = Agent("parents")
+
+    @parents.task
+    async def parent(ctx: Context) -> None:
+        with allow_blocking_waits():
+            await wait(ctx.client, awaited_tenant)
+
+    client.limits.set("tenant", concurrency=concurrency, rate="1000/s")
+    handle = parent.options(tenant="acme").enqueue(client)
+    run_burst(client, agent, parents)
+
+    task = handle.get()
+    assert task.attempt == 1
+    assert (task.error and task.error["code"]) == ("blocking-wait" if is_refused else None)
+    if is_refused and wait is run_task:
+        assert not client.tasks.list(name="answer")
 
 
 def test_a_call_that_expects_its_limit_to_be_filled_gets_a_warning(

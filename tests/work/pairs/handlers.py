@@ -16,6 +16,7 @@ import signal
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from inspect import isawaitable
 from pathlib import Path
 from typing import Any
@@ -179,7 +180,17 @@ class Run:
             case "blocks on a task":
                 self.leave_slot()  # as the worker does for it
                 with coordq.allow_blocking_waits():
-                    assert await done(ctx.client.tasks.run("echo", {"value": 1})) == 1
+                    assert await self.run_other_task() == 1
+
+    async def run_other_task(self) -> Any:
+        """Under its tenant's limit, a handler may block only on a task of another tenant."""
+        run = partial(self.ctx.client.tasks.run, "echo", {"value": 1})
+        try:
+            return await done(run())
+        except CoordqError as error:
+            if error.code != "blocking-wait" or self.case["limits"] != "of its tenant":
+                raise
+        return await done(run(tenant="other"))
 
     async def end(self) -> None:  # noqa: C901 - one case for each value
         match self.case["ending"]:

@@ -108,6 +108,8 @@ def check_ending(trial: Trial) -> Complaints:
     if trial.duplicate == "late" and task.args["part"] == "duplicate":
         return  # its run was interrupted just then, and a waiting task takes the newer arguments
     state, reason, attempts = expected_ending(trial.case)
+    if trial.case["ending"] == "is retried by hand" and trial.duplicate_ids and task.superseded:
+        state = "failed"  # its retry was refused, since it would overwrite the later call
     if task.state != state or not (task.reason or "").startswith(reason):
         yield f"It should be {state} ({reason}), but is {task.state}: {task.error}"
     elif attempts not in (None, task.attempt):

@@ -9,9 +9,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import coordq
 from coordq import Client
-from coordq.errors import CoordqError, DuplicateTask, InvalidInput, NotFound
+from coordq.errors import Conflict, CoordqError, DuplicateTask, InvalidInput, NotFound, QueueFull
 from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.shards.placement import shard_of_task
 from tests.waiting import wait_until
@@ -24,6 +26,7 @@ from tests.work.worker.worker_process import WorkerProcess
 
 ACTIVE_MAX = 8
 """How many cases are enqueued beside each other, once the worker runs."""
+FULL_QUEUES = [queue for queue in QUEUES if queue.startswith("full")]
 POLL_S = 0.1
 PATIENCE_S = 90
 """The test gives up when no case has ended for so long."""
@@ -211,10 +214,24 @@ class Trial:
         is_to_be_retried = self.case["ending"] == "is retried by hand" and not mended.exists()
         if is_to_be_retried and self.task.state == "failed":
             mended.touch()
-            self.client.tasks.retry(self.task.id)
-            return
+            if not self.task.superseded:
+                self._retry()
+                return
+            with pytest.raises(Conflict, match="superseded"):
+                self._retry()
         self.task = self.client.tasks.get(self.task.id)
         self.has_ended = True
+
+    def _retry(self) -> None:
+        """A retry by hand needs room, also for a task that was once forced into its queue."""
+        queue = self.task.spec.queue
+        try:
+            self.client.tasks.retry(self.task.id)
+        except QueueFull:
+            assert queue in FULL_QUEUES
+            self.client.queues.set(queue, max_backlog=1000)
+            self.client.tasks.retry(self.task.id)
+            self.client.queues.set(queue, max_backlog=1)
 
     def explain(self) -> str:
         if self.task is None:
@@ -263,10 +280,9 @@ class Runner:
         return complaints + self._check_redis(trials)
 
     def _fill_queues(self) -> list[Any]:
-        full_queues = [queue for queue in QUEUES if queue.startswith("full")]
-        for queue in full_queues:
+        for queue in FULL_QUEUES:
             self.client.queues.set(queue, max_backlog=1)
-        return [self.client.tasks.enqueue("echo", queue=one, delay="1d") for one in full_queues]
+        return [self.client.tasks.enqueue("echo", queue=one, delay="1d") for one in FULL_QUEUES]
 
     def _start_worker(self) -> None:
         settings = {option: self.options[option] for option in WORKER_OPTIONS}

@@ -40,7 +40,10 @@ class OpenPlans:
         engine = self._engine
         cursor = first_cursor(name, engine.shards)
         new_replica(me)  # with a bad name or without the extra, nothing is created
-        options = await engine.run(calls.create(cursor, new_id() if create else "", wanted))
+        if create or wanted.trim_after:
+            options = await engine.run(calls.create(cursor, new_id() if create else "", wanted))
+        else:
+            options = await storage.read_options(engine, cursor)
         stored = await storage.load(engine, cursor)
         if wanted.window_ms not in (0, options.window_ms):
             raise InvalidOption(

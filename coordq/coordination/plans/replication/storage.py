@@ -6,9 +6,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.calls import PlanCursor, PlanInfo
+from coordq.coordination.plans.calls import PlanCursor, PlanInfo, PlanOptions
 from coordq.coordination.plans.replication.stored_plan import StoredPlan
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -43,6 +44,13 @@ async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
                 f"The snapshot of plan {cursor.name!r} is incomplete. Call `trim()` on a replica "
                 "that is still open, or delete the plan."
             )
+
+
+async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
+    """Reads the options without a script, so that a Redis user who may not write can do it."""
+    key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
+    stored = await engine.execute(cursor.shard, "HMGET", key, "trim_after", "window")
+    return PlanOptions(*map(count_or_zero, stored))
 
 
 async def _read_snapshot(engine: AsyncEngine, cursor: PlanCursor) -> bytes | None:

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final
 
 from coordq.base import inline
-from coordq.base.blocking_waits import check_may_wait
 from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.async_loop_runner import AsyncLoopRunner
@@ -22,6 +21,7 @@ from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
 from coordq.work.tasks.results.progress_poller import new_wait_recorder
+from coordq.work.tasks.results.tenant_slot import check_may_block
 
 ENDED_READ_S: Final = 1.0
 """How long a read of an ended task may take after the timeout, before it is looked at again."""
@@ -48,7 +48,7 @@ class AsyncOutputStreams:
     async def _items(
         self, reader: OutputReader, task_id: str, timeout: float | None, *, children: bool
     ) -> AsyncIterator[OutputItem]:
-        check_may_wait(self._engine.namespace, "task", task_id)
+        await check_may_block(self._engine, "task", task_id)
         began = monotonic()
         recorder = new_wait_recorder(self._engine)
         while True:

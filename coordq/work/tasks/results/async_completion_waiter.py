@@ -20,6 +20,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.tasks.results.tenant_slot import check_may_block
 
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
@@ -56,7 +57,7 @@ class AsyncCompletionWaiter(Generic[T]):
                 known: T = ended
                 return known
             if timeout is None or timeout > 0:
-                blocking_waits.check_may_wait(self._engine.namespace, self._kind.noun, subject)
+                await check_may_block(self._engine, self._kind.noun, subject)
             return await wait(timeout)
 
     def expect(self, subject: str) -> AbstractContextManager[_Wait[T]]:

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import uuid4
 
 from coordq.base import features, inline
-from coordq.base.blocking_waits import blocking_call_hook, check_may_wait, current_claims, waiting
+from coordq.base.blocking_waits import blocking_call_hook, current_claims, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.process_local import ProcessLocal
@@ -20,6 +20,7 @@ from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import CompletionKind
 
 T = TypeVar("T")
@@ -63,7 +64,7 @@ class CompletionWaiter(Generic[T]):
         with self.expect(subject) as wait:
             (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is None and (timeout is None or timeout > 0):
-                check_may_wait(self._engine.namespace, self._kind.noun, subject)
+                check_may_block(self._engine, self._kind.noun, subject)
             return wait(timeout) if ended is None else ended
 
     @contextmanager

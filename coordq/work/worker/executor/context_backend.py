@@ -49,7 +49,7 @@ from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
-from coordq.work.tasks.options import to_seconds, with_tenant_of, without_shedding
+from coordq.work.tasks.options import to_seconds, with_tenant, without_shedding
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
@@ -182,7 +182,8 @@ class ContextBackend:
                 return task_id
         name, args, options = _task_without_flow(child)
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
-        options = {"result_ttl": SPAWNED_TTL_S, **with_tenant_of(claim.spec, resolved), "id": None}
+        resolved = with_tenant(resolved, claim.spec.tenant)
+        options = {"result_ttl": SPAWNED_TTL_S, **resolved, "id": None}
         if child.after and options.get("unique") is not None:
             raise InvalidOption(
                 "unique= cannot be combined with after=: a task that waits holds no unique key. "

@@ -5,9 +5,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.calls import PlanCursor, PlanInfo
+from coordq.coordination.plans.calls import PlanCursor, PlanInfo, PlanOptions
 from coordq.coordination.plans.replication.stored_plan import StoredPlan
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -42,6 +43,13 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
                 f"The snapshot of plan {cursor.name!r} is incomplete. Call `trim()` on a replica "
                 "that is still open, or delete the plan."
             )
+
+
+def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
+    """Reads the options without a script, so that a Redis user who may not write can do it."""
+    key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
+    stored = engine.execute(cursor.shard, "HMGET", key, "trim_after", "window")
+    return PlanOptions(*map(count_or_zero, stored))
 
 
 def _read_snapshot(engine: Engine, cursor: PlanCursor) -> bytes | None:

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from coordq.base import inline
-from coordq.base.blocking_waits import check_may_wait
 from coordq.base.clock import monotonic
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.sync_engine import Engine
@@ -20,6 +19,7 @@ from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results._sync.progress_poller import new_wait_recorder
+from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import TASKS
 
 ENDED_READ_S: Final = 1.0
@@ -47,7 +47,7 @@ class OutputStreams:
     def _items(
         self, reader: OutputReader, task_id: str, timeout: float | None, *, children: bool
     ) -> Iterator[OutputItem]:
-        check_may_wait(self._engine.namespace, "task", task_id)
+        check_may_block(self._engine, "task", task_id)
         began = monotonic()
         recorder = new_wait_recorder(self._engine)
         while True:

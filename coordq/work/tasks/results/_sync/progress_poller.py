@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from coordq.base import features, inline
-from coordq.base.blocking_waits import FOLLOWING, check_may_wait, current_claims
+from coordq.base.blocking_waits import FOLLOWING, current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -27,6 +27,7 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
+from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import CompletionKind
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ class ProgressPoller(APIBase, Generic[T]):
                 return
             if late:
                 raise self._completion.too_late(subject, timeout or 0)
-            check_may_wait(self._namespace, self._completion.noun, subject)
+            check_may_block(self._engine, self._completion.noun, subject)
             if recorder is not None:
                 recorder.record(subject)
             if inline.runner is not None:

@@ -1,0 +1,50 @@
+# Generated from ../tenant_slot.py by scripts/generate_sync_client.py: do not edit.
+"""Refuses a blocking wait for work that needs a slot of the waiting handler's own tenant.
+
+What a handler enqueues inherits its tenant, and so counts against the same limit although nobody
+has asked for that. Once enough handlers of a tenant wait, none of the awaited tasks can start.
+"""
+
+from __future__ import annotations
+
+from coordq.base.blocking_waits import check_may_wait, refused_namespace
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError
+from coordq.work.limits.calls import get_limits
+from coordq.work.limits.model import LIMITS_SHARD
+from coordq.work.tasks.model import read_task
+from coordq.work.tasks.options import current_tenant
+
+
+def check_may_block(engine: Engine, noun: str, subject: str) -> None:
+    """Raises CoordqError (blocking-wait) unless the caller may block on a task or flow.
+
+    Args:
+        noun: "task" or "flow".
+        subject: Its id.
+    """
+    check_may_wait(engine.namespace, noun, subject)
+    tenant = current_tenant()
+    if tenant and noun == "task":
+        shard = shard_of(subject)
+        key = keys.task(keys.root(engine.namespace, shard), subject)
+        record = engine.execute(shard, "GET", key)
+        tenant = read_task(subject, record).spec.tenant if record else ""
+    check_tenant_slot(engine, f"{noun} {subject}", tenant)
+
+
+def check_tenant_slot(engine: Engine, awaited: str, tenant: str) -> None:
+    """Raises CoordqError (blocking-wait) if the handler holds a slot that `tenant`'s tasks need."""
+    is_allowed_by_user = refused_namespace.get() == ""  # otherwise it waits in another namespace
+    if not tenant or tenant != current_tenant() or not is_allowed_by_user:
+        return
+    views = engine.run(get_limits(LIMITS_SHARD, f"tenant:{tenant}"))
+    if any(view.limit and view.limit.concurrency for view in views):
+        raise CoordqError(
+            f"A task of tenant {tenant!r} may not block on {awaited}: both count against the "
+            "concurrency of that tenant, so they can deadlock. Use ctx.spawn and ctx.wait_for, "
+            f"which frees the slot, or give the awaited work another tenant.",
+            code="blocking-wait",
+        )
