@@ -73,7 +73,7 @@ def check_refusal(trial: Trial, words: list[str]) -> Complaints:
         yield f"Its refusal does not name {words}: {message}"
 
 
-def expected_ending(case: Case) -> Ending:
+def expected_ending(case: Case, *, is_superseded: bool) -> Ending:
     attempts = case.task_options().get("max_attempts", 9)
     after_its_error = 1 if case["no_retry_on"] else attempts
     after_other_errors = 1 if case["retry_on"] else attempts
@@ -89,7 +89,8 @@ def expected_ending(case: Case) -> Ending:
         "returns": ("succeeded", "", 1),
         "fails once": ("succeeded", "", 2) if after_its_error > 1 else error,
         "always fails": error,
-        "is retried by hand": ("succeeded", "", 1),
+        # The retry of a superseded task is refused, since it would overwrite the later call.
+        "is retried by hand": ("failed" if is_superseded else "succeeded", "", 1),
         "crashes once": one_crash,
         "always crashes": crashes,
         "times out": timeout,
@@ -107,9 +108,8 @@ def check_ending(trial: Trial) -> Complaints:
     task = trial.task
     if trial.duplicate == "late" and task.args["part"] == "duplicate":
         return  # its run was interrupted just then, and a waiting task takes the newer arguments
-    state, reason, attempts = expected_ending(trial.case)
-    if trial.case["ending"] == "is retried by hand" and trial.duplicate_ids and task.superseded:
-        state = "failed"  # its retry was refused, since it would overwrite the later call
+    is_superseded = bool(trial.duplicate_ids) and task.superseded
+    state, reason, attempts = expected_ending(trial.case, is_superseded=is_superseded)
     if task.state != state or not (task.reason or "").startswith(reason):
         yield f"It should be {state} ({reason}), but is {task.state}: {task.error}"
     elif attempts not in (None, task.attempt):
