@@ -346,8 +346,7 @@ class Flow:
         for part in parts:
             previous = nodes[-1] if nodes else None
             if isinstance(part, Node):
-                for link in links(self, part.key, previous or after):
-                    self.edge(link.node, part)
+                self._add_parents(part, previous or after)
                 nodes.append(part)
                 continue
             task, args, own_options = self._split_task(part)
@@ -357,22 +356,36 @@ class Flow:
         return NodeGroup(self, nodes)
 
     def group(self, *parts: Any, **options: Any) -> NodeGroup:
-        """Groups nodes that run side by side. Tasks are added as nodes, as in `chain`."""
+        """Groups nodes that run side by side. Tasks are added as nodes, as in `chain`.
+
+        Args:
+            *parts: Nodes, groups, tasks, (task, args) or (task, args, options).
+            **options: For all tasks that are added; `after` is for all parts.
+        """
         if not parts:
             return self._empty_group("group", options)
         nodes: list[Node] = []
         for part in parts:
             if isinstance(part, NodeGroup):
-                nodes += part  # this refuses a map over a result
-                nodes += filter(is_placeholder, part.awaited_nodes)
+                # Iterating refuses a map over a result.
+                existing = [*part, *filter(is_placeholder, part.awaited_nodes)]
             elif isinstance(part, Node):
-                nodes.append(part)
+                existing = [part]
             else:
                 task, args, own_options = self._split_task(part)
                 nodes.append(self.task(task, args, **{**options, **own_options}))
-        for node in nodes:
-            check_owner(self, self.name, node)
+                continue
+            for node in existing:
+                check_owner(self, self.name, node)
+                self._add_parents(node, options.get("after", ()))
+            nodes += existing
         return NodeGroup(self, nodes)
+
+    def _add_parents(self, node: Node, after: Any) -> None:
+        """Applies `after` to a node that exists already."""
+        for link in links(self, node.key, after):
+            on, if_failed = link.on or "success", link.if_failed or "fail"
+            self.edge(link.node, node, on=on, if_failed=if_failed, when=link.when)
 
     # -- edges ---------------------------------------------------------------------------------
 

@@ -154,3 +154,20 @@ def test_an_empty_group_is_not_one_of_the_needed_parents() -> None:
 
     with pytest.raises(InvalidFlow, match="needs 1 of 0 parents"):
         flow.compile()
+
+
+@pytest.mark.parametrize("combine", [Flow.group, Flow.chain])
+@pytest.mark.parametrize("on", ["success", "failure"])
+def test_after_applies_to_a_part_that_is_a_node_already(
+    client: Client, combine: Any, on: str
+) -> None:
+    """Otherwise it would start at once, or after the wrong outcome."""
+    flow = Flow("order")
+    charge = flow.task("charge")
+    combine(flow, flow.task("notify"), after=charge.link(on=on))
+
+    view = client.flows.run(flow).get()
+
+    notify = view.node("notify")
+    assert notify.state == "waiting"
+    assert [edge.on for edge in view.edges if edge.child == notify.id] == [on]
