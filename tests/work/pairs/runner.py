@@ -59,6 +59,7 @@ class Trial:
         self.duplicate = ""
         """What became of its duplicate; "late" if the task changed its state at the same time."""
         self.duplicate_ids: list[str] = []
+        self.was_retried = False
         self.has_ended = False
         self.folder.mkdir()
         (self.folder / "notes").touch()
@@ -104,7 +105,9 @@ class Trial:
         """A chosen id has to be of the shard of the task's unique key."""
         if not self.case["unique"]:
             return 0
-        spec = make_template(self.case.name, DEFAULTS.merge(unique=str(ACCOUNT))).spec
+        tenant = self.case.task_options().get("tenant")
+        options = DEFAULTS.merge(unique=str(ACCOUNT), tenant=tenant)
+        spec = make_template(self.case.name, options).spec
         return shard_of_task(spec, self.case["shards"])
 
     def pause(self) -> None:
@@ -210,12 +213,12 @@ class Trial:
         others = [*self.helpers(), *map(self.client.tasks.get, self.duplicate_ids)]
         if not all(other.state.ended for other in others):
             return
-        mended = self.folder / "mended"
-        is_to_be_retried = self.case["ending"] == "is retried by hand" and not mended.exists()
+        is_to_be_retried = self.case["ending"] == "is retried by hand" and not self.was_retried
         if is_to_be_retried and self.task.state == "failed":
-            mended.touch()
+            (self.folder / "mended").touch()
             if not self.task.superseded:
-                self._retry()
+                with suppress(DuplicateTask):  # a debounced duplicate keeps the key for a while
+                    self._retry()
                 return
             with pytest.raises(Conflict, match="superseded"):
                 self._retry()
@@ -230,12 +233,16 @@ class Trial:
         except QueueFull:
             assert queue in FULL_QUEUES
             self.client.queues.set(queue, max_backlog=1000)
-            self.client.tasks.retry(self.task.id)
-            self.client.queues.set(queue, max_backlog=1)
+            try:
+                self.client.tasks.retry(self.task.id)
+            finally:
+                self.client.queues.set(queue, max_backlog=1)
+        self.was_retried = True
 
     def explain(self) -> str:
         if self.task is None:
-            return "It has neither a task nor a refusal."
+            schedules = [one for one in self.client.schedules.list() if one.name == self.case.name]
+            return f"It has neither a task nor a refusal. Its schedules: {schedules}"
         unfinished = [task for task in (self.task, *self.helpers()) if not task.state.ended]
         return " ".join(f"{task.name}: {self.client.tasks.why(task.id)}" for task in unfinished)
 

@@ -46,6 +46,6 @@ async def check_tenant_slot(engine: AsyncEngine, awaited: str, tenant: str) -> N
         raise CoordqError(
             f"A task of tenant {tenant!r} may not block on {awaited}: both count against the "
             "concurrency of that tenant, so they can deadlock. Use ctx.spawn and ctx.wait_for, "
-            f"which frees the slot, or give the awaited work another tenant.",
+            "which frees the slot, or give the awaited work another tenant.",
             code="blocking-wait",
         )

@@ -45,6 +45,6 @@ def check_tenant_slot(engine: Engine, awaited: str, tenant: str) -> None:
         raise CoordqError(
             f"A task of tenant {tenant!r} may not block on {awaited}: both count against the "
             "concurrency of that tenant, so they can deadlock. Use ctx.spawn and ctx.wait_for, "
-            f"which frees the slot, or give the awaited work another tenant.",
+            "which frees the slot, or give the awaited work another tenant.",
             code="blocking-wait",
         )
