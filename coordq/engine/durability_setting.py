@@ -16,14 +16,14 @@ from coordq.engine.durability import SETTING_VALID_S, DurabilityStatus, may_wait
 from coordq.errors import NotReplicated, RedisAccessDenied
 
 if TYPE_CHECKING:
-    from coordq.engine.async_engine import AsyncEngine
+    from coordq.engine.protocol import AsyncAbstractEngine
 
 POLL_S: Final = 0.2
 
 _log = logging.getLogger("coordq")
 
 
-async def read_status(engine: AsyncEngine) -> DurabilityStatus:
+async def read_status(engine: AsyncAbstractEngine) -> DurabilityStatus:
     """Returns the setting and the number of replicas. It does not wait for them."""
     if not engine.address.can_have_replicas:
         return DurabilityStatus(is_on=False, replicas=0)
@@ -39,7 +39,7 @@ async def read_status(engine: AsyncEngine) -> DurabilityStatus:
     )
 
 
-async def turn_on(engine: AsyncEngine) -> None:
+async def turn_on(engine: AsyncAbstractEngine) -> None:
     """Turns the setting on. It applies to each call that any process begins after this returns.
 
     Raises:
@@ -54,12 +54,12 @@ async def turn_on(engine: AsyncEngine) -> None:
         await engine.execute(shard, "EXISTS", keys.meta(keys.root(engine.namespace, shard)))
 
 
-async def turn_off(engine: AsyncEngine) -> None:
+async def turn_off(engine: AsyncAbstractEngine) -> None:
     """Turns the setting off, also for processes whose URL has it. Waiting calls return."""
     await _store(engine, b"off")
 
 
-async def apply_url(engine: AsyncEngine) -> None:
+async def apply_url(engine: AsyncAbstractEngine) -> None:
     """Turns the setting on for a URL that asks for it, unless an operator has turned it off."""
     if not may_wait():
         return  # whoever only watches the fleet changes nothing
@@ -74,7 +74,7 @@ async def apply_url(engine: AsyncEngine) -> None:
             await turn_on(engine)
 
 
-async def _check_servers(engine: AsyncEngine) -> None:
+async def _check_servers(engine: AsyncAbstractEngine) -> None:
     """Refuses servers on which every call would fail. Replicas that are starting get some time."""
     address = engine.address
     if not address.can_have_replicas:
@@ -98,7 +98,7 @@ async def _check_servers(engine: AsyncEngine) -> None:
         await sleep(POLL_S)
 
 
-async def _store(engine: AsyncEngine, setting: bytes) -> None:
+async def _store(engine: AsyncAbstractEngine, setting: bytes) -> None:
     asked_at = monotonic()
     # New processes read shard 0. It comes last, so that they finish an interrupted `apply_url`.
     for shard in reversed(range(engine.shards)):

@@ -11,6 +11,7 @@ from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Confirmation, Durability
+from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption, SchemaMismatch
@@ -33,11 +34,15 @@ class EngineBase:
         self.address = address
         self.namespace = address.namespace
         self.redis_timeout_s = redis_timeout_s
+        self.reply_timeout_s: float = REPLY_TIMEOUT_S
+        """How long one attempt waits for its reply."""
         self.encoder = CommandEncoder(address.namespace)
         self.durability = Durability(address, self.encoder)
         self.rights_checked: set[int] = set()
         """The shards on which `acl.check_rights` has passed since the last outage or denial."""
         self.loss_detector = LossDetector(address.kind, address.path)
+        self.outages: dict[int, ConnectionLost] = {}
+        """The shards whose last call has failed, and why."""
         self.uses_default_url = False
         """Whether it is the default client's, and uses the embedded server as no URL is set."""
         self._name = name
@@ -72,6 +77,14 @@ class EngineBase:
         if not self._has_deadlines:  # see `limit_only_retries`: the caller repeats the call
             deadline = Deadline(REPLY_TIMEOUT_S)
         return Confirmation(self.durability, shard, deadline)
+
+    def mark_outdated(self, shard: int) -> None:
+        """Makes the next connection to a shard ask the locator again for the server.
+
+        To be called when the server broke a connection, when it said that it is not the right one,
+        and when a caller gave up waiting: a frozen server breaks no connection.
+        """
+        self._outdated.add(shard)
 
     def begin_closing(self) -> None:
         """Lets the last calls of a client share one deadline, if Redis does not answer them."""

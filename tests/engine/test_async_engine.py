@@ -237,7 +237,7 @@ def test_a_frozen_server_times_out(
         assert await dedicated.execute("ECHO", "after") == b"after"
         await dedicated.close()
 
-    monkeypatch.setattr("coordq.engine.async_engine.REPLY_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("coordq.engine.engine_base.REPLY_TIMEOUT_S", 0.3)
     run_scenario(scenario, server.url, namespace, redis_timeout_s=60)
 
 

@@ -22,7 +22,7 @@ from tests.waiting import wait_until
 def no_other_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wait that ignores the deadline hangs, so no test has to measure time."""
     monkeypatch.setattr("coordq.engine.sync_engine.REPLY_TIMEOUT_S", 3600.0)
-    monkeypatch.setattr("coordq.engine.async_engine.REPLY_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr("coordq.engine.engine_base.REPLY_TIMEOUT_S", 3600.0)
     monkeypatch.setattr("coordq.engine.server_discovery.CONNECT_TIMEOUT_S", 3600.0)
 
 

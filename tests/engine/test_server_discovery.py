@@ -160,7 +160,7 @@ def test_a_new_master_replaces_all_idle_connections(
     server_binary: object, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Idle connections to a frozen master stay open, and would time out one by one."""
-    monkeypatch.setattr("coordq.engine.async_engine.REPLY_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr("coordq.engine.engine_base.REPLY_TIMEOUT_S", 3600.0)
 
     async def scenario(sentinel_group: SentinelGroup) -> None:
         async with await open_async_engine(sentinel_group.url, namespace=namespace) as engine:

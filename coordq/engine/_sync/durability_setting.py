@@ -15,14 +15,14 @@ from coordq.engine.sync_concurrency import sleep
 from coordq.errors import NotReplicated, RedisAccessDenied
 
 if TYPE_CHECKING:
-    from coordq.engine.sync_engine import Engine
+    from coordq.engine._sync.protocol import AbstractEngine
 
 POLL_S: Final = 0.2
 
 _log = logging.getLogger("coordq")
 
 
-def read_status(engine: Engine) -> DurabilityStatus:
+def read_status(engine: AbstractEngine) -> DurabilityStatus:
     """Returns the setting and the number of replicas. It does not wait for them."""
     if not engine.address.can_have_replicas:
         return DurabilityStatus(is_on=False, replicas=0)
@@ -38,7 +38,7 @@ def read_status(engine: Engine) -> DurabilityStatus:
     )
 
 
-def turn_on(engine: Engine) -> None:
+def turn_on(engine: AbstractEngine) -> None:
     """Turns the setting on. It applies to each call that any process begins after this returns.
 
     Raises:
@@ -53,12 +53,12 @@ def turn_on(engine: Engine) -> None:
         engine.execute(shard, "EXISTS", keys.meta(keys.root(engine.namespace, shard)))
 
 
-def turn_off(engine: Engine) -> None:
+def turn_off(engine: AbstractEngine) -> None:
     """Turns the setting off, also for processes whose URL has it. Waiting calls return."""
     _store(engine, b"off")
 
 
-def apply_url(engine: Engine) -> None:
+def apply_url(engine: AbstractEngine) -> None:
     """Turns the setting on for a URL that asks for it, unless an operator has turned it off."""
     if not may_wait():
         return  # whoever only watches the fleet changes nothing
@@ -73,7 +73,7 @@ def apply_url(engine: Engine) -> None:
             turn_on(engine)
 
 
-def _check_servers(engine: Engine) -> None:
+def _check_servers(engine: AbstractEngine) -> None:
     """Refuses servers on which every call would fail. Replicas that are starting get some time."""
     address = engine.address
     if not address.can_have_replicas:
@@ -97,7 +97,7 @@ def _check_servers(engine: Engine) -> None:
         sleep(POLL_S)
 
 
-def _store(engine: Engine, setting: bytes) -> None:
+def _store(engine: AbstractEngine, setting: bytes) -> None:
     asked_at = monotonic()
     # New processes read shard 0. It comes last, so that they finish an interrupted `apply_url`.
     for shard in reversed(range(engine.shards)):

@@ -1,0 +1,370 @@
+# Generated from ../protocol.py by scripts/generate_sync_client.py: do not edit.
+"""What both engines say to Redis, and in which order: the checks, the repeats, the replicas.
+
+The engines add only what differs between threads and event loops: how they connect, pool their
+connections and limit a wait.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from typing import Any, Generic, Protocol, Self, TypeVar
+
+from coordq.base import clock
+from coordq.engine import acl, schema
+from coordq.engine.call import Argument, Call, next_page, trim_history
+from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
+from coordq.engine.engine_base import EngineBase
+from coordq.engine.reconnect import (
+    check_may_repeat,
+    note_sent,
+    raise_unreachable,
+    retry_until_connected,
+)
+from coordq.engine.redis_errors import (
+    ConnectionLost,
+    NoScriptError,
+    connection_errors,
+    ignore_refused_command,
+    reply_errors,
+    translate,
+)
+from coordq.engine.sync_concurrency import sleep
+from coordq.engine.wire import pack, read_reply
+from coordq.errors import (
+    CoordqError,
+    NotFound,
+    NotReplicated,
+    RedisAccessDenied,
+    RedisFull,
+    SchemaMismatch,
+)
+
+T = TypeVar("T")
+
+
+class ServerConnection(Protocol):
+    """One connection: it sends encoded requests, and receives replies in order."""
+
+    def send(self, packed: bytes) -> None:
+        """Sends an encoded request."""
+
+    def receive(self) -> Any:
+        """Receives the reply to the oldest open request."""
+
+    def close(self) -> None:
+        """Closes the connection."""
+
+
+class AbstractEngine(EngineBase, ABC):
+    """A namespace on a Redis server."""
+
+    @abstractmethod
+    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+        """Runs one call, and repeats it if the connection is lost.
+
+        Args:
+            deadline: The deadline of a call that has already begun. Defaults to a new one.
+
+        Raises:
+            RedisUnreachable: If Redis has not answered by the deadline.
+            RedisFull: If Redis has no memory left.
+            ReadOnly: If the fleet or the server takes no writes.
+            UnrecognizedData: If a key holds something that coordq did not write.
+            CoordqError: If the script fails (`script-error`).
+        """
+
+    @abstractmethod
+    def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
+        """Runs a call on a connection of the pool. Another call may be waiting for this one."""
+
+    @abstractmethod
+    def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
+        """Runs a plain command on the shard's server and returns its raw reply.
+
+        Args:
+            timeout_s: How long a blocking command may block, on top of `redis_timeout_s`.
+        """
+
+    @abstractmethod
+    def check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
+        """Raises one of the `connection_errors` if the connection's server is no longer master."""
+
+    @abstractmethod
+    def close_idle(self, shard: int) -> None:
+        """Closes the idle connections of a shard, since their server may be gone."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Closes all connections. Closing twice is fine."""
+
+    def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
+        """Runs a command that a managed Redis may have disabled; None if it has."""
+        with ignore_refused_command():
+            return self.execute(shard, *command)
+
+    def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
+        """Runs `LossDetector.check`, without waiting for replicas."""
+        call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
+        with skip_replica_wait():
+            return self.run(call)
+
+    def explain_missing(self, shard: int, error: NotFound) -> NotFound:
+        """Returns an error that names the loss of a missing task or flow, or else `error`."""
+        if self.loss_detector.watches(shard):
+            with suppress(CoordqError):  # the caller has its answer, with or without the cause
+                self.check_data_loss(shard)
+        return self.loss_detector.explain(error)
+
+    def start(self) -> Self:
+        """Greets the server and applies the URL's settings. Closes the engine if that fails."""
+        try:
+            self.greet()
+            if self.address.wants_durability:
+                from coordq.engine._sync.durability_setting import apply_url
+
+                apply_url(self)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def greet(self) -> None:
+        """Checks the server, and reads the layout of the namespace."""
+        asked_ms = clock.now_ms()
+        info = self.execute_if_allowed(0, "INFO")
+        schema.check(info, self.address)
+        schema.compare_clocks(info, asked_ms=asked_ms)
+        self.shards = self.run(schema.hello(self.address, self.durability))
+
+    def confirm_layout(self, shard: int, deadline: Deadline) -> None:
+        """Raises SchemaMismatch unless the namespace still has our shards."""
+        with self._confirming_layout():
+            self._run_pooled(
+                schema.hello(self.address, self.durability, known=self.shards), deadline
+            )
+        if shard:
+            self._run_pooled(schema.copy_layout(shard, self.shards), deadline)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+E = TypeVar("E", bound=AbstractEngine)
+C = TypeVar("C", bound=ServerConnection)
+
+
+class ShardConnection(ABC, Generic[E, C]):
+    """One connection to one shard, which is replaced when it breaks. Not for concurrent use."""
+
+    __slots__ = ("_deadline", "_engine", "connection", "shard")
+
+    def __init__(
+        self, engine: E, shard: int, connection: C | None = None, deadline: Deadline = NO_DEADLINE
+    ) -> None:
+        self._engine = engine
+        self._deadline = deadline
+        """The deadline of the current call."""
+        self.shard = shard
+        self.connection = connection
+
+    @abstractmethod
+    def _connect(self) -> C:
+        """Returns a connection without an open request. Raises ConnectionLost."""
+
+    @abstractmethod
+    def _keep(self, connection: C) -> None:
+        """Takes back a connection whose replies have all been read."""
+
+    @abstractmethod
+    def _discard(self, connection: C, error: BaseException) -> None:
+        """Closes a connection that was lost, or whose caller has stopped waiting."""
+
+    @abstractmethod
+    def _time_limit(
+        self, connection: C, wait_s: float, block_s: float, /
+    ) -> AbstractContextManager[None]:
+        """Limits the waits of a connection in the block to `wait_s`, on top of `block_s`."""
+
+    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+        """Runs one call; the same arguments and errors as the engine's `run`."""
+        self._deadline = deadline or self._engine.new_deadline()
+        packed = self._engine.encoder.pack(call)
+        reply = self._repeat_if_lost(lambda: self._run_script(call, packed))
+        while call.paged and reply[0]:  # the cursor, which is empty after the last page
+            reply = self.run(next_page(call, reply))
+        return read_reply(call, reply)
+
+    def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
+        """Runs a plain command; `timeout_s` as in the engine's `execute`."""
+        self._deadline = self._engine.new_deadline()
+        packed = pack(command)
+        name = str(command[0])
+        return self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
+
+    def _repeat_if_lost(self, attempt: Callable[[], T]) -> T:
+        """Repeats `attempt` after lost connections, and keeps the engine's `outages` current."""
+        engine = self._engine
+        try:
+            reply = attempt()
+        except ConnectionLost as error:
+            # A copy, since the traceback of the error would keep the call's arguments alive.
+            engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
+            engine.close_idle(self.shard)
+            where = engine.address.shown
+            if self._deadline.left_s <= 0:
+                raise_unreachable(error, where, engine.redis_timeout_s)
+            reply = retry_until_connected(
+                attempt,
+                where=where,
+                redis_timeout_s=engine.redis_timeout_s,
+                deadline=self._deadline,
+            )
+        engine.outages.pop(self.shard, None)
+        return reply
+
+    def _check_shard(self) -> None:
+        """Checks the user's rights and looks for lost data, at first and after each outage."""
+        engine = self._engine
+        if self.shard not in engine.rights_checked:
+            check = acl.check_rights(engine.namespace, self.shard)
+            check.read(self._run_by_sha_or_source(check, engine.encoder.pack(check)))
+            engine.rights_checked.add(self.shard)
+            engine.loss_detector.checked.discard(self.shard)
+        if self.shard not in engine.loss_detector.checked:
+            self._look_for_loss()
+
+    def _run_script(self, call: Call[Any], packed: bytes) -> Any:
+        """Runs a script, after checking the shard and, if Redis asks, the layout."""
+        check_may_repeat(call, self._engine.address)
+        self._check_shard()
+        note_sent(call)
+        try:
+            return self._run_by_sha_or_source(call, packed)
+        except SchemaMismatch:
+            self._look_for_loss()
+            self._engine.confirm_layout(self.shard, self._deadline)
+            return self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
+        except RedisFull:
+            trim = trim_history(self.shard)
+            if not self._run_by_sha_or_source(trim, self._engine.encoder.pack(trim)):
+                raise
+        # Repeating it is safe: a full Redis refuses a script only at its first write.
+        return self._run_script(call, packed)
+
+    def _look_for_loss(self) -> None:
+        """Checks the shard on the way to another call, which a refusal here must not fail."""
+        engine = self._engine
+        detector = engine.loss_detector
+        if detector.watches(self.shard):
+            call = detector.check(self.shard, durable=engine.durability.is_on, marking=True)
+            with skip_replica_wait(), suppress(CoordqError):
+                read_reply(call, self._run_by_sha_or_source(call, engine.encoder.pack(call)))
+        detector.checked.add(self.shard)
+
+    def _run_by_sha_or_source(self, call: Call[Any], packed: bytes) -> Any:
+        try:
+            return self._round_trip(packed, call.script)
+        except NoScriptError:
+            return self._round_trip(self._engine.encoder.pack_eval(call), call.script)
+
+    def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
+        """Sends a request and returns its reply. Connects first if necessary.
+
+        The connection is kept only once its reply has been read. Otherwise the next request would
+        get the reply to this one.
+
+        Args:
+            packed: The encoded request, or b"" if it was sent ahead on `self.connection`.
+            operation: The name of the command or script, for errors.
+            block_s: How long the command may block. This does not count towards the deadline.
+        """
+        connection = self.connection or self._connect()
+        self.connection = None
+        wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
+        if block_s:
+            self._deadline.postpone(block_s)
+        try:
+            if packed and self._engine.durability.applies_to(operation):
+                reply = self._exchange_confirmed(connection, packed, wait_s, block_s)
+            else:
+                with self._time_limit(connection, wait_s, block_s):
+                    if packed:
+                        connection.send(packed)
+                    reply = connection.receive()
+            self._engine.check_not_replaced(connection, self._deadline)
+        except NotReplicated:  # it is an OSError too, but the connection is in order
+            self._keep(connection)
+            raise
+        except connection_errors() as error:
+            raise self._after_error(error, connection, operation) from error
+        except BaseException as error:
+            self._discard(connection, error)
+            raise
+        self._keep(connection)
+        return reply
+
+    def _after_error(self, error: Exception, connection: C, operation: str) -> Exception:
+        """Keeps or closes the connection of a failed request, and returns the error to raise."""
+        translated = translate(error, operation, self._engine.address)
+        if isinstance(translated, ConnectionLost | RedisAccessDenied):
+            self._engine.rights_checked.clear()
+        if isinstance(translated, ConnectionLost):
+            self._discard(connection, translated)
+        else:
+            self._keep(connection)
+        return translated
+
+    def _exchange_confirmed(
+        self, connection: C, packed: bytes, wait_s: float, block_s: float
+    ) -> Any:
+        """Sends a request, and returns its reply when the replicas have all that it shows."""
+        engine = self._engine
+        if not block_s and engine.durability.needs_replica_check(self.shard):
+            check = engine.new_confirmation(self.shard, self._deadline)
+            self._wait_for_replicas(check, connection)
+            wait_s = self._deadline.limit(wait_s)
+        confirmation = engine.new_confirmation(self.shard, self._deadline)
+        requests = [packed, *confirmation.next_round()]
+        reply, *replies = self._exchange(connection, requests, wait_s, block_s)
+        if isinstance(reply, Exception):
+            engine.durability.require_replica_check(self.shard)
+            raise reply
+        shows_nothing = block_s > 0 and reply is None
+        if not confirmation.is_complete(replies) and not shows_nothing:
+            self._wait_for_replicas(confirmation, connection)
+        return reply
+
+    def _wait_for_replicas(self, confirmation: Confirmation, connection: C) -> None:
+        while True:
+            wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
+            replies = self._exchange(connection, confirmation.next_round(), wait_s)
+            if confirmation.is_complete(replies):
+                return
+            # The replicas of a replaced server would never come back.
+            self._engine.check_not_replaced(connection, self._deadline)
+            sleep(confirmation.pause_s)
+
+    def _exchange(
+        self,
+        connection: C,
+        requests: list[bytes],
+        wait_s: float,
+        block_s: float = 0.0,
+    ) -> list[Any]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
+        replies = []
+        with self._time_limit(connection, max(wait_s, ROUND_S), block_s):
+            connection.send(b"".join(requests))
+            for _ in requests:
+                try:
+                    replies.append(connection.receive())
+                except reply_errors() as error:
+                    replies.append(error)
+        return replies
