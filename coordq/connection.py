@@ -6,9 +6,9 @@ import sys
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import features, tracing
-from coordq.base.addresses import configured_consensus_url
+from coordq.base import features, settings
 from coordq.base.durations import Duration, as_seconds
+from coordq.work.process import trace_export
 
 if TYPE_CHECKING:  # each function imports only its own client
     from ssl import SSLContext
@@ -67,8 +67,8 @@ def connect(
         from coordq.engine.sync_engine import open_engine
 
     url, namespace, consensus = _with_defaults(url, namespace, consensus)
-    consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
-    tracing.start_from_environment()
+    consensus = check_consensus_url(consensus)  # a wrong one is refused before connecting
+    trace_export.start_from_environment()
     engine = open_engine(
         url,
         namespace=namespace,
@@ -113,8 +113,8 @@ def connect_async(
     Arguments and errors are those of `coordq.connect`.
     """
     url, namespace, consensus = _with_defaults(url, namespace, consensus)
-    consensus = configured_consensus_url(consensus)
-    tracing.start_from_environment()
+    consensus = check_consensus_url(consensus)
+    trace_export.start_from_environment()
 
     async def open_client() -> AsyncClient:
         from coordq.client import AsyncClient
@@ -147,3 +147,12 @@ def _with_defaults(
         defaults.get("namespace") if namespace is None else namespace,
         defaults.get("consensus") if consensus is None else consensus,
     )
+
+
+def check_consensus_url(url: str | None) -> str | None:
+    """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
+    if url is None and settings.get("CONSENSUS") is None:
+        return None  # most processes import nothing of consensus
+    with features.loading:
+        from coordq.coordination.consensus.store_url import configured_consensus_url
+    return configured_consensus_url(url)

@@ -12,12 +12,12 @@ from coordq.base.ids import child_id, shard_of
 from coordq.errors import NotFound, StaleClaim, suppress_errors
 from coordq.fleet.bus.calls import listener_registry as registry
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
-from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
 from tests.work.shard_client import claim_request, task_request
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace

@@ -6,7 +6,6 @@ import re
 import socket
 from typing import Final
 
-from coordq.base import features, settings
 from coordq.errors import InvalidOption
 
 DEFAULT_PORT: Final = 7946
@@ -104,13 +103,3 @@ def local_host_towards(address: str) -> str | None:
 
 def _bracketed(ip: str) -> str:
     return f"[{ip}]" if ":" in ip else ip
-
-
-def configured_consensus_url(url: str | None) -> str | None:
-    """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
-    chosen = settings.get("CONSENSUS") if url is None else url
-    if chosen is not None:
-        with features.loading:
-            from coordq.coordination.consensus.store_url import parse_store_url
-        parse_store_url(chosen)
-    return chosen

@@ -6,19 +6,13 @@ context of its own task or message. `integrations/opentelemetry.py` sets a trace
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, urlencode
 
-from coordq.base import features, settings
 from coordq.base.blocking_waits import current_claims
 from coordq.base.names import TRACEPARENT
-from coordq.errors import InvalidSetting
-
-if TYPE_CHECKING:
-    from coordq.integrations.opentelemetry import SpanMaker
 
 NoteResult = Callable[[Any], None]
 _NO_SPAN: Final[AbstractContextManager[NoteResult]] = nullcontext(lambda _: None)
@@ -26,25 +20,24 @@ _NO_CONTEXT: Final[Mapping[str, str]] = {}
 CONTEXT_MAX: Final = 8192
 """Characters in the values of a context besides its traceparent, as W3C Baggage allows."""
 
-tracer: SpanMaker | None = None
+
+class Tracer(Protocol):
+    """Makes spans. The methods are described in `integrations/opentelemetry.py`."""
+
+    def current_context(self) -> Mapping[str, str]: ...
+    def current_traceparent(self) -> str: ...
+    def clear_baggage(self) -> None: ...
+    def sending(
+        self, operation: str, destination: object, task: object
+    ) -> AbstractContextManager[NoteResult]: ...
+    def routing(self) -> AbstractContextManager[NoteResult]: ...
+    async def process(
+        self, claim: Any, agent: str, run: Callable[[Any], Awaitable[Any]]
+    ) -> Any: ...
+    def flush(self) -> None: ...
 
 
-def start_from_environment(*, own_process: bool = False) -> None:
-    """Turns tracing on if the variables of OpenTelemetry ask for it.
-
-    Args:
-        own_process: The process is a worker or a command, so nobody else may set up the SDK.
-    """
-    if not settings.wants_traces():
-        return
-    try:
-        with features.loading:
-            from coordq.integrations.opentelemetry import start
-    except InvalidSetting as error:
-        if own_process:  # in an application the variables may be meant for other libraries
-            logging.getLogger("coordq").warning("OTEL_* variables are set. %s", error)
-        return
-    start(own_process=own_process)
+tracer: Tracer | None = None
 
 
 def sending(

@@ -4,12 +4,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from typing import Any, Self
 
 from coordq.engine.async_engine import AsyncEngine
-
-if TYPE_CHECKING:
-    from coordq.client import AsyncClient
 
 
 class AsyncAPIBase:
@@ -21,6 +18,6 @@ class AsyncAPIBase:
         self._shards = engine.shards
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
-        """Builds this API as an attribute of a client."""
+    def for_client(cls, client: Any) -> Self:
+        """Builds this API as an attribute of a client, which a subclass may use for more."""
         return cls(client.engine)

@@ -236,7 +236,7 @@ def _record_error(span: trace.Span, error: dict[str, Any]) -> None:
 
 
 def start(*, own_process: bool) -> None:
-    """Turns tracing on for the `OTEL_*` variables; see `tracing.start_from_environment`."""
+    """Turns tracing on for the `OTEL_*` variables; see `trace_export.start_from_environment`."""
     if tracing.tracer is None:
         instrument()
     has_provider = tracing.tracer is not None and tracing.tracer.provider is not None

@@ -21,13 +21,13 @@ from coordq.base.ids import child_id
 from coordq.base.json_fields import read_json
 from coordq.errors import Refused
 from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.replay.checkpoints import SavedState, read_saved_state
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.control_exceptions import RateLimited, Snooze
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
+from coordq.work.tasks.journal.saved_state import SavedState, read_saved_state
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.result_refs import ParentOutcome
 

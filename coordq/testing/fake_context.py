@@ -20,13 +20,13 @@ from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.replay.checkpoints import SavedState
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.handlers.replay.steps import StepCall, Steps, set_temporarily
 from coordq.work.handlers.replay.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
+from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.spec import TaskSpec
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import ast
 import tomllib
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = sorted(path for path in (ROOT / "coordq").rglob("*.py") if "_sync" not in path.parts)
+
+CYCLE_MAX = 80
 
 # The only modules that read the machine's clock, and its environment.
 CLOCKS = {"coordq/base/clock.py"}
@@ -29,6 +34,67 @@ def test_there_are_no_import_cycles() -> None:
             imports.get(importer, set()).discard(imported)
 
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the modules
+
+
+@pytest.mark.parametrize(
+    ("package", "may_import"),
+    [
+        ("coordq.errors", ()),
+        ("coordq.base", ("coordq.errors",)),
+        ("coordq.engine", ("coordq.errors", "coordq.base")),
+    ],
+)
+def test_the_lowest_folders_import_nothing_from_above(
+    package: str, may_import: tuple[str, ...]
+) -> None:
+    """Every module imports them, so one import for a type would put all into one cycle."""
+    imported = {
+        other
+        for module, others in imports_with_types().items()
+        if module.startswith(package)
+        for other in others
+    }
+
+    assert {other for other in imported if not other.startswith((package, *may_import))} == set()
+
+
+def test_tasks_import_nothing_of_the_fleet() -> None:
+    """The contracts would allow that for a type."""
+    for module, others in imports_with_types().items():
+        if module.startswith("coordq.work.tasks"):
+            assert not any(other.startswith("coordq.fleet") for other in others), module
+
+
+def test_the_largest_cycle_does_not_grow() -> None:
+    """With the imports for types, the client and the handlers need each other, but few others."""
+    imports = imports_with_types()
+    importers: defaultdict[str, set[str]] = defaultdict(set)
+    for module, others in imports.items():
+        for other in others:
+            importers[other].add(module)
+
+    cycle = reachable(imports, "coordq.client") & reachable(importers, "coordq.client")
+
+    assert len(cycle) <= CYCLE_MAX
+
+
+@cache
+def imports_with_types() -> dict[str, set[str]]:
+    """Returns what each hand-written module imports, also in functions and for types."""
+    graph = grimp.build_graph("coordq", cache_dir=None)
+    modules = {module for module in graph.modules if "._sync" not in module}
+    return {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
+
+
+def reachable(edges: Mapping[str, set[str]], start: str) -> set[str]:
+    """Returns the modules to which some chain of edges leads."""
+    found: set[str] = set()
+    left = [start]
+    while left:
+        new = edges[left.pop()] - found
+        found |= new
+        left += new
+    return found
 
 
 def test_every_test_says_why_it_matters() -> None:

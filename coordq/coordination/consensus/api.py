@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
-from coordq.base.addresses import configured_consensus_url
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
@@ -32,6 +31,7 @@ from coordq.coordination.consensus.store_connections import (
     ScopeAddress,
     StoreConnections,
 )
+from coordq.coordination.consensus.store_url import configured_consensus_url
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption

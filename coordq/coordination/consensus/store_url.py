@@ -171,3 +171,11 @@ def _invalid(why: str) -> InvalidInput:
     return InvalidInput(
         f"The address of the consensus store is invalid: {why}.", code="invalid-url"
     )
+
+
+def configured_consensus_url(url: str | None) -> str | None:
+    """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
+    chosen = settings.get("CONSENSUS") if url is None else url
+    if chosen is not None:
+        parse_store_url(chosen)
+    return chosen

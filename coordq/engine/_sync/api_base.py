@@ -3,12 +3,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from typing import Any, Self
 
 from coordq.engine.sync_engine import Engine
-
-if TYPE_CHECKING:
-    from coordq._sync.client import Client
 
 
 class APIBase:
@@ -20,6 +17,6 @@ class APIBase:
         self._shards = engine.shards
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
-        """Builds this API as an attribute of a client."""
+    def for_client(cls, client: Any) -> Self:
+        """Builds this API as an attribute of a client, which a subclass may use for more."""
         return cls(client.engine)

@@ -37,12 +37,10 @@ from coordq.fleet.bus.calls.queries import (
     get_open_deliveries,
     search_delivery_log,
 )
-from coordq.fleet.bus.calls.question_cycle import order_resource
 from coordq.fleet.bus.causal import order as causal_order
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.fleet.bus.causal.options import causal_options, check_context
 from coordq.fleet.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
-from coordq.fleet.bus.cycle_detector import CycleDetector
 from coordq.fleet.bus.dead_letters.api import AsyncBusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.operations import publish_messages
@@ -53,6 +51,8 @@ from coordq.fleet.bus.subscriptions.prefetch_buffer import PREFETCH, PrefetchBuf
 from coordq.fleet.bus.subscriptions.received_messages import consumer_group, new_consumer_name
 from coordq.fleet.topology.access import AccessView
 from coordq.work.tasks import arguments
+from coordq.work.tasks.calls.question_cycle import order_resource
+from coordq.work.tasks.results.cycle_detector import CycleDetector
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient

@@ -12,10 +12,10 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from coordq.base import features, inline
-from coordq.base.addresses import configured_consensus_url
 from coordq.base.durations import Duration
 from coordq.base.settings import get, get_replacement
 from coordq.base.wording import did_you_mean
+from coordq.connection import check_consensus_url
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidOption
 from coordq.work.handlers.default_client import forget_clients
@@ -108,7 +108,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
     try:
         values = read_settings()
         parse(values["URL"], namespace=values["NAMESPACE"])
-        configured_consensus_url(values["CONSENSUS"])
+        check_consensus_url(values["CONSENSUS"])
     except CoordqError as error:
         return [checks.Error(error.message, id="coordq.E001")]
     return []

@@ -45,9 +45,9 @@ def timeout_option(seconds: int) -> Callable[[Function], Function]:
 
 def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None) -> ConsensusGroup:
     """Returns `client.consensus`, or a group in it. It closes with the command."""
-    from coordq.base.addresses import configured_consensus_url
     from coordq.coordination.consensus._sync.api import ConsensusAPI
     from coordq.coordination.consensus.arguments import request_seconds
+    from coordq.coordination.consensus.store_url import configured_consensus_url
     from coordq.engine.redis_url import parse
     from coordq.work.process.logs import set_last_resort
 

@@ -57,9 +57,9 @@ class GlobalOptions:
 
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
-        from coordq.base.tracing import start_from_environment
         from coordq.connection import connect
         from coordq.work.process.logs import set_last_resort
+        from coordq.work.process.trace_export import start_from_environment
 
         set_last_resort()
         if self.url is None and _ignores_django_settings():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import coordq
 from coordq.base import features, inline, settings
@@ -13,7 +13,6 @@ from coordq.engine.redis_url import parse
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
-    from coordq.testing.inline_hooks import InlineHooks
     from coordq.work.handlers.context import ClientProvider
 
 worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
@@ -44,7 +43,7 @@ def get_client() -> Client:
         provided: Client = provider(False)  # noqa: FBT003 - as ClientProvider takes it
         return provided
     if runner := _inline_runner():
-        return runner.client
+        return cast("Client", runner.client)
     if not _sync_clients:
         options = _connect_options()
         client = coordq.connect(**options)
@@ -65,7 +64,7 @@ async def get_async_client() -> AsyncClient:
         provided: AsyncClient = provider(True)  # noqa: FBT003 - as ClientProvider takes it
         return provided
     if runner := _inline_runner():
-        return runner.async_client
+        return cast("AsyncClient", runner.async_client)
     if not _async_clients:
         options = _connect_options()
         client = await coordq.connect_async(**options)
@@ -117,7 +116,7 @@ def _uses_default_url(options: dict[str, Any]) -> bool:
     return not is_chosen and not settings.is_in_kubernetes()
 
 
-def _inline_runner() -> InlineHooks | None:
+def _inline_runner() -> inline.RunnerHooks | None:
     """Returns the runner of a test. Django's setting `EAGER` starts one before the first use."""
     is_first_use = inline.runner is None and not _sync_clients and not _async_clients
     if is_first_use and _follows_django_settings():

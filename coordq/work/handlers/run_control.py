@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from coordq.base import clock
-from coordq.work.handlers.replay.checkpoints import dump_pending_result
 from coordq.work.handlers.replay.final_errors import is_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import ContinuedAsNew
 from coordq.work.tasks.journal.model import START_OVER, STEP, SUCCEEDED, Entry
+from coordq.work.tasks.journal.saved_state import dump_pending_result
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context

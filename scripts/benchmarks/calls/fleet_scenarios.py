@@ -16,7 +16,7 @@ from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
 from coordq.fleet.agents.calls import reserve_name
-from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
+from coordq.fleet.bus.calls import listener_registry, publish, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions.calls import PEOPLE_MAX
@@ -32,6 +32,7 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.supervisor import services
 from coordq.integrations.rq import calls as rq
 from coordq.testing import InProcessWorker
+from coordq.work.tasks.calls import question_cycle
 from coordq.work.tasks.queues.stats import read_queues
 from coordq.work.tasks.tenants.calls import remove_unused_tenants
 from coordq.work.worker.remote_commands import reply_to_command

@@ -7,11 +7,11 @@ from typing import Any
 from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.engine.keys import question_waits
-from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions import calls as talk
 from coordq.fleet.bus.sessions.calls import SessionRules
 from coordq.fleet.bus.sessions.model import Turn
+from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from tests.fleet.bus.bus_shard import BusShard, nonce
 from tests.fleet.bus.lost_reply_cases import Check, case
 from tests.lua_keys import lua_key

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coordq.engine.keys import question_waits
-from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
+from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from tests.fleet.bus.bus_shard import BusShard, nonce
 
 AGENT = st.sampled_from("abcd")

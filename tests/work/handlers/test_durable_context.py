@@ -15,11 +15,9 @@ from coordq.errors import (
     PayloadTooLarge,
 )
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.replay.checkpoints import (
-    dump_checkpoint,
-    read_saved_state,
-)
+from coordq.work.handlers.replay.checkpoints import dump_checkpoint
 from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.journal.saved_state import read_saved_state
 from tests.claims import claim_of
 from tests.raising import raises_code
 

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
-from coordq.base.addresses import configured_consensus_url
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
@@ -31,6 +30,7 @@ from coordq.coordination.consensus.store_connections import (
     ScopeAddress,
     StoreConnections,
 )
+from coordq.coordination.consensus.store_url import configured_consensus_url
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.sync_concurrency import sleep
 from coordq.errors import ClientClosed, Conflict, InvalidOption

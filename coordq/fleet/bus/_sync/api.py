@@ -22,7 +22,6 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
 from coordq.fleet.bus import publishing, request_reply, topology_check
 from coordq.fleet.bus._sync import operations
-from coordq.fleet.bus._sync.cycle_detector import CycleDetector
 from coordq.fleet.bus._sync.operations import publish_messages
 from coordq.fleet.bus.calls import queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, explicit_settings
@@ -38,7 +37,6 @@ from coordq.fleet.bus.calls.queries import (
     get_open_deliveries,
     search_delivery_log,
 )
-from coordq.fleet.bus.calls.question_cycle import order_resource
 from coordq.fleet.bus.causal._sync import order as causal_order
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.fleet.bus.causal.options import causal_options, check_context
@@ -53,6 +51,8 @@ from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 from coordq.fleet.bus.sync_reply_waiter import ReplyWaiter
 from coordq.fleet.topology.access import AccessView
 from coordq.work.tasks import arguments
+from coordq.work.tasks.calls.question_cycle import order_resource
+from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

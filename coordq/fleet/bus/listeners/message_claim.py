@@ -12,12 +12,12 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.engine.codes import SETTLEMENT
-from coordq.fleet.bus.calls.question_cycle import HeldResource, order_resource, turn_resource
 from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry
 from coordq.fleet.bus.model import PACKED, Message
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.sessions.calls import reply_to
 from coordq.work.tasks import ambiguous_values
+from coordq.work.tasks.calls.question_cycle import HeldResource, order_resource, turn_resource
 from coordq.work.tasks.spec import TaskSpec
 
 if TYPE_CHECKING:

@@ -33,9 +33,7 @@ from coordq.errors import (
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
-from coordq.fleet.bus.calls.question_cycle import turn_resource
 from coordq.fleet.bus.channel import mailbox
-from coordq.fleet.bus.cycle_detector import CycleDetector
 from coordq.fleet.bus.model import dump, encode_message
 from coordq.fleet.bus.operations import add_session_mailbox, publish_messages
 from coordq.fleet.bus.request_reply import ReplyCollector
@@ -49,7 +47,9 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
+from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.results.cycle_detector import CycleDetector
 
 OnPart = Callable[[Any], None]
 OFFERS: Final = ("offer", "counter")

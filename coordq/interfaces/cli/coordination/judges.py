@@ -8,7 +8,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base import settings
-from coordq.base.addresses import configured_consensus_url
+from coordq.coordination.consensus.store_url import configured_consensus_url
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.coordination.verdicts import (

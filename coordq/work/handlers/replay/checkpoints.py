@@ -2,64 +2,19 @@
 
 A handler that reads `ctx.state` usually leaves out the work before its checkpoint. Its calls,
 messages and chunks are identified by counting them, so the counts have to allow for that.
-
-The field `state` of HASH checkpoint:<id> has up to four lines: the handler's state, hashes of the
-calls before it, the number of chunks before it, and a result that waits for its validation.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from coordq.base.content_hash import digest, short_hash
-from coordq.base.json_fields import JSONFields, read_json
 from coordq.work.handlers.replay.identity import Occurrences, ambiguous_key
+from coordq.work.tasks.journal.saved_state import SavedState
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.steps import StepCall
-
-
-@dataclass(frozen=True, slots=True)
-class SavedState(JSONFields):
-    """The content of HASH checkpoint:<id> when the run began."""
-
-    state: Any = None
-    """The last checkpoint, as JSON."""
-    completed: Sequence[str] = ()
-    """Hashes of the subjects of the steps, waits and spawns that came before the checkpoint."""
-    entries: int = 0
-    """How many entries the journal had at the checkpoint."""
-    chunks: int = 0
-    """How many chunks the handler had emitted outside steps before the checkpoint."""
-    emitters: Sequence[str] = ()
-    """The ids of the steps that have emitted, and "" if the handler has."""
-    pending_result: str = ""
-    """The stored JSON of a result that waits for `validate_by`; "" if there is none."""
-    has_open_waits: bool = False
-    """Whether waits of an earlier run are still open, because a parallel one has ended first."""
-
-
-def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
-    """Reads the fields of HASH checkpoint:<id>. Raises ValueError when they are invalid."""
-    lines = (fields.get("state", b"null") + b"\n\n\n").split(b"\n")  # empty ones are not stored
-    state, hashes, chunks, pending_result = lines[:4]
-    return SavedState(
-        state=read_json(state),
-        completed=hashes.decode().split(),
-        entries=int(fields.get("entries", 0)),
-        chunks=int(chunks or 0),
-        emitters=[str(read_json(name[2:])) for name in fields if name.startswith("o:")],
-        pending_result=pending_result.decode(),
-        has_open_waits="wait" in fields,
-    )
-
-
-def dump_pending_result(result: bytes) -> bytes:
-    """Returns an empty checkpoint with a result that waits for its validation."""
-    return b"null\n\n\n" + result
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:

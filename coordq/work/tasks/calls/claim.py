@@ -17,8 +17,8 @@ from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_reco
 from coordq.work.tasks.spec import TaskSpec, read_spec
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.replay.checkpoints import SavedState
     from coordq.work.tasks.journal.history import JournalHistory
+    from coordq.work.tasks.journal.saved_state import SavedState
 
 LEASE_MS: Final = 10_000
 FIRST_CLAIM_VERSION: Final = 2

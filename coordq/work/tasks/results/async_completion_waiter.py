@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
 
-from coordq.base import blocking_waits, features, inline
+from coordq.base import blocking_waits, inline
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
 from coordq.base.clock import monotonic
@@ -20,6 +20,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.tasks.results.cycle_detector import CycleDetector
 from coordq.work.tasks.results.tenant_slot import check_may_block
 
 T = TypeVar("T")
@@ -90,11 +91,7 @@ class AsyncCompletionWaiter(Generic[T]):
         try:
             async with asyncio.timeout(timeout) as limit:
                 with blocking_waits.waiting():
-                    detector = None
-                    if current_claims.get():
-                        with features.loading:
-                            from coordq.fleet.bus.cycle_detector import CycleDetector
-                        detector = CycleDetector(self._engine, "")
+                    detector = CycleDetector(self._engine, "") if current_claims.get() else None
                     while detector and not future.done():
                         await asyncio.wait([future], timeout=detector.block_s(BLOCK_S))
                         if not future.done():

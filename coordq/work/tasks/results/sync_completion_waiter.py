@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import uuid4
 
-from coordq.base import features, inline
+from coordq.base import inline
 from coordq.base.blocking_waits import blocking_call_hook, current_claims, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -20,6 +20,7 @@ from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import CompletionKind
 
@@ -91,11 +92,7 @@ class CompletionWaiter(Generic[T]):
         self, subject: str, inbox: _Inbox, receivers: dict[_Inbox, None], timeout: float | None
     ) -> T:
         deadline = math.inf if timeout is None else monotonic() + timeout
-        detector = None
-        if current_claims.get():
-            with features.loading:
-                from coordq.fleet.bus._sync.cycle_detector import CycleDetector
-            detector = CycleDetector(self._engine, "")
+        detector = CycleDetector(self._engine, "") if current_claims.get() else None
         while (left_s := deadline - monotonic()) > 0:
             block_s = detector.block_s(left_s) if detector else min(left_s, BLOCK_S)
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)

@@ -40,7 +40,7 @@ from coordq.work.handlers.context import (
     no_client,
 )
 from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
-from coordq.work.process import logs
+from coordq.work.process import logs, trace_export
 from coordq.work.process.logs import TASK_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
@@ -225,7 +225,7 @@ class Executor:
             handler.prepare()
         for hooks in self._all_hooks():
             await hooks.call("before_worker_boot")
-        tracing.start_from_environment(own_process=bool(logs.configured))
+        trace_export.start_from_environment(own_process=bool(logs.configured))
 
     async def close(self) -> None:
         """Calls the shutdown hooks and closes shared resources. Call it after the last run."""

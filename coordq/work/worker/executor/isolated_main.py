@@ -24,11 +24,11 @@ from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
 from coordq.work.handlers import default_client
-from coordq.work.handlers.replay.checkpoints import SavedState
 from coordq.work.process import exit_deadline, logs
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.api import get_history
+from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.spec import read_spec
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done

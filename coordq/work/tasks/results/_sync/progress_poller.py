@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from coordq.base import features, inline
+from coordq.base import inline
 from coordq.base.blocking_waits import FOLLOWING, current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
@@ -27,11 +27,9 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
+from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import CompletionKind
-
-if TYPE_CHECKING:
-    from coordq.fleet.bus._sync.cycle_detector import CycleDetector
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -178,8 +176,4 @@ class TaskPoller(ProgressPoller[Task]):
 
 def new_wait_recorder(engine: Engine) -> CycleDetector | None:
     """Returns what tells `coordq why` that a handler follows a task; None outside handlers."""
-    if not current_claims.get():
-        return None
-    with features.loading:
-        from coordq.fleet.bus._sync.cycle_detector import CycleDetector
-    return CycleDetector(engine, FOLLOWING)
+    return CycleDetector(engine, FOLLOWING) if current_claims.get() else None

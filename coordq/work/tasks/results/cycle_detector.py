@@ -1,9 +1,9 @@
 """Notices when handlers wait for each other in a cycle.
 
-While `ask` waits in a handler, it tells Redis now and then which resources the handler *holds*
-(such as its listener's only slot) and which ones the answer *needs*. Redis looks for a cycle among
-all such waits, see `calls/question_cycle.py`. Outside a handler nothing is checked.
-`work/explain/wait_graph.py` reads these waits too.
+While a handler waits for an answer or a task, it tells Redis now and then which resources the
+handler *holds* (such as its listener's only slot) and which ones the answer *needs*. Redis looks
+for a cycle among all such waits, see `calls/question_cycle.py`. Outside a handler nothing is
+checked. `work/explain/wait_graph.py` reads these waits too.
 """
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
@@ -18,7 +18,7 @@ from coordq.base.clock import monotonic
 from coordq.base.ids import new_id
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import AskFailed, RedisUnreachable, Refused
-from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
+from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 
 CHECK_MIN_S: Final = 0.1
 CHECK_MAX_S: Final = 1.0

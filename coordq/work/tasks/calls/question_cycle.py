@@ -1,4 +1,4 @@
-"""Finds listeners that wait for each other's answers, in a wait-for graph on the first shard."""
+"""Finds handlers that wait for each other, in a wait-for graph on the first shard."""
 
 from __future__ import annotations
 
