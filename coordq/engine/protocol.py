@@ -9,7 +9,7 @@ connections and limit a wait.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -77,6 +77,10 @@ class AsyncAbstractEngine(EngineBase, ABC):
             UnrecognizedData: If a key holds something that coordq did not write.
             CoordqError: If the script fails (`script-error`).
         """
+
+    @abstractmethod
+    async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+        """Runs calls of any shards, faster than one by one. The results are in order."""
 
     @abstractmethod
     async def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:

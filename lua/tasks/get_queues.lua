@@ -57,6 +57,7 @@ local function ready_since(key)
       32
     ) or now
     spend_work(5)
+    -- Only the first line, since the arguments may be large. See tasks/lib/record.
     local status =
       redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, LENGTH.ID), 0, 63)
     if type(status) == 'string' and string.sub(status, 1, 1) == STATE.READY then

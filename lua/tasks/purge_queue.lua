@@ -14,17 +14,22 @@ scanned only for as long as the queue's counters say that there is something to 
 continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
 --- @once
+--- @include tasks/lib/record
+--- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/finalize_task
 local SCAN_PAGE = 100
-local LOOK_COST = 0.1
+local LOOK_COST = 0.1 -- of a task that is only looked at, where one that is cancelled costs 1
+local LIST_COST = 0.5 -- of each list or page, so that many empty ones end a call too
 local SLOTS = 'limits-with-waiting'
 local name = ARG.queue
-local left = tonumber(ARG.limit)
+local left = tonumber(ARG.limit) -- the work that this call may still do
 local cancelled = 0
+-- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
+-- An index may have outdated entries and those of other queues, so the record decides.
 local function cancel(id, state)
   local task = load_record(id)
   if not task or task.state ~= state or task.queue ~= name then return end
@@ -38,9 +43,10 @@ local function purge_ready_lists()
   while left > 0 do
     local list = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, 0)[1]
     if not list then return end
-    if string.sub(list, -1) == '~' then
-      list = list
-        .. (redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1] or '')
+    local is_for_tenants = string.sub(list, -1) == '~' -- it stands for one list of each tenant
+    if is_for_tenants then
+      local tenant = redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1]
+      list = list .. (tenant or '')
     end
     local key = KEYS[1] .. 'ready:' .. name .. ':' .. list
     local before = cancelled
@@ -49,12 +55,13 @@ local function purge_ready_lists()
       cancel(string.sub(entry, 1, LENGTH.ID), STATE.READY)
     end
     if redis.call('EXISTS', key) == 0 then remove_from_ready_index(name, list) end
-    left = left - LOOK_COST * (#entries - (cancelled - before) + 5)
+    local outdated = #entries - (cancelled - before)
+    left = left - LOOK_COST * outdated - LIST_COST
   end
 end
 
 local function has_any(counter)
-  write_counters()
+  write_counters() -- or they would still count what this call has cancelled
   return (redis.call('HGET', KEYS[1] .. 'queue:' .. name, counter) or '0') ~= '0'
 end
 
@@ -72,7 +79,9 @@ local function purge_page(cursor, key, state)
   end
   for i, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
     if left <= 0 then return cursor end
-    if text and string.find(text, '\n' .. name .. ' ', 1, true) then cancel(ids[i], state) end
+    -- A spec begins with the queue (tasks/lib/record). Most tasks here are of other queues.
+    local may_be_ours = text and string.find(text, '\n' .. name .. ' ', 1, true)
+    if may_be_ours then cancel(ids[i], state) end
   end
   left = left - LOOK_COST * #ids
   return page[1] ~= '0' and page[1] or nil
@@ -98,7 +107,7 @@ while left > 0 and #places > 0 do
   cursor = continue_scan(key, cursor, places)
   -- The scan of slots goes to the bottom, so that the slots it has found are purged first.
   if cursor then table.insert(places, key == SLOTS and 1 or #places + 1, cursor .. ' ' .. key) end
-  left = left - 5 * LOOK_COST
+  left = left - LIST_COST
 end
 -- The end of a task may have moved the next one of its ordered key to a ready list.
 purge_ready_lists()

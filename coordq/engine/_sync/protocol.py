@@ -8,7 +8,7 @@ connections and limit a wait.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -76,6 +76,10 @@ class AbstractEngine(EngineBase, ABC):
             UnrecognizedData: If a key holds something that coordq did not write.
             CoordqError: If the script fails (`script-error`).
         """
+
+    @abstractmethod
+    def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+        """Runs calls of any shards, faster than one by one. The results are in order."""
 
     @abstractmethod
     def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:

@@ -21,6 +21,9 @@ from coordq.errors import Refused
 from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.tasks.calls.claim import WORKERS_ONLY, Claim, can_serve, read_claim
 from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
+from coordq.work.tasks.record import (
+    state_letter,
+)
 
 ROUTES_PAGE: Final = 1000
 """How many ready lists one call reads."""
@@ -174,7 +177,7 @@ def renew_claim(
         claim = read_claim(task_id.encode(), record)
         if claim.unreadable:
             raise unrecognized_record(task_id)
-        state = BY_LETTER[record[:1].decode()]
+        state = BY_LETTER[state_letter(record)]
         holder = worker.decode(errors="replace")
         return ClaimStatus(standing.decode(), claim, state, holder, ran_ms, outcome)
 

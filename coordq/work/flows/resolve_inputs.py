@@ -23,6 +23,13 @@ from coordq.base.json_fields import read_json
 from coordq.engine.codes import OPTION
 from coordq.errors import InvalidArguments, TaskNotFound
 from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.record import (
+    StatusWord,
+    split_record,
+    state_letter,
+    status_word,
+    status_words,
+)
 from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, listed_ids, split_inputs
 
 FALLBACKS_MAX: Final = 100
@@ -96,17 +103,17 @@ def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
     Raises InvalidArguments for a record that coordq did not write.
     """
     try:
-        status, spec, _, *rest = record.split(b"\n", 3)
-        state = BY_LETTER[status[:1].decode()]
-        since_ms = int(b"".join(status.split()[4:5]) or 0)  # a new record lacks this field
-        body: Any = read_json(rest[0]) if rest and state.ended else None
+        lines = split_record(record)
+        state = BY_LETTER[state_letter(record)]
+        since_ms = int(status_word(status_words(record), StatusWord.SINCE_MS) or 0)
+        body: Any = read_json(lines.outcome) if lines.outcome is not None and state.ended else None
     except (ValueError, KeyError, IndexError) as error:
         raise InvalidArguments(f"The record {record[:60]!r} was not written by coordq.") from error
     if state is TaskState.SUCCEEDED:
         return ParentOutcome(state.value, body, since_ms=since_ms), ""
     if state is not TaskState.FAILED:
         return ParentOutcome(state.value, error=body, since_ms=since_ms), ""
-    fallback = _FALLBACK.search(spec)
+    fallback = _FALLBACK.search(lines.spec)
     fallback_id = fallback[1].decode() if fallback else ""
     return ParentOutcome(state.value, error=body, since_ms=since_ms), fallback_id
 

@@ -17,6 +17,7 @@ from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_
 from coordq.engine.codes import FLAG, STATE
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
+from coordq.work.tasks.record import StatusWord, split_record, status_word
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -154,24 +155,8 @@ class Task(JSONFields):
         }
 
 
-class StatusWord:
-    """The positions of the words in a record's first line. See lua/tasks/lib/record.lua."""
-
-    STATE_AND_VERSION = 0
-    FENCE = 1
-    ATTEMPT = 2
-    CRASHES = 3
-    SINCE_MS = 4
-    WORKER = 5
-    FLAGS = 7
-
-
 def _int_at(fields: list[str], index: int) -> int:
-    return int(fields[index]) if len(fields) > index and fields[index] else 0
-
-
-def _text_at(fields: list[str], index: int) -> str:
-    return fields[index] if len(fields) > index and fields[index] else "-"
+    return int(status_word(fields, index) or 0)
 
 
 def _json(text: bytes) -> Any:
@@ -218,18 +203,18 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
 
 
 def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str, Any]) -> Task:
-    status, spec_line, inline, *rest = record.split(b"\n", 3)
+    status, spec_line, inline, last_line = split_record(record)
     fields = status.decode().split(" ")
     state_and_version = fields[StatusWord.STATE_AND_VERSION]
     state = BY_LETTER[state_and_version[0]]
     spec = read_spec(spec_line)
     # A line that begins with "@" stands for a large value, which has a key of its own.
-    outcome = _json(inline_part(rest[0])) if rest else None
-    if state is TaskState.SUCCEEDED and rest and rest[0][:1] == b"@":
+    outcome = None if last_line is None else _json(inline_part(last_line))
+    if state is TaskState.SUCCEEDED and last_line and last_line[:1] == b"@":
         outcome = BlobReference({"$result": task_id})
     arguments = inline if inline != b"@" else args
-    worker = _text_at(fields, StatusWord.WORKER)
-    flags = _text_at(fields, StatusWord.FLAGS)
+    worker = status_word(fields, StatusWord.WORKER)
+    flags = status_word(fields, StatusWord.FLAGS)
     return Task(
         id=task_id,
         name=spec.name,
@@ -242,7 +227,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         spec=spec,
         created_ms=created_ms(task_id),
         since_ms=read_ms(_int_at(fields, StatusWord.SINCE_MS)) or created_ms(task_id),
-        worker=None if worker == "-" else worker,
+        worker=None if worker in {"", "-"} else worker,
         cancel_requested=FLAG.CANCEL_REQUESTED in flags,
         ended_waiting=FLAG.ENDED_WAITING in flags,
         superseded=FLAG.SUPERSEDED in flags,

@@ -13,6 +13,7 @@ local function is_same_request(id, digest, spec, args)
     if known_digest then return known_digest == digest end
     return nil
   end
+  -- The second and the third line, see tasks/lib/record.
   local first_spec, first_args = string.match(record, '^[^\n]*\n([^\n]*)\n([^\n]*)')
   known_digest = string.match(first_spec or '', ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
   if known_digest then return known_digest == digest end

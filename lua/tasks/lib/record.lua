@@ -15,6 +15,15 @@ commands, and because it takes half the memory.
 
 A "task" in these scripts is the table that parse_record returns. Changing its fields stores
 nothing: the caller writes format_record(task) to STRING t:<id>.
+
+Some code reads or writes the text itself, to save the time of parsing all of it. A change of the
+format has to follow there:
+
+  the whole record     tasks/lib/plain_enqueue, plain_claim and plain_finish, the short paths
+  its first line       tasks/get_queues, flows/get_graph_page, flows/lib/cycle
+  its spec             tasks/purge_queue, tasks/lib/given_id, flows/get_graph_page
+  args and outcome     tasks/get_records, tasks/lib/given_id, grant_claims, outcome and retention
+  in Python            coordq/work/tasks/record.py, and calls/claim.py beside it
 ]]
 -- Returns the fields of a record, or nil if coordq has not written this text.
 local function parse_record(text)

@@ -18,7 +18,8 @@ from coordq.engine.codes import CALLBACK, FLAG, OPTION
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.builtin_names import EMPTY, EXPAND
-from coordq.work.tasks.model import BY_LETTER, StatusWord, TaskState
+from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.record import StatusWord
 
 SKIPPED: Final = "skipped"
 """State of a node that did not run because of a condition or the outcome of its parents. Its task

@@ -23,6 +23,13 @@ from coordq.engine import keys
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
 from coordq.work.tasks.calls.claim import WORKERS_ONLY
+from coordq.work.tasks.record import (
+    StatusWord,
+    spec_line,
+    state_letter,
+    status_word,
+    status_words,
+)
 from coordq.work.tasks.spec import NORMAL
 
 Suspect = tuple[str, str]
@@ -69,7 +76,7 @@ COUNTED_MAX: Final = 250
 KNOWN_MAX: Final = 200_000
 """Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
 _CALLBACK: Final = re.compile(
-    rf".*\n.* {OPTION.CALLBACK}=[{CALLBACK.ON_SUCCESS}{CALLBACK.ON_FAILURE}]".encode()
+    rf" {OPTION.CALLBACK}=[{CALLBACK.ON_SUCCESS}{CALLBACK.ON_FAILURE}]".encode()
 )
 """The record of a callback, which waits for its flow and has no parents."""
 
@@ -252,7 +259,7 @@ def wrong_entries(
 def _agrees(kind: str, member: str, record: bytes | None) -> bool:
     if record is None:
         return False
-    state = record[:1].decode(errors="replace")
+    state = state_letter(record)
     if kind == "due" and member[0] == DUE.WAIT_TIMEOUT:
         return state == STATE.SUSPENDED
     if kind == "due" and len(member) == LENGTH.ID:
@@ -260,9 +267,8 @@ def _agrees(kind: str, member: str, record: bytes | None) -> bool:
     if kind == "due":
         return state not in {STATE.SUCCEEDED, STATE.FAILED, STATE.CANCELLED}
     if kind == "lease":
-        leased_fence = member[LENGTH.ID + 1 :].encode()  # the member is `<id>|<fence>`
-        _, *words = record.split(b" ", 2)
-        if not words or words[0] != leased_fence:
+        leased_fence = member[LENGTH.ID + 1 :]  # the member is `<id>|<fence>`
+        if status_word(status_words(record), StatusWord.FENCE) != leased_fence:
             return False
     return state in _STATES_OF_INDEX[kind]
 
@@ -272,7 +278,7 @@ def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> li
     return [
         ("unique", digest)
         for digest, record in zip(digests, records, strict=True)
-        if record is None or record[:1] in STATES.ENDED.encode()
+        if record is None or state_letter(record) in STATES.ENDED
     ]
 
 
@@ -469,8 +475,7 @@ class AuditReport:
 
 def children_in(record: bytes) -> Iterator[str]:
     """Returns the children in a record: those of its edges, and its fallback task."""
-    spec = record.partition(b"\n")[2].partition(b"\n")[0]
-    for option in spec.split(b" ")[2:]:
+    for option in spec_line(record).split(b" ")[2:]:
         if option.startswith(f"{OPTION.EDGES}=".encode()):
             yield from _children(option[2:].split(b","))
         elif option.startswith(f"{OPTION.FALLBACK}=".encode()):
@@ -483,9 +488,8 @@ def _children(edges: Iterable[bytes]) -> Iterator[str]:
 
 def may_notify_children(record: bytes) -> bool:
     """Returns whether a task has not ended yet, or its fallback may have taken its place."""
-    return (
-        record[:1] not in STATES.ENDED.encode()
-        or f" {OPTION.FALLBACK}=".encode() in record.split(b"\n", 2)[1]
+    return state_letter(record) not in STATES.ENDED or f" {OPTION.FALLBACK}=".encode() in spec_line(
+        record
     )
 
 
@@ -495,7 +499,7 @@ class WaitGraphScan:
 
     notifying: Collection[str] = ()
     """Tasks that have ended, and are notifying their children right now."""
-    waiting: dict[str, bytes] = field(default_factory=dict)
+    waiting: dict[str, str] = field(default_factory=dict)
     """Id -> state and version."""
     with_parent: set[str] = field(default_factory=set)
     """Tasks that an unfinished parent will notify."""
@@ -505,7 +509,7 @@ class WaitGraphScan:
         for task_id, record in zip(ids, records, strict=True):
             if record is None or record.count(b"\n") < 2:  # noqa: PLR2004 - not written by coordq
                 continue
-            if record.startswith(STATE.WAITING.encode()) and not _CALLBACK.match(record):
+            if state_letter(record) == STATE.WAITING and not _CALLBACK.search(spec_line(record)):
                 self.waiting[task_id] = state_and_version(record)
             if task_id in self.notifying or may_notify_children(record):
                 self.with_parent.update(children_in(record))
@@ -521,9 +525,9 @@ class WaitGraphScan:
         return [task_id for task_id in self.waiting if task_id not in self.with_parent]
 
 
-def state_and_version(record: bytes) -> bytes:
+def state_and_version(record: bytes) -> str:
     """Returns the state and version of a record; equal as long as nothing happens to the task."""
-    return record.split(b"\n", 1)[0].split(b" ", 1)[0]
+    return status_words(record)[StatusWord.STATE_AND_VERSION]
 
 
 @dataclass(slots=True)

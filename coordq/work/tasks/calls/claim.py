@@ -14,6 +14,7 @@ from coordq.engine.codes import FLAG
 from coordq.errors import Conflict
 from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
+from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.spec import TaskSpec, read_spec
 
 if TYPE_CHECKING:
@@ -149,13 +150,14 @@ def read_claim(task_id: bytes, record: bytes) -> Claim:
         return _read_claim(task_id, record)
     except READ_ERRORS as error:
         text_id = task_id.decode()
-        fence = int(record.split(b" ", 2)[1])  # the script wrote it
+        fence = int(status_words(record)[StatusWord.FENCE])  # the script wrote it
         key = f"{text_id}|{fence}"
         why = f"{error!r:.200}"
         return Claim(text_id, fence, 0, 1, 0, TaskSpec("?", "?"), b"{}", key, unreadable=why)
 
 
 def _read_claim(task_id: bytes, record: bytes) -> Claim:
+    # Every task passes here, so this repeats what the functions in `tasks/record.py` do.
     status, spec, args, *more = record.split(b"\n", 3)
     if args == b"@":
         raise ValueError("its arguments are gone")

@@ -13,13 +13,17 @@ from coordq.engine.codes import FLAG
 from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, OrderedPlace, read_limit_wait, read_ordered_place
 from coordq.work.tasks.model import (
-    StatusWord,
     Task,
     read_task,
     task_not_found,
     unrecognized_record,
 )
 from coordq.work.tasks.queues.calls import Queue, read_queue
+from coordq.work.tasks.record import (
+    StatusWord,
+    status_word,
+    status_words,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,8 +124,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
         )
         queue = read_queue(task.queue, fields, -1)
         put_backs, put_back_reason = put_back or (0, b"")
-        status_words = record.partition(b"\n")[0].split(b" ")
-        flags = b"".join(status_words[StatusWord.FLAGS :])  # a new record has none
+        flags = status_word(status_words(record), StatusWord.FLAGS)
         return TaskDetails(
             task,
             queue,
@@ -133,7 +136,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             retention=_retention_status(retention),
             put_backs=put_backs,
             put_back_reason=put_back_reason.decode(errors="replace"),
-            is_begun=FLAG.BEGUN_BY_WORKER.encode() in flags,
+            is_begun=FLAG.BEGUN_BY_WORKER in flags,
             place=read_ordered_place(place),
         )
 

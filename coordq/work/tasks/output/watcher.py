@@ -1,7 +1,14 @@
 """Waits for new output on one shard, for all readers of a client.
 
-One connection waits on a mailbox, and another reads the pages of many readers in each call. A
-reader asks for its next page when it has taken the last one, so nothing piles up for a slow one.
+A reader asks for its next page when it has taken the last one, so nothing piles up for a slow one.
+Its position then goes round between two background tasks, each with one connection:
+
+1. `_read_due` asks Redis for the pages of all positions that are *due*, many in one call. If there
+   is a page, the reader gets it. If not, Redis notes our mailbox, and the position waits.
+2. `_listen` blocks on that mailbox. When a task's id arrives, its positions are due again.
+
+Each of the two ends when it has nothing to do, so an idle client holds no connection. That is why
+each starts the other.
 """
 
 from __future__ import annotations
@@ -16,7 +23,7 @@ from weakref import WeakValueDictionary
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
 from coordq.engine import keys
-from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.engine.call import BLOCK_S, PAGE, Call
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.redis_url import RedisURL
@@ -26,6 +33,21 @@ from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_outp
 
 POSITIONS_PER_CALL: Final = 100
 NextPage = asyncio.Future[OutputPage | Exception]
+
+
+async def _pop_ids(connection: DedicatedConnection, mailbox: str) -> set[bytes]:
+    """Waits for the ids of tasks that have new output. Returns none after BLOCK_S."""
+    reply = await connection.block("BLPOP", mailbox, timeout_s=BLOCK_S)
+    if not reply:
+        return set()
+    _, first_id = reply
+    more_ids = await connection.execute("LPOP", mailbox, PAGE) or ()
+    return {first_id, *more_ids}
+
+
+async def _pause(_connection: DedicatedConnection, _mailbox: str) -> set[bytes]:
+    await asyncio.sleep(BLOCK_S)
+    return set()
 
 
 class OutputWatcher:
@@ -41,7 +63,9 @@ class OutputWatcher:
         self._wanted = WeakValueDictionary[OutputPosition, NextPage]()
         """Only readers hold the futures, so a reader that is gone leaves nothing behind."""
         self._due: dict[OutputPosition, None] = {}
+        """The positions to read next. A dict keeps their order, so that each gets its turn."""
         self._reading = asyncio.Lock()
+        """Lets one call run at a time, since each further one would open a connection."""
         self._tasks = BackgroundTasks(self._fail)
         self._listener: asyncio.Task[None] | None = None
         self._reader: asyncio.Task[None] | None = None
@@ -66,41 +90,43 @@ class OutputWatcher:
     def _read_soon(self, positions: Iterable[OutputPosition]) -> None:
         self._due.update(dict.fromkeys(positions))
         if self._due and (self._reader is None or self._reader.done()):
-            self._reader = self._tasks.start(self._read())
+            self._reader = self._tasks.start(self._read_due())
 
-    async def _read(self) -> None:
+    async def _read_due(self) -> None:
         while positions := list(islice(self._due, POSITIONS_PER_CALL)):
             for position in positions:  # before the call, during which it may become due again
                 del self._due[position]
             async with self._reading:
                 pages = await self._engine.run(read_output(self._mailbox, positions))
-            self._due = dict.fromkeys(positions[len(pages) :]) | self._due
+            # A reply has a limited size. The positions that it has left out go first next time.
+            unanswered = positions[len(pages) :]
+            self._due = dict.fromkeys(unanswered) | self._due
             for position, page in zip(positions, pages, strict=False):
-                if page is not None:
+                if page is None:
+                    self._start_listening()
+                else:
                     self._resolve(position, page)
-                elif self._listener is None or self._listener.done():
-                    self._listener = self._tasks.start(self._listen())
+
+    def _start_listening(self) -> None:
+        if self._listener is None or self._listener.done():
+            self._listener = self._tasks.start(self._listen())
 
     async def _listen(self) -> None:
         connection = await self._engine.dedicated(self._shard)
         key = keys.mailbox(keys.root(self._engine.namespace, self._shard), self._mailbox)
-        check_at = monotonic() + BLOCK_S
+        read_all_at = monotonic() + BLOCK_S
         try:
-            cannot_block = Call("engine/check_rights", self._shard, (key, "blpop"), bool)
-            polls = await connection.run(cannot_block)
+            # BLPOP is a write, so a Redis user who may only read has to poll.
+            is_denied = Call("engine/check_rights", self._shard, (key, "blpop"), bool)
+            wait_for_ids = _pause if await connection.run(is_denied) else _pop_ids
             while self._wanted:
-                await asyncio.sleep(BLOCK_S if polls else 0)
-                reply = None if polls else await connection.block("BLPOP", key, timeout_s=BLOCK_S)
-                if reply:
-                    _, first_id = reply
-                    more_ids = await connection.execute("LPOP", key, PAGE) or ()
-                    ids = {first_id, *more_ids}
-                    self._read_soon(
-                        position for position in self._wanted if position.task_id.encode() in ids
-                    )
-                if not reply or monotonic() >= check_at:  # a message may be lost with a server
+                ids = await wait_for_ids(connection, key)
+                self._read_soon(
+                    position for position in self._wanted if position.task_id.encode() in ids
+                )
+                if not ids or monotonic() >= read_all_at:  # a message may be lost with a server
                     self._read_soon(self._wanted)
-                    check_at = monotonic() + BLOCK_S
+                    read_all_at = monotonic() + BLOCK_S
         finally:
             self._listener = None  # before the connection closes: a new reader starts another
             await connection.close()

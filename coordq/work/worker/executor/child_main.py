@@ -75,6 +75,7 @@ from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.release_hash import hash_of_code
 from coordq.work.worker.executor.rerouter import Rerouter, code_version
 from coordq.work.worker.executor.slots import Slots
+from coordq.work.worker.executor.stop_reasons import LOST, SHUTDOWN
 from coordq.work.worker.executor.task_consumer import (
     COULD_NOT_CLAIM,
     TaskConsumer,
@@ -534,7 +535,7 @@ class ChildMain:
             silence = format_duration(silent_s * 1000)
             _log.error("no heartbeat was answered for %s: cancelling what runs", silence)
         self._runner.cancel_all(
-            "lost", where=lambda active: shard_of(active.claim.id) == shard and not active.ended
+            LOST, where=lambda active: shard_of(active.claim.id) == shard and not active.ended
         )
 
     # -- shutting down -------------------------------------------------------------------------
@@ -547,7 +548,7 @@ class ChildMain:
             self._messages.drain()
         # Otherwise its successor could give the same task back, and so on for ever.
         if not self._shares_slots:
-            self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
+            self._runner.cancel_all(SHUTDOWN, where=lambda active: active.waiting)
         emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
         stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
         await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -560,9 +561,9 @@ class ChildMain:
 
     async def _stop_handlers(self, emptied: asyncio.Future[bool]) -> None:
         """Cancels all handlers, and interrupts the threads that go on regardless."""
-        self._runner.cancel_all("shutdown")
+        self._runner.cancel_all(SHUTDOWN)
         if self._messages:
-            self._messages.cancel_all("shutdown")
+            self._messages.cancel_all(SHUTDOWN)
 
         def has_nothing_to_wait_for() -> bool:
             stuck = self._executor.threads.stuck_keys()

@@ -54,9 +54,9 @@ from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
-from coordq.work.worker.executor.execution import SUSPENDED, WRITES_LOST
 from coordq.work.worker.executor.run_threads import RunThreads
 from coordq.work.worker.executor.spending import SpendingRecorder
+from coordq.work.worker.executor.stop_reasons import LOST, SUSPENDED, WRITES_LOST
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledNode, Edge
@@ -398,7 +398,7 @@ class ContextBackend:
         )
         await self._lost(claim, WRITES_LOST)
 
-    async def _lost(self, claim: Any, reason: str = "lost") -> NoReturn:
+    async def _lost(self, claim: Any, reason: str = LOST) -> NoReturn:
         """Stop the run from outside, as every other stop does."""
         self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)

@@ -1,8 +1,13 @@
 """One run of a task, and how it is stopped.
 
-A run is stopped by cancelling its asyncio task. The first reason counts, except that "lost"
-overrides: when another worker has the claim, there is nothing to report. A handler that goes on
-regardless is cancelled again, every `grace_s` seconds. If the stop ends the task, clean-up steps
+A run goes through these states, and only the methods of `Execution` move it on:
+
+    running  -- stop() ---------->  stopping  -- finish_stop() -->  ended
+    running  -- mark_ended() ---->  ended     -- reopen() ------->  running
+
+A run is stopped by cancelling its asyncio task. The first of the `stop_reasons` counts, except that
+"lost" overrides: when another worker has the claim, there is nothing to report. A handler that goes
+on regardless is cancelled again, every `grace_s` seconds. If the stop ends the task, clean-up steps
 get more time: see `handlers/replay/cancellation.py`.
 """
 
@@ -21,6 +26,7 @@ from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.executor.outcomes import attempts_of
+from coordq.work.worker.executor.stop_reasons import GIVEN_BACK, LOST, SUSPENDED, TIMEOUT
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
@@ -29,12 +35,6 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
-SUSPENDED: Final = "suspended"
-"""The reason for stopping a handler when one of its parallel branches has to wait."""
-WRITES_LOST: Final = "writes-lost"
-"""The reason for stopping a run of which Redis has lost a write."""
-GIVEN_BACK: Final = ("lost", "shutdown", WRITES_LOST)
-"""The reasons after which another run takes over. They also interrupt a clean-up."""
 STUCK_CANCELLATIONS: Final = 3
 """A handler that needs so many is stuck. The second one may only have to end a slow cleanup."""
 
@@ -160,7 +160,7 @@ class Execution:
         """
         waited_s = self._current_wait_s() + self._queued_s
         if waited_s <= added_s:
-            self.stop("timeout")
+            self.stop(TIMEOUT)
             return
         loop = self.task.get_loop()
         self._timer = loop.call_later(waited_s - added_s, self._on_timeout, waited_s)
@@ -168,6 +168,14 @@ class Execution:
     def mark_ended(self) -> None:
         """Notes that the handler has ended. If it was not stopped before, it cannot be now."""
         self.ended = self.reason is None
+
+    def make_final(self) -> None:
+        """Notes that the outcome is decided, whether or not the run was stopped."""
+        self.ended = True
+
+    def reopen(self) -> None:
+        """Lets the run be stopped again, because more of its work follows the handler."""
+        self.ended = False
 
     def stop_remaining_threads(self) -> None:
         """Makes the outcome final, and asks the threads that outlive the handler to stop."""
@@ -185,7 +193,7 @@ class Execution:
             return False  # the exception `Suspended` already ends this asyncio task
         is_first_stop = self.reason is None
         ends_clean_up = reason in GIVEN_BACK and self.clean_up_left_s() > 0
-        if is_first_stop or ends_clean_up or reason == "lost":
+        if is_first_stop or ends_clean_up or reason == LOST:
             self.reason = reason
         self._tell_handler(reason, is_first_stop=is_first_stop)
         # A sync handler was cancelled before, and the wait for its thread must go on.
@@ -202,12 +210,12 @@ class Execution:
             if reason in GIVEN_BACK:
                 cancellation.forbid()
             elif is_first_stop and self._ends_task(reason):
-                cancellation.allow(may_retry=reason != "timeout")
+                cancellation.allow(may_retry=reason != TIMEOUT)
         if self.ctx is not None:
             run_control.stop(self.ctx)
 
     def _ends_task(self, reason: str) -> bool:
-        if reason != "timeout":
+        if reason != TIMEOUT:
             return reason != SUSPENDED
         has_attempts = self.claim.attempt < attempts_of(self.claim, self.handler)
         return not has_attempts or not self.handler.may_retry(TimedOut())
@@ -221,6 +229,22 @@ class Execution:
     def earlier_reason(self) -> str:
         """In a clean-up run, why the task has to stop; otherwise empty."""
         return "" if self.handler.handles_messages else self.claim.stop_reason
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether a stop decides the outcome: one of this run, or one that it cleans up after."""
+        return self.reason is not None or bool(self.earlier_reason)
+
+    @property
+    def is_newly_stopped(self) -> bool:
+        """Whether it was stopped from outside, and is not yet the clean-up run of that stop."""
+        return self.reason not in {None, TIMEOUT} and not self.earlier_reason
+
+    @property
+    def retries_clean_up(self) -> bool:
+        """Whether a clean-up step has failed, and the task has to wait for its next attempt."""
+        may_go_on = self.reason not in GIVEN_BACK and self.clean_up_left_s() > 0
+        return may_go_on and self.suspension is not None
 
     @property
     def may_clean_up(self) -> bool:
@@ -262,6 +286,16 @@ class Execution:
         yield
         if was_stopped:
             self._cancel_again_later()
+
+    async def finish_stop(self, error: asyncio.CancelledError | None) -> None:
+        """Waits for the clean-up of a handler that has ended, and settles `reason`.
+
+        Args:
+            error: What the handler raised. It is raised again if somebody else has cancelled it.
+        """
+        self.undo_cancellation(error)
+        await self.wait_for_clean_up()
+        self.reason = self.reason or self.earlier_reason or None
 
     def undo_cancellation(self, error: asyncio.CancelledError | None) -> None:
         """Undoes the cancellations by `stop`, and raises `error` if somebody else's remains."""

@@ -47,11 +47,11 @@ from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Retry, StepRetry, WaitRefused
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
-from coordq.work.worker.executor import outcomes, result_validation
+from coordq.work.worker.executor import outcomes, result_validation, stop_reasons
 from coordq.work.worker.executor.batcher import TaskBatcher
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_backend import ContextBackend
-from coordq.work.worker.executor.execution import GIVEN_BACK, WRITES_LOST, Execution
+from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
@@ -244,15 +244,12 @@ class Executor:
 
     # Cancelling
 
-    def cancel(self, member: str, reason: str = "cancelled") -> bool:
+    def cancel(self, member: str, reason: str = stop_reasons.CANCELLED) -> bool:
         """Tells a running task to stop. Returns False if it does not run here, or has ended.
 
         Args:
             member: The key of the claim.
-            reason: "cancelled" ends the task. "shutdown" gives it back and refunds its attempt.
-                "lost" reports nothing, because another worker has the claim. "deadline" makes it a
-                dead letter. Any other text cancels it for that reason. The first reason counts,
-                except that "lost" overrides.
+            reason: One of the `stop_reasons`.
         """
         run = self._running.get(member)
         return run is not None and run.stop(reason)
@@ -359,7 +356,10 @@ class Executor:
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
     async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
-        """Runs the handler. The path of a simple handler does nothing that it does not need."""
+        """Runs the handler. The path of a simple handler does nothing that it does not need.
+
+        `replay/activity.py` knows this method by its name, as the caller of the handler's frames.
+        """
         handler = mode.handler
         signature = handler.signature
         if (signature.secret_names or signature.secret_defaults) and not handler.handles_messages:
@@ -430,7 +430,7 @@ class Executor:
                 return outcome
             body = outcome.body
             last_write = outcome.last_write
-        run.ended = False  # the validation may take long, and can be cancelled
+        run.reopen()  # the validation may take long, and can be cancelled
         run.phase = "rejected"
         ctx = run.ctx or self._context(run)
         run_control.take_over(ctx, last_write)
@@ -451,7 +451,7 @@ class Executor:
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
-        if run.reason is not None or run.earlier_reason:
+        if run.must_stop:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, None)
@@ -539,7 +539,7 @@ class Executor:
 
     async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
         """Returns the outcome of a handler that has raised an exception."""
-        if run.reason is not None or run.earlier_reason:
+        if run.must_stop:
             if isinstance(error, Exception) and run.clean_up_left_s():
                 _log.error("%s: its clean-up has failed", run, exc_info=error)
             return await self._stopped(run)
@@ -553,11 +553,9 @@ class Executor:
         self, run: Execution, error: asyncio.CancelledError | None = None
     ) -> TaskOutcome | None:
         """Returns the outcome of a run that was told to stop, whatever the handler did about it."""
-        run.undo_cancellation(error)
-        await run.wait_for_clean_up()
-        run.reason = run.reason or run.earlier_reason or None
-        if run.reason not in GIVEN_BACK and run.suspension is not None and run.clean_up_left_s():
-            return await self._suspended(run, run.suspension)  # for the retry of a clean-up step
+        await run.finish_stop(error)
+        if run.retries_clean_up:
+            return await self._suspended(run, run.suspension)
         return await self._outcome_of_stop(run, error)
 
     async def _outcome_of_stop(  # noqa: C901 - one case for each reason
@@ -565,29 +563,28 @@ class Executor:
     ) -> TaskOutcome | None:
         cause: Exception | None = None
         match run.reason:
-            case "lost":
+            case stop_reasons.LOST:
                 return None
-            case "shutdown":
+            case stop_reasons.SHUTDOWN:
                 return outcomes.released(run.claim)
-            case reason if reason == WRITES_LOST:
+            case stop_reasons.WRITES_LOST:
                 return outcomes.released(run.claim, because="Redis had lost writes of its run")
-            case None | "suspended" if run.suspension is not None:
+            case None | stop_reasons.SUSPENDED if run.suspension is not None:
                 return await self._suspended(run, error or run.suspension)
             case None:
                 cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
                 outcome = self._error_outcome(run, cause, "exception")
-            case "timeout":
+            case stop_reasons.TIMEOUT:
                 timeout = format_duration(run.timeout_ms)
                 cause = TimedOut(f"it ran longer than its timeout of {timeout}")
                 outcome = self._error_outcome(run, cause, "timeout")
-            case "deadline":
+            case stop_reasons.DEADLINE:
                 cause = TotalTimeoutExceeded("its total timeout passed while it ran")
                 outcome = outcomes.failed(run.claim, cause, "deadline")
             case reason:
-                why = "cancelled while it ran" if reason == "cancelled" else reason
+                why = "cancelled while it ran" if reason == stop_reasons.CANCELLED else reason
                 outcome = outcomes.cancelled(run.claim, why)
-        is_first_stop = run.reason not in {None, "timeout"} and not run.earlier_reason
-        if is_first_stop and run.ctx is not None and run_control.has_clean_up(run.ctx):
+        if run.is_newly_stopped and run.ctx is not None and run_control.has_clean_up(run.ctx):
             return outcome  # the hooks are called after its clean-up run
         return await self._call_end_hooks(run, outcome, cause)
 
@@ -636,7 +633,7 @@ class Executor:
         hooks = run.handler.hooks
         if not hooks.has_run_hooks or outcome.kind not in ("cancelled", "retry", "failed"):
             return outcome
-        run.ended = True
+        run.make_final()
         ctx = run.ctx or self._context(run)
         if outcome.kind == "cancelled":
             await self._middleware.notify(hooks, "on_cancel", ctx)

@@ -123,7 +123,7 @@ async def run_isolated(
         listening = BackgroundTasks.start_awaited(_listen(reader, run, reporter, process))
         outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
-            run.ended = True  # the wait for its exit is no part of the run
+            run.make_final()  # the wait for its exit is no part of the run
         if outcome is not None and run.reason is None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(process.wait(), EXIT_S)

@@ -68,7 +68,7 @@ class MiddlewareChain:
             raise
 
         async def inside() -> Any:
-            run.ended = False  # a wrap_run may call the handler again
+            run.reopen()  # a wrap_run may call the handler again
             return await self._with_dependencies(run, ctx, arguments)
 
         try:

@@ -34,6 +34,7 @@ from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.executor.outcomes import failed, released, snoozed
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
+from coordq.work.worker.executor.stop_reasons import LOST
 from coordq.work.worker.executor.suspect_lock import POLL_S, SuspectLock
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.executor.unset_limits import UnsetLimitCheck
@@ -198,7 +199,7 @@ class TaskRunner:
 
     def cancel(self, active: ActiveClaim, reason: str) -> None:
         """Tells a handler to stop. The first reason counts, unless the claim is lost."""
-        if active.ended or active.reason in {reason, "lost"}:
+        if active.ended or active.reason in {reason, LOST}:
             return
         active.reason = reason
         if active.task is None:
@@ -330,7 +331,7 @@ class TaskRunner:
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
         """Counts an outcome and commits it. Without an outcome, the task is given back."""
-        if active.reason == "lost" and (outcome is None or outcome.kind != "succeeded"):
+        if active.reason == LOST and (outcome is None or outcome.kind != "succeeded"):
             outcome = released(active.claim, because="its worker could not renew its lease")
         elif outcome is None:
             outcome = released(active.claim)

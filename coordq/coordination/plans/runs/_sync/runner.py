@@ -45,10 +45,10 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.model import StatusWord
 from coordq.work.tasks.options import TaskOptions, template_of_call, to_seconds
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
+from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.shards.calls import RoomNeeded
 
 READ_MAX: Final = 100
@@ -284,8 +284,8 @@ def _worker_name(claimant: str) -> str:
 
 
 def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> ItemRun:
-    """Adds what the first line of a task's record says; see lua/tasks/lib/record.lua."""
-    words = record.partition(b"\n")[0].decode().split(" ")
+    """Adds what the first line of a task's record says."""
+    words = status_words(record)
     state_letter = words[StatusWord.STATE_AND_VERSION][0]
     status = _STATUS_BY_LETTER[state_letter]
     if status == "running" and progress and progress.blockers:

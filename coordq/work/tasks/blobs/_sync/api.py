@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -32,6 +31,12 @@ from coordq.work.tasks.blobs.model import (
 )
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task, task_not_found
+from coordq.work.tasks.record import (
+    OUTCOME_APART,
+    split_record,
+    state_letter,
+    with_outcome,
+)
 
 if TYPE_CHECKING:
     from coordq.engine.redis_url import RedisURL
@@ -44,7 +49,6 @@ HOLD_S: Final = 3600
 """How long a new blob is kept although its task has not been created yet."""
 SWEEP_PAGE: Final = 100
 PAUSE_MAX_S: Final = 5.0
-_OUTCOME_SIZE: Final = re.compile(rb"\n@(\d+)")
 _log = logging.getLogger("coordq.blobs")
 
 
@@ -129,7 +133,7 @@ def load_value(engine: Engine, value: Any, *, from_store: bool = True) -> Any:
     """
     if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = _read_outcomes(engine, [task_id])
-        if not record or not result or record[:1] != STATE.SUCCEEDED.encode():
+        if not record or not result or state_letter(record) != STATE.SUCCEEDED:
             raise task_not_found(task_id)
         return read_json(result)
     if not from_store or not isinstance(value, BlobReference):
@@ -158,12 +162,12 @@ def read_records(engine: Engine, ids: Collection[str]) -> dict[str, bytes | None
 
 def with_outcomes(engine: Engine, records: dict[str, bytes | None]) -> dict[str, bytes | None]:
     """Puts the outcomes that are stored outside records of one shard into these, by id."""
-    marks = ((task_id, _OUTCOME_SIZE.search(record or b"")) for task_id, record in records.items())
+    marks = ((task_id, OUTCOME_APART.search(record or b"")) for task_id, record in records.items())
     sizes = {task_id: int(mark[1]) for task_id, mark in marks if mark}
     for ids in chunks(sizes, size_of=sizes.__getitem__):
         texts = _read_outcomes(engine, ids)
         for task_id, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
-            mark = _OUTCOME_SIZE.search(record or b"")
+            mark = OUTCOME_APART.search(record or b"")
             records[task_id] = record[: mark.start() + 1] + outcome if mark and outcome else record
     return records
 
@@ -184,10 +188,13 @@ def read_with_results(
     for task_id, record in records.items():
         if not record or MARK not in record:
             continue
-        match record.split(b"\n", 3):
-            case [status, spec, args, outcome]:
-                loaded = load(engine, outcome, patient=patient)
-                records[task_id] = b"\n".join([status, spec, args, loaded])
+        try:
+            lines = split_record(record)
+        except ValueError:
+            continue  # whoever reads the record reports it
+        if lines.outcome is not None:
+            loaded = load(engine, lines.outcome, patient=patient)
+            records[task_id] = with_outcome(lines, loaded)
     return records
 
 
