@@ -18,6 +18,7 @@ from coordq.fleet.demand.startable import ENTRIES_MAX, LISTS_MAX
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.queues.stats import read_queues
 from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
 OURS = ServedAgent("ours", "writer", frozenset({"gpu"}), frozenset({"job"}))
@@ -79,6 +80,36 @@ def test_as_many_tasks_count_as_a_claim_gets(
 
     assert before.waiting == len(claims) == startable
     assert (after.waiting, after.load) == (0, startable)
+
+
+@pytest.mark.parametrize("cost", [0, 2, 20])
+@pytest.mark.parametrize("earlier_run", ["goes on", "crashed", "was released"])
+def test_the_count_follows_claims_after_an_earlier_run(
+    client: Client, earlier_run: str, cost: int
+) -> None:
+    """A task may come back with its slot or with its rate and quota paid, and then needs less."""
+    shard = ShardClient(client.engine)
+    all_settings: list[dict[str, Any]] = [
+        {"concurrency": 1},
+        {"concurrency": 3},
+        {"rate": "1/hour", "burst": 1},
+        {"rate": "3/hour", "window": "sliding", "concurrency": 2},
+        {"quota": "7/day"},
+    ]
+    for number, settings in enumerate(all_settings):
+        client.limits.set(f"api{number}", **settings)
+        enqueue(client, 6, limits=[f"api{number}"], cost=cost)
+        first = claim_task(client)
+        if earlier_run == "crashed":
+            shard.expire_leases(first)
+            shard.reclaim_expired()
+        elif earlier_run == "was released":
+            finish_task(client, first, "release")
+
+        waiting = demand(client).waiting
+
+        assert waiting == len(shard.claim(100, lease_ms=600_000).claims), settings
+        client.limits.pause(f"api{number}")
 
 
 def test_each_key_and_each_limit_of_a_task_counts(client: Client) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any
 
@@ -451,6 +451,31 @@ def test_a_failed_flow_goes_on_without_the_dropped_child(app: App) -> None:
     assert (len(app.keys["next"]), len(app.keys["flaky"])) == (1, 2)
     with pytest.raises(Conflict, match="its flow"):
         app.rewind(task_id, "plan")
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+@pytest.mark.parametrize(
+    "edges",
+    [("success",), ("failure",), ("success", "success"), ("success", "always")],
+    ids="-".join,
+)
+def test_a_failed_node_is_rewound_unless_the_scripts_have_started_another(
+    app: App, edges: tuple[str, ...], *, has_fallback: bool
+) -> None:
+    """`consumers.py` follows the edges as the scripts do, and must not drift from them."""
+    flow = coordq.Flow("f")
+    fallback: Any = ("run", {"body": "other"}) if has_fallback else ()
+    node = flow.task("run", key="main", fallback=fallback)
+    for number, on in enumerate(edges):
+        node = flow.task("run", {"body": "other"}, key=f"n{number}", after=node, on=on)
+    flow.approval("go")  # it keeps the flow from ending
+    app.bodies["other"] = lambda ctx: app.step(ctx, "other")
+    handle = app.client.flows.run(flow)
+    wait_until(lambda: all(node.ended or node.kind == "approval" for node in handle.get().nodes))
+    was_used = bool(app.keys["other"])
+
+    with pytest.raises(Conflict, match="has used its outcome") if was_used else nullcontext():
+        app.tasks.retry(handle.get().node("main").id, from_step="first")
 
 
 def test_one_of_several_rewinds_at_once_wins(app: App) -> None:
