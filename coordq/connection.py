@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import features, settings
 from coordq.base.durations import Duration, as_seconds
-from coordq.work.process import trace_export
 
 if TYPE_CHECKING:  # each function imports only its own client
     from ssl import SSLContext
@@ -68,7 +67,7 @@ def connect(
 
     url, namespace, consensus = _with_defaults(url, namespace, consensus)
     consensus = check_consensus_url(consensus)  # a wrong one is refused before connecting
-    trace_export.start_from_environment()
+    _start_tracing()
     engine = open_engine(
         url,
         namespace=namespace,
@@ -114,7 +113,7 @@ def connect_async(
     """
     url, namespace, consensus = _with_defaults(url, namespace, consensus)
     consensus = check_consensus_url(consensus)
-    trace_export.start_from_environment()
+    _start_tracing()
 
     async def open_client() -> AsyncClient:
         from coordq.client import AsyncClient
@@ -147,6 +146,13 @@ def _with_defaults(
         defaults.get("namespace") if namespace is None else namespace,
         defaults.get("consensus") if consensus is None else consensus,
     )
+
+
+def _start_tracing() -> None:
+    if settings.wants_traces():
+        with features.loading:
+            from coordq.work.process.trace_export import start_from_environment
+        start_from_environment()
 
 
 def check_consensus_url(url: str | None) -> str | None:

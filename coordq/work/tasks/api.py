@@ -56,8 +56,8 @@ from coordq.work.tasks.options import (
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
+from coordq.work.tasks.results.handler_waits import check_tenant_slot
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
-from coordq.work.tasks.results.tenant_slot import check_tenant_slot
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import EnqueueCalls, Item, TaskBuilder, split_items

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from coordq.base import inline
+from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.async_loop_runner import AsyncLoopRunner
@@ -20,8 +21,7 @@ from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
-from coordq.work.tasks.results.progress_poller import new_wait_recorder
-from coordq.work.tasks.results.tenant_slot import check_may_block
+from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
 
 ENDED_READ_S: Final = 1.0
 """How long a read of an ended task may take after the timeout, before it is looked at again."""
@@ -50,7 +50,7 @@ class AsyncOutputStreams:
     ) -> AsyncIterator[OutputItem]:
         await check_may_block(self._engine, "task", task_id)
         began = monotonic()
-        recorder = new_wait_recorder(self._engine)
+        recorder = new_cycle_detector(self._engine, FOLLOWING)
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:

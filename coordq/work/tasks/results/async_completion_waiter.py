@@ -11,7 +11,6 @@ from uuid import uuid4
 
 from coordq.base import blocking_waits, inline
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.blocking_waits import current_claims
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import read_each
@@ -20,8 +19,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.work.tasks.results.completion import CompletionKind
-from coordq.work.tasks.results.cycle_detector import CycleDetector
-from coordq.work.tasks.results.tenant_slot import check_may_block
+from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
 
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
@@ -91,7 +89,7 @@ class AsyncCompletionWaiter(Generic[T]):
         try:
             async with asyncio.timeout(timeout) as limit:
                 with blocking_waits.waiting():
-                    detector = CycleDetector(self._engine, "") if current_claims.get() else None
+                    detector = new_cycle_detector(self._engine)
                     while detector and not future.done():
                         await asyncio.wait([future], timeout=detector.block_s(BLOCK_S))
                         if not future.done():

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from coordq.base import inline
-from coordq.base.blocking_waits import FOLLOWING, current_claims
+from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -29,8 +29,7 @@ from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
-from coordq.work.tasks.results.cycle_detector import CycleDetector
-from coordq.work.tasks.results.tenant_slot import check_may_block
+from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -86,7 +85,7 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
         polls = self._sequences.setdefault(lock_scope(), AsyncPollSequence())
         began = monotonic()
         last: object = None
-        recorder = new_wait_recorder(self._engine)
+        recorder = new_cycle_detector(self._engine, FOLLOWING)
         while True:
             snapshot = await self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
@@ -175,8 +174,3 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
 
     def _ended(self, snapshot: Task) -> bool:
         return snapshot.state.ended
-
-
-def new_wait_recorder(engine: AsyncEngine) -> CycleDetector | None:
-    """Returns what tells `coordq why` that a handler follows a task; None outside handlers."""
-    return CycleDetector(engine, FOLLOWING) if current_claims.get() else None

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import uuid4
 
 from coordq.base import inline
-from coordq.base.blocking_waits import blocking_call_hook, current_claims, waiting
+from coordq.base.blocking_waits import blocking_call_hook, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.process_local import ProcessLocal
@@ -20,8 +20,7 @@ from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
-from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
-from coordq.work.tasks.results._sync.tenant_slot import check_may_block
+from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import CompletionKind
 
 T = TypeVar("T")
@@ -92,7 +91,7 @@ class CompletionWaiter(Generic[T]):
         self, subject: str, inbox: _Inbox, receivers: dict[_Inbox, None], timeout: float | None
     ) -> T:
         deadline = math.inf if timeout is None else monotonic() + timeout
-        detector = CycleDetector(self._engine, "") if current_claims.get() else None
+        detector = new_cycle_detector(self._engine)
         while (left_s := deadline - monotonic()) > 0:
             block_s = detector.block_s(left_s) if detector else min(left_s, BLOCK_S)
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)

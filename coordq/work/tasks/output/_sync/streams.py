@@ -9,7 +9,10 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
+
 from coordq.base import inline
+from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.sync_engine import Engine
@@ -18,8 +21,6 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
-from coordq.work.tasks.results._sync.progress_poller import new_wait_recorder
-from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import TASKS
 
 ENDED_READ_S: Final = 1.0
@@ -49,7 +50,7 @@ class OutputStreams:
     ) -> Iterator[OutputItem]:
         check_may_block(self._engine, "task", task_id)
         began = monotonic()
-        recorder = new_wait_recorder(self._engine)
+        recorder = new_cycle_detector(self._engine, FOLLOWING)
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:

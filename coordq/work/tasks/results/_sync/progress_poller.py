@@ -13,8 +13,10 @@ from itertools import groupby
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
+
 from coordq.base import inline
-from coordq.base.blocking_waits import FOLLOWING, current_claims
+from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.engine import keys
@@ -27,8 +29,6 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
-from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
-from coordq.work.tasks.results._sync.tenant_slot import check_may_block
 from coordq.work.tasks.results.completion import CompletionKind
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class ProgressPoller(APIBase, Generic[T]):
         polls = self._sequences.setdefault(lock_scope(), PollSequence())
         began = monotonic()
         last: object = None
-        recorder = new_wait_recorder(self._engine)
+        recorder = new_cycle_detector(self._engine, FOLLOWING)
         while True:
             snapshot = self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
@@ -172,8 +172,3 @@ class TaskPoller(ProgressPoller[Task]):
 
     def _ended(self, snapshot: Task) -> bool:
         return snapshot.state.ended
-
-
-def new_wait_recorder(engine: Engine) -> CycleDetector | None:
-    """Returns what tells `coordq why` that a handler follows a task; None outside handlers."""
-    return CycleDetector(engine, FOLLOWING) if current_claims.get() else None

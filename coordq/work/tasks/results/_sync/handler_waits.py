@@ -1,13 +1,17 @@
-# Generated from ../tenant_slot.py by scripts/generate_sync_client.py: do not edit.
-"""Refuses a blocking wait for work that needs a slot of the waiting handler's own tenant.
+# Generated from ../handler_waits.py by scripts/generate_sync_client.py: do not edit.
+"""Keeps the blocking waits of handlers from ending in a deadlock.
 
-What a handler enqueues inherits its tenant, and so counts against the same limit although nobody
-has asked for that. Once enough handlers of a tenant wait, none of the awaited tasks can start.
+A wait for work that needs a slot of the handler's own tenant is refused at once. What a handler
+enqueues inherits its tenant, and so counts against the same limit although nobody has asked for
+that. Once enough handlers of a tenant wait, none of the awaited tasks can start.
 """
 
 from __future__ import annotations
 
-from coordq.base.blocking_waits import check_may_wait, refused_namespace
+from typing import TYPE_CHECKING
+
+from coordq.base import features
+from coordq.base.blocking_waits import check_may_wait, current_claims, refused_namespace
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -16,6 +20,18 @@ from coordq.work.limits.calls import get_limits
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.model import read_task
 from coordq.work.tasks.options import current_tenant
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
+
+
+def new_cycle_detector(engine: Engine, kind: str = "") -> CycleDetector | None:
+    """Returns what records the wait of a handler, for `coordq why`; None outside handlers."""
+    if not current_claims.get():
+        return None
+    with features.loading:  # a process that only enqueues never needs it
+        from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
+    return CycleDetector(engine, kind)
 
 
 def check_may_block(engine: Engine, noun: str, subject: str) -> None:
