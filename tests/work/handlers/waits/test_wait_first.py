@@ -10,7 +10,7 @@ import pytest
 import coordq
 from coordq import Agent, Client, Context, Flow, Suspended, SyncContext, Winner
 from coordq.base.ids import new_id
-from coordq.errors import Conflict, CoordqError, TaskFailed
+from coordq.errors import Conflict, CoordqError, TaskCancelled, TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 from tests.work.handlers.waits.wait_helpers import reach
 
@@ -42,6 +42,15 @@ def race_sync(ctx: SyncContext, things: dict[str, Any]) -> Any:
 async def child(ctx: Context) -> Any:
     """Ends as the test decides."""
     return (await ctx.wait_approval("end")).value
+
+
+@agent.task
+async def outcome_of_first(ctx: Context, task_id: str) -> str:
+    """Returns the kind of the winner, or the class of the error."""
+    try:
+        return (await ctx.wait_first(tasks=[task_id], signals=["never"])).kind
+    except (TaskCancelled, TaskFailed) as error:
+        return type(error).__name__
 
 
 @pytest.fixture
@@ -114,6 +123,17 @@ def test_of_ended_tasks_the_earliest_wins(client: Client) -> None:
 
     handle = race.enqueue(client, {"tasks": [late, early]})
     assert finish(client, handle.id) == [["task", early, None]]
+
+
+def test_a_task_that_ends_first_without_success_is_raised(client: Client) -> None:
+    """A handler that got it as a winner would go on with a result that never existed."""
+    cancelled, failed = start(client, "child"), start(client, "child")
+    racers = [outcome_of_first.enqueue(client, task_id) for task_id in (cancelled, failed)]
+
+    client.tasks.cancel(cancelled)
+    client.tasks.reject(failed)
+
+    assert [racer.result(timeout=60) for racer in racers] == ["TaskCancelled", "TaskFailed"]
 
 
 def test_a_rejection_is_raised_and_must_name_its_approval(client: Client) -> None:
