@@ -5,18 +5,15 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
+
+from tests.guarantees import INDEX, named_tests
 
 ROOT = Path(__file__).parents[2]
 SOURCES = {path: path.read_text() for path in (ROOT / "tests").rglob("test_*.py")}
 PAGE = (ROOT / "docs/concepts/guarantees.md").read_text()
-INDEX: dict[str, dict[str, list[str]]] = tomllib.loads((ROOT / "tests/guarantees.toml").read_text())
-
-
-def named_tests(level: str) -> set[str]:
-    """The tests of one level that the index names."""
-    return {name for levels in INDEX.values() for name in levels.get(level, ())}
+DATA_LOSS = "When Redis loses data"
+"""The only heading of the second level that has promises of its own."""
 
 
 def defined_tests(source: str) -> set[str]:
@@ -25,11 +22,19 @@ def defined_tests(source: str) -> set[str]:
 
 
 def test_each_guarantee_names_its_tests() -> None:
-    """The index has an entry for each heading of the third level in guarantees.md."""
-    assert list(INDEX) == re.findall(r"^### (.+)$", PAGE, re.MULTILINE)
-    for heading, levels in INDEX.items():
-        assert any(levels.values()), heading
-        assert set(levels) <= {"quick", "integration"}, heading
+    """The index has an entry for each section of guarantees.md that promises something."""
+    headings = re.findall(r"^### (.+)$", PAGE, re.MULTILINE)
+    assert f"\n## {DATA_LOSS}\n" in PAGE
+    assert list(INDEX) == [DATA_LOSS, *headings]
+    for heading, entry in INDEX.items():
+        assert entry.get("quick") or entry.get("integration"), heading
+        assert set(entry) <= {"quick", "integration", "needs"}, heading
+
+
+def test_a_guarantee_without_a_quick_test_says_why() -> None:
+    """Otherwise a promise could leave `./scripts/test` without anybody deciding that."""
+    for heading, entry in INDEX.items():
+        assert bool(entry.get("quick")) != bool(entry.get("needs")), heading
 
 
 def test_the_tests_of_guarantees_exist() -> None:
