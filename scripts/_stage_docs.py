@@ -20,7 +20,7 @@ import click
 
 import coordq
 from coordq.base import features
-from coordq.interfaces.cli.global_options import OPTIONS
+from coordq.interfaces.cli.click_base import GLOBAL_SECTION, option_sections
 from coordq.interfaces.cli.root import SECTIONS, cli
 from generate_docs import EXAMPLE, code_block, language_of
 
@@ -189,13 +189,13 @@ def command_section(path: str, command: click.Command) -> str:
     """What `--help` says about a command, without the options that all commands have."""
     context = click.Context(command, info_name=path, **command.context_settings)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
-    own = [
-        param
-        for param in command.params
-        if isinstance(param, click.Option) and param not in OPTIONS
-    ]
-    records = (option.get_help_record(context) for option in own)
-    options = [f"`{names}`\n:   {escaped(text)}" for names, text in filter(None, records)]
+    sections = option_sections(command, context)
+    del sections[GLOBAL_SECTION]
+    options = []
+    for title, records in sections.items():
+        if len(sections) > 1:
+            options.append(f"### {title}")
+        options += [f"`{names}`\n:   {escaped(text)}" for names, text in records]
     parts = [f"## {path}", f"```text\n{usage}\n```", *paragraphs(command.help), *options]
     return "\n\n".join([*parts, *paragraphs(command.epilog)])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 
@@ -10,7 +11,7 @@ import click
 import pytest
 
 import coordq
-from coordq.interfaces.cli.click_base import LazyGroup, all_commands
+from coordq.interfaces.cli.click_base import CLICommand, LazyGroup, all_commands, option_sections
 from coordq.interfaces.cli.fleet.status import fleet_command
 from coordq.interfaces.cli.root import cli
 from tests.fixtures.commands import Shell
@@ -87,6 +88,34 @@ def test_every_documented_command_has_its_flags(shell: Shell, name: str) -> None
 
     assert set(COMMAND_FLAGS[name].split()) | COMMON <= flags(command)
     assert shell(*name.split(), "-h").exit_code == 0
+
+
+def test_the_help_of_a_long_command_begins_with_the_everyday_options(shell: Shell) -> None:
+    """A new user reads only the first screen, but every option must be there, and only once."""
+    text = shell("enqueue", "--help").stdout.partition("Examples:")[0]
+    headings = re.findall(r"(?m)^(\w[\w ]*):$", text)
+    shown = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", text)
+
+    assert headings[0] == "Everyday options"
+    assert headings[-2:] == ["Other options", "Global options"]
+    assert text.index("--queue") < text.index(headings[1])
+    assert sorted(shown) == sorted({*flags(dict(all_commands(cli))["enqueue"]), "--help"})
+
+
+def test_no_section_has_more_than_twelve_options() -> None:
+    """A command that has grown beyond that needs sections."""
+    for path, command in all_commands(cli):
+        sections = option_sections(command, click.Context(command, **command.context_settings))
+
+        assert max(map(len, sections.values())) <= 12, path
+
+
+def test_sections_name_options_that_exist() -> None:
+    """The help skips unknown names, so a renamed option would leave its section unnoticed."""
+    commands = [one for _, one in all_commands(cli) if isinstance(one, CLICommand) and one.sections]
+    named = {name for one in commands for name in " ".join(one.sections.values()).split()}
+
+    assert named <= {flag for one in commands for flag in flags(one)}
 
 
 @pytest.mark.parametrize("group", [cli, fleet_command])

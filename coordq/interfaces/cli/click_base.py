@@ -1,4 +1,4 @@
-"""The basis of all commands: suggestions, environment variables and lazy imports."""
+"""The basis of all commands: help, suggestions, environment variables and lazy imports."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ _INSTEAD_IN_GROUP: Final = {
 """For a command that people expect in a group, and that has another name or place."""
 _SYNONYMS: Final = {"dead": "dead-letter", "rm": "delete", "status": "show"}
 """For every group that has the second name."""
+GLOBAL_SECTION: Final = "Global options"
 
 
 def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -87,11 +88,25 @@ def _add_global_options(attributes: dict[str, Any]) -> dict[str, Any]:
 class CLICommand(click.Command):
     """A command with the global options.
 
-    Its help says how to set its options by environment variables.
+    Its help shows the options in sections, and says how to set them by environment variables.
+
+    Args:
+        sections: Headings of the help, each with the long names of its options, as in
+            `{"Logging": "--log-format --log-level"}`. Several commands can share one table, since
+            names that a command lacks are skipped.
     """
 
-    def __init__(self, *args: Any, **attributes: Any) -> None:
+    def __init__(
+        self, *args: Any, sections: Mapping[str, str] | None = None, **attributes: Any
+    ) -> None:
         super().__init__(*args, **_add_global_options(attributes))
+        self.sections = sections or {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options by section."""
+        for title, records in option_sections(self, ctx).items():
+            with formatter.section(title):
+                formatter.write_dl(records)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples, and the variable of one option."""
@@ -106,6 +121,28 @@ class CLICommand(click.Command):
                     f"Each option has an environment variable, such as {variable} for "
                     f"{example.opts[0]}."
                 )
+
+
+def option_sections(command: click.Command, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
+    """Returns the names and the help of the visible options, by heading, in the order of the help.
+
+    Options that no section names come after the sections, so a new option needs no entry there.
+    """
+    named = command.sections if isinstance(command, CLICommand) else {}
+    records = {
+        param.opts[0]: record
+        for param in command.get_params(ctx)
+        if isinstance(param, click.Option) and (record := param.get_help_record(ctx))
+    }
+
+    def take(names: Sequence[str]) -> list[tuple[str, str]]:
+        return [records.pop(name) for name in names if name in records]
+
+    shared = take([*(param.opts[0] for param in OPTIONS), *ctx.help_option_names])
+    sections = {title: take(names.split()) for title, names in named.items()}
+    sections["Other options" if named else "Options"] = list(records.values())
+    sections[GLOBAL_SECTION] = shared
+    return {title: listed for title, listed in sections.items() if listed}
 
 
 def _has_variable(option: click.Option) -> bool:

@@ -71,6 +71,27 @@ process_options = option_group(
     option("--spawner-fds", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),
 )
 """Options of workers and supervisors."""
+PROCESS_SECTIONS: Final = {
+    "Logs and monitoring": (
+        "--log-level --log-format --log-tasks --health-port --health-host --release"
+    ),
+    "Place in the fleet": (
+        "--name --zone --label --consensus --gossip --gossip-advertise --gossip-seeds"
+    ),
+}
+"""The last sections in the help of workers and supervisors."""
+TASK_SECTIONS: Final = {
+    "Retries and time limits": (
+        "--max-attempts --backoff --timeout --total-timeout --expires --result-ttl"
+    ),
+    "Duplicates": "--unique --unique-for --on-duplicate --id",
+    "Limits and full queues": (
+        "--tenant --limit --cost --budget --on-full --on-full-timeout --force"
+    ),
+    "Choice of agents": "--role --capability",
+    "Verdicts": "--quorum --faults --quorum-group --quorum-timeout --view-timeout",
+}
+"""The last sections in the help of commands that take the options of a task."""
 
 
 def limit_option(maximum: int | None = AT_ONCE_MAX) -> Callable[[Function], Function]:

@@ -10,7 +10,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import process_options
+from coordq.interfaces.cli.shared_options import PROCESS_SECTIONS, process_options
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -18,6 +18,11 @@ Examples:
   coordq supervisor --consensus etcd://a,b,c
   coordq supervisor --dead-retention 30d --health-port 8071
 """
+_SECTIONS: Final = {
+    "Retention and checks": "--dead-retention --event-retention --audit-every --stuck-after",
+    "Leadership": "--leader-lease --on-minority --consensus",
+    **PROCESS_SECTIONS,
+}
 
 _FIELDS: Final = {
     "leader_lease": "lease_s",
@@ -29,7 +34,7 @@ _FIELDS: Final = {
 """Fields of the settings whose names differ from the options."""
 
 
-@click.command("supervisor", cls=CLICommand, epilog=_EXAMPLES)
+@click.command("supervisor", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @option(
     "--leader-lease",
     "Another supervisor can lead when the leader is silent for this time.",

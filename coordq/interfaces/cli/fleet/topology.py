@@ -33,6 +33,11 @@ Examples:
   coordq fleet topology set graph --link ask=plan --link plan=write --one-way --acyclic
   coordq fleet topology set auto                            # changes with the fleet
 """
+_SET_SECTIONS: Final = {
+    "Everyday options": "--file --non-members --reason",
+    "Stars, trees and groups": "--hub --fanout --report --group --group-size",
+    "Links": "--link --one-way --acyclic",
+}
 _PLURALS: Final = {"report": "reports", "group": "groups", "link": "links"}
 """Repeatable options, and the arguments for all their values."""
 _expected_option = option("--expected-version VERSION", "Fail if VERSION is not current.", type=int)
@@ -79,7 +84,7 @@ def _read(file: Path) -> Topology:
     return read_topology(as_text(fields, except_keys={"one_way", "acyclic", "adapt"}))
 
 
-@topology_command.command("set")
+@topology_command.command("set", sections=_SET_SECTIONS)
 @click.argument("kind", type=click.Choice(KINDS), required=False)
 @click.argument("members", nargs=-1, metavar="[AGENT]...")
 @option(

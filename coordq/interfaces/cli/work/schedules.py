@@ -13,6 +13,7 @@ from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
+from coordq.interfaces.cli.shared_options import TASK_SECTIONS
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_names import complete_task_name, note_unknown_names
 from coordq.interfaces.cli.task_options import (
@@ -43,6 +44,11 @@ Examples:
   coordq schedule add report digest --cron "0 9 * * mon-fri" --tz Europe/Berlin
   coordq schedule add report digest --cron "30 9 * * mon-fri" --tz Europe/Berlin --replace
 """
+_ADD_SECTIONS: Final = {
+    "Everyday options": "--every --cron --tz --args --queue --priority --replace",
+    "When it runs": "--start --end --jitter --overlap --missed --paused",
+    **TASK_SECTIONS,
+}
 NEXT_RUNS_SHOWN: Final = 5
 _STYLES: Final = {"paused": "yellow", "unreadable": "bold red", "over": "dim"}
 SCHEDULE_COLUMNS: Final[Columns[ScheduleView]] = (
@@ -65,7 +71,7 @@ def schedule_command(_cli: GlobalOptions) -> None:
     """
 
 
-@schedule_command.command("add", epilog=_EXAMPLES)
+@schedule_command.command("add", sections=_ADD_SECTIONS, epilog=_EXAMPLES)
 @click.argument("name")
 @click.argument("task", shell_complete=complete_task_name)
 @arguments_options

@@ -16,7 +16,7 @@ from coordq.interfaces.cli.rq.worker_options import (
     take_rq_settings,
     url_for_rq,
 )
-from coordq.interfaces.cli.shared_options import process_options, worker_targets
+from coordq.interfaces.cli.shared_options import PROCESS_SECTIONS, process_options, worker_targets
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -24,6 +24,14 @@ Examples:
   coordq worker app.tasks:agent --queues critical:5,default --reload
   coordq worker --rq high,default --processes 4
 """
+_SECTIONS: Final = {
+    "Everyday options": "--processes --concurrency --threads --queues --burst --reload",
+    "Stops and restarts": (
+        "--drain-timeout --max-tasks-per-child --max-rss --stall-after --stall-policy "
+        "--heartbeat-interval --lease"
+    ),
+    **PROCESS_SECTIONS,
+}
 
 _FIELDS: Final = {
     "label": "labels",
@@ -37,7 +45,7 @@ _FIELDS: Final = {
 """Fields of the settings whose names differ from the options."""
 
 
-@click.command("worker", cls=CommandWithRQAliases, epilog=_EXAMPLES)
+@click.command("worker", cls=CommandWithRQAliases, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
 @option("--processes -p", "Number of child processes.", type=int, default=1)
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)

@@ -11,6 +11,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import TASK_SECTIONS
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_names import complete_task_name, note_unknown_names
 from coordq.interfaces.cli.task_options import (
@@ -27,9 +28,14 @@ Examples:
   coordq enqueue crawl url=https://example.org depth=2 tags:='["a"]' body=@page.html
   coordq enqueue crawl --file urls.jsonl --queue slow --priority low
 """
+_SECTIONS: Final = {
+    "Everyday options": "--args --wait --wait-timeout --queue --priority --delay --at --after",
+    "Many tasks at once": "--file --skip-invalid",
+    **TASK_SECTIONS,
+}
 
 
-@click.command("enqueue", cls=CLICommand, epilog=_EXAMPLES)
+@click.command("enqueue", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("name", required=False, shell_complete=complete_task_name)
 @arguments_options
 @option("--wait", "Wait for the result and print it.", is_flag=True)
