@@ -169,7 +169,7 @@ import coordq, redis, rq, subprocess, sys
 with coordq.connect("embedded://data"):
     queue = rq.Queue(connection=redis.Redis(unix_socket_path="data/redis.sock"))
     job = queue.enqueue("math.sqrt", 4)
-    worker = "-m coordq worker --rq default --burst --url embedded://data".split()
+    worker = "-m coordq rq worker default --burst --url embedded://data".split()
     subprocess.run([sys.executable, *worker], check=True)
     assert job.return_value() == 2
 """,

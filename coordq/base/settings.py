@@ -18,7 +18,7 @@ SETTINGS = {
     "JSON": "Makes commands print JSON.",
     "DEBUG": "Makes commands print the traceback of an error.",
     "WORKER_TARGETS": "The files or modules that `coordq worker` loads. Defaults to `./workers`.",
-    "WORKER_RQ": "Makes `coordq worker` run the jobs of RQ, like `--rq`.",
+    "RQ_WORKER_QUEUES": "The queues of RQ that `coordq rq worker` serves.",
     "RELEASE": "The version of your code in the history of tasks. Defaults to a hash of the code.",
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",

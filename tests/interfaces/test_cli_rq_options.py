@@ -1,4 +1,4 @@
-"""The options of `coordq worker --rq` become settings. No worker is started."""
+"""The options of `coordq rq worker` become settings. No worker is started."""
 
 from __future__ import annotations
 
@@ -7,36 +7,37 @@ from typing import Any
 import click
 import pytest
 
-from coordq.interfaces.cli.rq.worker_options import take_rq_settings
-from coordq.interfaces.cli.work.worker import worker_command
+from coordq.interfaces.cli.rq.worker import rq_worker, take_rq_settings
+from tests.fixtures.commands import Shell
 
 
 def parse(words: str) -> tuple[Any, dict[str, Any]]:
     """Returns the settings for RQ, and the other options."""
-    with worker_command.make_context("worker", words.split()) as context:
+    with rq_worker.make_context("worker", words.split()) as context:
         options = dict(context.params)
-        return take_rq_settings(options, options["targets"]), options
+        return take_rq_settings(options), options
 
 
 @pytest.mark.parametrize(
     ("words", "field", "value"),
     [
         ("", "queues", ("high", "low")),
+        ("a,b", "queues", ("high", "low", "a", "b")),
         ("", "result_ttl_s", 500),
         ("", "attempts", 3),
-        ("--rq-fair", "fair", True),
+        ("--fair", "fair", True),
         ("-S json", "serializer", "json"),
         ("--job-class=a.B", "job_class", "a.B"),
         ("--queue-class a.B", "queue_class", "a.B"),
         ("-w a.B", "worker_class", "a.B"),
-        ("--exception-handler a --rq-exception-handler b", "exception_handlers", ("a", "b")),
+        ("--exception-handler a --exception-handler b", "exception_handlers", ("a", "b")),
         ("--with-scheduler --results-ttl 7", "result_ttl_s", 7),
         ("--app shop", "flask", "shop"),
     ],
 )
 def test_an_option_of_rq_keeps_its_meaning(words: str, field: str, value: object) -> None:
     """People keep the command line that they gave to `rq worker`."""
-    settings, _ = parse(f"--rq high,low {words}")
+    settings, _ = parse(f"high low {words}")
 
     assert getattr(settings, field) == value
 
@@ -44,7 +45,6 @@ def test_an_option_of_rq_keeps_its_meaning(words: str, field: str, value: object
 @pytest.mark.parametrize(
     ("words", "name", "value"),
     [
-        ("", "concurrency", 1),
         ("", "drain_timeout", 86400),
         ("--drain-timeout 30s", "drain_timeout", 30),
         ("--num-workers 3", "processes", 3),
@@ -53,8 +53,8 @@ def test_an_option_of_rq_keeps_its_meaning(words: str, field: str, value: object
     ],
 )
 def test_the_other_options_are_adapted(words: str, name: str, value: object) -> None:
-    """As in RQ, a process runs one job, and finishes it before it ends."""
-    _, options = parse(f"--rq high {words}")
+    """As in RQ, a process finishes its job before it ends."""
+    _, options = parse(f"high {words}")
 
     assert options[name] == value
 
@@ -62,14 +62,32 @@ def test_the_other_options_are_adapted(words: str, name: str, value: object) -> 
 @pytest.mark.parametrize(
     ("words", "advice"),
     [
-        ("--rq-fair", "needs --rq"),
-        ("--with-scheduler", "needs --rq"),
-        ("--rq high low", "by commas"),
-        ("--rq high --threads 2", "use --processes"),
-        ("--rq=high --max-jobs 2", "--max-tasks-per-child"),
+        ("high --threads 2", "use --processes"),
+        ("high -c settings", "--preload"),
+        ("high --max-jobs=2", "--max-tasks-per-child"),
     ],
 )
 def test_an_option_without_effect_is_refused(words: str, advice: str) -> None:
     """The message says what to write instead."""
     with pytest.raises(click.UsageError, match=advice):
         parse(words)
+
+
+@pytest.mark.parametrize(
+    ("words", "variables"),
+    [
+        ("--rq high,default", {}),
+        ("--rq=high", {}),
+        ("--rq-fair", {}),
+        ("high --with-scheduler", {}),
+        ("", {"COORDQ_WORKER_RQ": "high"}),
+    ],
+)
+def test_the_plain_worker_names_the_command_for_rq(
+    shell: Shell, words: str, variables: dict[str, str]
+) -> None:
+    """A deploy file that was written for 0.1.0 must not start a worker that leaves the jobs."""
+    result = shell("worker", *words.split(), **variables)
+
+    assert result.exit_code == 2
+    assert "`coordq rq worker QUEUES`" in result.stderr

@@ -61,6 +61,7 @@ SECTIONS: Final[Sections] = {
         "dashboard": CommandSpec("work.dashboard", "Serve the web dashboard."),
         "api": CommandSpec("work.api", "Serve an HTTP API for services in other languages."),
         "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),
+        "rq": CommandSpec("rq.worker", "Run the jobs of an existing RQ application."),
     },
     "The fleet": {
         "fleet": CommandSpec(

@@ -1,4 +1,4 @@
-"""The settings of a worker that runs RQ's jobs: the options `--rq...`."""
+"""The settings of a worker that runs RQ's jobs: the options of `coordq rq worker`."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ class RQSettings:
         """Raises InvalidOption for invalid settings."""
         if not self.queues or not all(self.queues):
             raise InvalidOption(
-                "--rq needs names of queues, such as --rq high,default.", option="rq"
+                "A queue has no name. Name them as in `coordq rq worker high default`.", option="rq"
             )
         if self.django and self.flask:
-            raise InvalidOption("Give only one of --rq-django and --rq-flask.", option="rq")
-        check_range("--rq-attempts", self.attempts, 1, ATTEMPTS_MAX)
-        check_range("--rq-result-ttl", self.result_ttl_s, -1, 2**31)
+            raise InvalidOption("Give only one of --django and --flask.", option="rq")
+        check_range("--attempts", self.attempts, 1, ATTEMPTS_MAX)
+        check_range("--result-ttl", self.result_ttl_s, -1, 2**31)
 
     @classmethod
     def from_dict(cls, fields: dict[str, Any]) -> RQSettings:

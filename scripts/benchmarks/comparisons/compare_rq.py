@@ -1,4 +1,4 @@
-"""Run one RQ application on `rq worker`, `rq worker-pool` and `coordq worker --rq`; print a table.
+"""Run one RQ application on `rq worker`, `rq worker-pool` and `coordq rq worker`; print a table.
 
 It shows jobs a second, the time from enqueue to result, and what `kill -9` of workers does. All
 have the same number of processes and their defaults, and take turns. The exit code is 1 if coordq
@@ -29,7 +29,7 @@ from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals,
 from benchmarks.redis_server import BenchmarkServer
 from coordq.base import clock
 
-RQ, POOL, COORDQ = KINDS = ("rq worker", "rq worker-pool", "coordq worker --rq")
+RQ, POOL, COORDQ = KINDS = ("rq worker", "rq worker-pool", "coordq rq worker")
 TURN_JOBS = 25
 """For each process."""
 KILLS = 5
@@ -62,7 +62,7 @@ class RQFleet:
         self._command = {
             RQ: [*python, "rq.cli", "worker"],
             POOL: [*python, "rq.cli", "worker-pool", "-n", str(processes)],
-            COORDQ: [*python, "coordq", "worker", "--rq", "default", "-p", str(processes)],
+            COORDQ: [*python, "coordq", "rq", "worker", "default", "-p", str(processes)],
         }[kind] + ["--url", url]
         self._trees = [self._start() for _ in range(processes if kind == RQ else 1)]
 

@@ -41,11 +41,11 @@ def client(rq_server: Server, connection: redis.Redis) -> Iterator[coordq.Client
 
 @pytest.fixture
 def new_worker(rq_server: Server, connection: redis.Redis, tmp_path: Path) -> Iterator[NewWorker]:  # noqa: ARG001 - emptied first
-    """Starts `coordq worker --rq default` with more arguments, or for other `queues`."""
+    """Starts `coordq rq worker default` with more arguments, or for other `queues`."""
     with ExitStack() as stack:
 
         def start(*arguments: str, queues: str = "default", url: str = "") -> RQWorkerProcess:
-            worker = RQWorkerProcess(tmp_path, url or rq_server.url, "--rq", queues, *arguments)
+            worker = RQWorkerProcess(tmp_path, url or rq_server.url, queues, *arguments)
             return stack.enter_context(worker)
 
         yield start

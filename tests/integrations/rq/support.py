@@ -1,4 +1,4 @@
-"""`coordq worker --rq` and `rq worker` as real processes, and ways to wait for their jobs."""
+"""`coordq rq worker` and `rq worker` as real processes, and ways to wait for their jobs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FAST_LEASE = ("--heartbeat-interval", "0.5s", "--lease", "3s")
 
 
 class RQWorkerProcess(ProcessTree):
-    """`coordq worker` with these arguments, which can import `jobs`."""
+    """`coordq rq worker` with these arguments, which can import `jobs`."""
 
     ready_text = "serves:"
 
@@ -31,7 +31,7 @@ class RQWorkerProcess(ProcessTree):
             self._arguments += ["--lease", "60s"]
 
     def command(self) -> list[str]:
-        program = [sys.executable, "-m", "coordq", "worker"]
+        program = [sys.executable, "-m", "coordq", "rq", "worker"]
         return in_application(*program, *self._arguments)
 
     def children(self) -> list[int]:

@@ -68,7 +68,7 @@ def _application(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def worker(new_worker: NewWorker) -> RQWorkerProcess:
-    return new_worker("--rq-preload", "tests.fixtures")
+    return new_worker("--preload", "tests.fixtures")
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_dependencies_and_groups(new_worker: NewWorker, queue: Queue) -> None:
     blocked = queue.enqueue(HELLO, depends_on=bad)
     allowed = queue.enqueue(HELLO, depends_on=Dependency([bad], allow_failure=True))
 
-    assert new_worker("--burst", "--rq-preload", "tests.fixtures").wait() == 0
+    assert new_worker("--burst", "--preload", "tests.fixtures").wait() == 0
 
     assert {job.return_value() for job in group.get_jobs()} == {"Hi there, a!", "Hi there, b!"}
     assert after.return_value() is True
@@ -165,7 +165,7 @@ def test_dependencies_and_groups(new_worker: NewWorker, queue: Queue) -> None:
 @pytest.mark.skipif(MAJOR == "2", reason="rq 2 has no rate limits")
 def test_a_rate_limit_holds_a_job_back(new_worker: NewWorker, queue: Queue) -> None:
     """A second process is idle, and still the job starts only when the first has ended."""
-    new_worker("--processes", "2", "--rq-preload", "tests.fixtures")
+    new_worker("--processes", "2", "--preload", "tests.fixtures")
     limit = rq.RateLimit(key="reports", concurrency=1)
     first = queue.enqueue(SLEEP, 600, "pid", rate_limit=limit, job_timeout=-1)
     second, third = (queue.enqueue(HELLO, rate_limit=limit) for _ in range(2))

@@ -87,7 +87,7 @@ BAD_JOBS = {
     "no data, scheduled": BadJob(damaged("HDEL", "data", scheduled=True), "it has no data"),
     "empty data": BadJob(with_data(b""), "cannot be read (EOFError"),
     "garbage": BadJob(damaged("HSET", "data", b"\xff\x00garbage"), "read (UnpicklingError"),
-    "another serializer": BadJob(as_json, "Start it with --rq-serializer json"),
+    "another serializer": BadJob(as_json, "Start it with --serializer json"),
     "unknown class": BadJob(with_data(MISSING_CLASS), "No module named 'gone_module'"),
     "no call": BadJob(with_data(pickle.dumps(5)), "cannot be read (TypeError"),
     "bad timeout": BadJob(damaged("HSET", "timeout", "soon"), "in `self.timeout = "),
@@ -104,7 +104,7 @@ def shared(
     server_binary: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[RQWorkerProcess, Queue]]:
     """One worker for all bad jobs, whose exception handler is broken too."""
-    arguments = ("--rq", "default", "--rq-exception-handler", "jobs.broken_handler")
+    arguments = ("default", "--exception-handler", "jobs.broken_handler")
     with (
         Server(server_binary) as server,
         redis.Redis.from_url(server.url) as connection,
@@ -187,7 +187,7 @@ def test_a_plain_url_may_lead_to_a_cluster(new_server: Callable[..., Server]) ->
             timeout=60,
             check=False,
         )
-        for arguments in (["list"], ["worker", "--rq", "default"])
+        for arguments in (["list"], ["rq", "worker", "default"])
     )
 
     assert (listed.returncode, worker.returncode) == (2, 2)
@@ -225,7 +225,7 @@ def test_with_json_nothing_is_unpickled(
     for job in bad:
         connection.hset(job.key, mapping={"meta": attack, "data": b"\x80\x02" + attack})
 
-    new_worker("--rq-serializer", "json")
+    new_worker("--serializer", "json")
 
     assert all("this worker refuses pickle" in failure_of(job) for job in bad)
     assert (result_of(good), len(runs(good))) == (1, 1)
@@ -236,19 +236,18 @@ def test_with_json_nothing_is_unpickled(
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        ("--rq high default", 2, "Separate RQ's queues by commas"),
-        ("--rq a,,b", 2, "--rq needs names of queues"),
-        ("--rq a --concurrency 4", 2, "use --processes"),
-        ("--rq a --rq-attempts 0", 2, "use a value from 1 to 100"),
-        ("--rq-fair", 2, "--rq-fair needs --rq"),
+        ("--burst", 2, "Missing argument 'QUEUES...'"),
+        ("a,,b", 2, "A queue has no name"),
+        ("a --concurrency 4", 2, "use --processes"),
+        ("a --attempts 0", 2, "use a value from 1 to 100"),
         (
-            "--rq a --url redis+cluster://127.0.0.1:1",
+            "a --url redis+cluster://127.0.0.1:1",
             2,
             "Sentinel work; a Cluster and fake:// do not",
         ),
-        ("--rq a --rq-serializer yaml.nothing", 1, "--rq-serializer yaml.nothing cannot be loaded"),
-        ("--rq a --rq-worker-class rq.SpawnWorker", 1, "SpawnWorker.fork_work_horse does not call"),
-        ("--rq a --url {url}?db=1", 1, "is another server or database"),
+        ("a --serializer yaml.nothing", 1, "--serializer yaml.nothing cannot be loaded"),
+        ("a --worker-class rq.SpawnWorker", 1, "SpawnWorker.fork_work_horse does not call"),
+        ("a --url {url}?db=1", 1, "is another server or database"),
     ],
 )
 def test_wrong_options_are_refused(
@@ -256,7 +255,15 @@ def test_wrong_options_are_refused(
 ) -> None:
     """Before any job is taken, and without a traceback. RQ_REDIS_URL is the default address."""
     given = arguments.format(url=f"redis://127.0.0.1:{rq_server.port}").split()
-    command = [f"RQ_REDIS_URL={rq_server.url}", sys.executable, "-m", "coordq", "worker", *given]
+    command = [
+        f"RQ_REDIS_URL={rq_server.url}",
+        sys.executable,
+        "-m",
+        "coordq",
+        "rq",
+        "worker",
+        *given,
+    ]
 
     done = subprocess.run(in_application(*command), capture_output=True, text=True, check=False)
 

@@ -58,7 +58,7 @@ def test_a_queued_job_says_what_holds_it(shell: Shell, client: coordq.Client, qu
     paused = client.tasks.why(job.id)
     suspend(queue.connection)
 
-    assert "number 2 of 3. No worker serves that queue: start `coordq worker --rq def" in unserved
+    assert "number 2 of 3. No worker serves that queue: start `coordq rq worker def" in unserved
     assert "`coordq queue resume rq:default`" in paused
     assert "`rq resume`" in shell.line("why", job.id)
 

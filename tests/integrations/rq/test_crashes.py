@@ -119,7 +119,7 @@ def test_a_job_that_kills_its_process_fails_after_its_attempts(
     new_worker: NewWorker, queue: Queue, arguments: tuple[str, ...], attempts: int
 ) -> None:
     """It must not go round for ever, nor hold up the next job."""
-    new_worker(*("--rq-attempts", *arguments) if arguments else ())
+    new_worker(*("--attempts", *arguments) if arguments else ())
     job, after = queue.enqueue("jobs.deadly", 99), queue.enqueue("jobs.add", 1, 2)
 
     assert "terminated unexpectedly" in failure_of(job)
@@ -132,7 +132,7 @@ def test_with_one_attempt_a_killed_workers_job_is_abandoned(
     new_worker: NewWorker, queue: Queue
 ) -> None:
     """RQ's old way: the failure callback is called, and the job's own `Retry` counts."""
-    worker = new_worker("--rq-attempts", "1")
+    worker = new_worker("--attempts", "1")
     job = queue.enqueue("jobs.gated", retry=Retry(max=1), **WITH_CALLBACKS)
     for number in (1, 2):
         wait_for_run(job, number)
@@ -151,7 +151,7 @@ def test_a_kill_after_the_commit_repeats_nothing(
     """The task is claimed again, and ends by the outcome that was committed with RQ's records."""
     job = queue.enqueue("jobs.flaky", int("retry" in options), **options)
 
-    worker = new_worker("--rq-worker-class", "jobs.DiesAfterCommit", "--burst")
+    worker = new_worker("--worker-class", "jobs.DiesAfterCommit", "--burst")
 
     assert worker.wait() == 0
     (task,) = client.tasks.list()
@@ -167,7 +167,7 @@ def test_a_kill_after_a_failure_leaves_no_dependent_behind(
     job = queue.enqueue("jobs.fail")
     dependent = queue.enqueue("jobs.add", 1, 2, depends_on=Dependency([job], allow_failure=True))
 
-    new_worker("--rq-queue-class", "jobs.DiesBeforeDependents")
+    new_worker("--queue-class", "jobs.DiesBeforeDependents")
 
     assert result_of(dependent) == 3
     assert len(runs(job)) == 1
@@ -177,7 +177,7 @@ def test_a_kill_after_the_claim_loses_nothing(new_worker: NewWorker, queue: Queu
     """The job has left RQ's list, and nothing of RQ's code has run yet."""
     job = queue.enqueue("jobs.flaky", 0)
 
-    new_worker("--rq-worker-class", "jobs.DiesBeforeStart")
+    new_worker("--worker-class", "jobs.DiesBeforeStart")
 
     assert result_of(job) == 1
     assert queue.connection.get("deaths") == b"2"
@@ -342,7 +342,7 @@ def test_a_status_that_a_callback_has_saved_is_no_commit(
     dependent = queue.enqueue("jobs.add", 1, 2, depends_on=good)
     bad = queue.enqueue("jobs.deadly", 1, on_success=Callback("jobs.fail"), on_failure=saves)
 
-    new_worker("--rq-attempts", "2")
+    new_worker("--attempts", "2")
 
     assert "AbandonedJobError" in failure_of(bad)
     assert result_of(dependent) == 3

@@ -104,7 +104,7 @@ def test_each_ending_is_recorded_as_by_rq(
     jobs = {queue: enqueue(queue, endings) for queue in (theirs, ours)}
 
     with PlainRQProcess(tmp_path, rq_server.url, "theirs", "--burst", *HANDLER) as plain:
-        worker = new_worker("--burst", "--rq-attempts", "1", *HANDLER, queues="ours")
+        worker = new_worker("--burst", "--attempts", "1", *HANDLER, queues="ours")
         for queue in (theirs, ours) if "stop-job" in endings else ():
             stopped, killed = jobs[queue][0], jobs[queue][3]
             wait_for_run(stopped)

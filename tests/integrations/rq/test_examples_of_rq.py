@@ -1,4 +1,4 @@
-"""The examples in RQ's documentation run unchanged, with `coordq worker --rq` as their worker.
+"""The examples in RQ's documentation run unchanged, with `coordq rq worker` as their worker.
 
 rq_suite/run_examples.py reads them from RQ's source package, and says which are left out.
 """
@@ -25,7 +25,7 @@ EXAMPLES_MIN = {"2": 37, "3": 39}
 QUEUES = ("high", "default", "low")
 MODULES = ("hello.py", "my_module.py", "my_package/my_module.py")
 """Other names that the examples have for integrations/rq/application/somewhere.py."""
-COORDQ = (RQWorkerProcess, "--rq", ",".join(QUEUES))
+COORDQ = (RQWorkerProcess, ",".join(QUEUES))
 RQ = (PlainRQProcess, "--with-scheduler", *QUEUES)
 
 

@@ -32,7 +32,7 @@ from tests.redis_users import add_user
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 
-WORKER = (sys.executable, "-m", "coordq", "worker")
+WORKER = (sys.executable, "-m", "coordq", "rq", "worker")
 
 
 class ProjectWorker(RQWorkerProcess):
@@ -93,7 +93,7 @@ def test_a_django_project_runs_with_its_settings(
     stopped = high.enqueue("shop.tasks.long_import")
     bad, good = default.enqueue("jobs.fail"), default.enqueue("shop.tasks.order", "book")
 
-    with ProjectWorker(tmp_path, "--rq", "high,default", "--rq-django", "shop.settings"):
+    with ProjectWorker(tmp_path, "high", "default", "--django", "shop.settings"):
         wait_for_run(stopped)
         send_stop_job_command(connection, stopped.id, serializer="json")
 
@@ -116,7 +116,7 @@ def test_a_project_is_told_that_its_own_rqworker_is_not_run(
     (tmp_path / "conf.py").write_text(settings)
     pytest.importorskip("django")
 
-    command = [*WORKER, "--rq", "default", "--rq-django", "conf", "--burst"]
+    command = [*WORKER, "default", "--django", "conf", "--burst"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
 
     assert ("the app core has its own command `rqworker`" in done.stderr) is has_own
@@ -132,9 +132,7 @@ def test_a_project_that_sets_django_up_by_itself_loses_no_rows(
         queue.enqueue("shop.tasks.order", "pen"),
     )
 
-    with RQWorkerProcess(
-        tmp_path, rq_server.url, "--rq", "default", "--rq-preload", "shop.setup_django"
-    ):
+    with RQWorkerProcess(tmp_path, rq_server.url, "default", "--preload", "shop.setup_django"):
         wait_for_run(stopped)
         send_stop_job_command(queue.connection, stopped.id)
 
@@ -153,7 +151,7 @@ def test_a_django_project_finds_its_master_through_sentinels(
         master = redis.Sentinel(address.hosts).master_for(address.service, db=2)
         job = Queue(connection=master).enqueue("jobs.add", 1, 2)
 
-        with master, ProjectWorker(tmp_path, "--rq", "default", "--settings", "shop.settings"):
+        with master, ProjectWorker(tmp_path, "default", "--settings", "shop.settings"):
             assert result_of(job) == 3
 
 
@@ -179,7 +177,7 @@ def test_horses_share_no_connection_of_sqlalchemy(
     monkeypatch.chdir(tmp_path)
     jobs = [queue.enqueue("models.backend") for _ in range(2)]
 
-    with RQWorkerProcess(tmp_path, rq_server.url, "--rq", "default", "--rq-preload", "models"):
+    with RQWorkerProcess(tmp_path, rq_server.url, "default", "--preload", "models"):
         assert result_of(jobs[0]) != result_of(jobs[1])
 
 
@@ -207,7 +205,7 @@ def test_queues_that_one_worker_cannot_serve_are_refused(
     queues = {"default": here, "other": here | {"DB": 1}, "json": here | {"SERIALIZER": "json"}}
     configure_shop(monkeypatch, RQ_QUEUES=queues)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.settings")
-    command = in_application(*WORKER, "--rq", *arguments.format(url=rq_server.url).split())
+    command = in_application(*WORKER, *arguments.format(url=rq_server.url).split())
 
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
@@ -224,7 +222,7 @@ def test_a_project_is_checked_in_the_namespace_of_its_worker(
     url = add_user(rq_server, "writer", "shop", "--rq")
     configure_shop(monkeypatch, RQ_QUEUES={"default": {"URL": url}})
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.settings")
-    command = in_application(*WORKER, "--rq", "default", "--namespace", "shop", "--burst")
+    command = in_application(*WORKER, "default", "--namespace", "shop", "--burst")
 
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
@@ -243,7 +241,7 @@ def test_a_flask_project_runs_in_its_context(
     stopped = queue.enqueue("blog.publish", on_stopped=note_app)
     bad, good = queue.enqueue("jobs.fail", on_failure=note_app), queue.enqueue("blog.describe")
 
-    with ProjectWorker(tmp_path, "--rq", "default"):
+    with ProjectWorker(tmp_path, "default"):
         wait_for_run(stopped)
         send_stop_job_command(queue.connection, stopped.id)
 

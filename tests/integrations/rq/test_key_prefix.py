@@ -37,7 +37,7 @@ def test_a_whole_run_keeps_to_the_prefix(connection: redis.Redis, rq_server: Ser
     coordq = ("-m", "coordq", "--url", rq_server.url)
     run_python("-c", PRODUCER, rq_server.url).check_returncode()
 
-    run_python(*coordq, "worker", "--rq", "default", "--burst").check_returncode()
+    run_python(*coordq, "rq", "worker", "default", "--burst").check_returncode()
 
     for job in ("killed", "dependent", "scheduled"):
         assert connection.hget(f"shop:job:{job}", "status") == b"finished"
@@ -52,7 +52,7 @@ def test_a_prefix_that_rq_2_ignores_is_refused(
     """The worker would run the jobs under `rq:`, and the commands look for them elsewhere."""
     monkeypatch.setenv("PYTHONPATH", python_path(installed("2")))
 
-    done = run_python("-m", "coordq", "worker", "--rq", "default", "-b", "--url", rq_server.url)
+    done = run_python("-m", "coordq", "rq", "worker", "default", "-b", "--url", rq_server.url)
 
     assert done.returncode != 0
     assert "Unset the variable, or use rq 3" in " ".join(done.stderr.split())

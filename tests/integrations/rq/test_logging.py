@@ -29,7 +29,7 @@ def test_a_failed_job_is_logged_once_by_the_handler_of_the_application(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     queue.enqueue("math.sqrt", "four")
 
-    worker = new_worker("--rq-preload", "own_logging", "--burst")
+    worker = new_worker("--preload", "own_logging", "--burst")
     worker.wait()
 
     (line,) = [one for one in worker.log().splitlines() if "exception raised while" in one]

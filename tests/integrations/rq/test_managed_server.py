@@ -57,8 +57,8 @@ def test_a_worker_starts_only_if_its_user_has_the_keys_of_rq(
 ) -> None:
     """Also with RQ_REDIS_URL, which is compared with its own URL by writing a key."""
     url = add_user(rq_server, "writer", "main", *options)
-    command = [f"RQ_REDIS_URL={url}", sys.executable, "-m", "coordq", "worker", "--url", url]
-    command = in_application(*command, "--rq", "default", "--burst")
+    command = [f"RQ_REDIS_URL={url}", sys.executable, "-m", "coordq", "rq", "worker", "--url", url]
+    command = in_application(*command, "default", "--burst")
 
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 

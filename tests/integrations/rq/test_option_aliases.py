@@ -1,4 +1,4 @@
-"""Each option of `rq worker` works behind `coordq worker --rq`, or gets a hint."""
+"""Each option of `rq worker` works behind `coordq rq worker`, or gets a hint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from rq import Queue
 from rq.cli.workers import worker, worker_pool
 
-from coordq.interfaces.cli.work.worker import worker_command
+from coordq.interfaces.cli.rq.worker import rq_worker
 from tests.integrations.rq.support import in_application
 from tests.servers import Server
 
@@ -24,7 +24,7 @@ RQ_OPTIONS = {
 
 def usage_error(*words: str) -> str:
     try:
-        worker_command.make_context("worker", list(words))
+        rq_worker.make_context("worker", list(words))
     except click.UsageError as error:
         return error.format_message()
     return ""
@@ -34,24 +34,17 @@ def test_no_option_of_rq_is_unknown() -> None:
     """The list is that of the installed rq, so a new option of theirs is noticed."""
     for name, option in RQ_OPTIONS.items():
         value = [] if option.is_flag else ["json" if name == "--log-format" else "1"]
-        error = usage_error("--rq", "default", name, *value)
-        assert not error or error.startswith(f"{name} does not go with --rq: ")
-
-
-def test_without_rq_the_options_are_our_own() -> None:
-    """-c and -q mean other things in RQ."""
-    assert usage_error("-c", "4", "-q", "mail") == ""
-    assert "--rq-preload" in usage_error("--rq=default", "-c", "settings")
-    assert "needs --rq" in usage_error("high", "--with-scheduler")
+        error = usage_error("default", name, *value)
+        assert not error or error.startswith(f"{name} is not supported: ")
 
 
 @pytest.mark.integration
 def test_a_pasted_command_runs_jobs(queue: Queue, rq_server: Server) -> None:
-    """Only the queues have to be written in another way."""
+    """Only the word coordq has to be put in front."""
     as_json = Queue(connection=queue.connection, serializer="json")
     job = as_json.enqueue("jobs.add", 1, 2)
     pasted = f"-u {rq_server.url} --with-scheduler -S json --job-class=jobs.LoudJob --quiet -b"
-    command = [sys.executable, "-m", "coordq", "worker", "--rq", "default", *pasted.split()]
+    command = [sys.executable, "-m", "coordq", "rq", "worker", "default", *pasted.split()]
 
     subprocess.run(in_application(*command), check=True, timeout=60)
 

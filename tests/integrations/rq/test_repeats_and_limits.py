@@ -14,7 +14,7 @@ from rq.version import VERSION
 from tests.integrations.rq.support import FAST_LEASE, NewWorker, result_of, runs, wait_for_run
 from tests.waiting import wait_until
 
-DIES_AFTER_COMMIT = ("--rq-worker-class", "jobs.HorseDiesAfterCommit")
+DIES_AFTER_COMMIT = ("--worker-class", "jobs.HorseDiesAfterCommit")
 needs_rq_3 = pytest.mark.skipif(VERSION.startswith("2."), reason="rate limits came with rq 3")
 
 
@@ -56,7 +56,7 @@ def test_a_repeat_goes_on_once_after_a_kill_behind_its_commit(
     """The job is queued again by then, which RQ takes for a horse that has died too early."""
     job = queue.enqueue("jobs.flaky", 0, repeat=Repeat(times=2))
 
-    assert new_worker(*DIES_AFTER_COMMIT, "--rq-attempts", attempts, "--burst").wait() == 0
+    assert new_worker(*DIES_AFTER_COMMIT, "--attempts", attempts, "--burst").wait() == 0
 
     assert (job.get_status().value, len(runs(job)), successes(job)) == ("finished", 3, 3)
 

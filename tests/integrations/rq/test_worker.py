@@ -1,4 +1,4 @@
-"""What `coordq worker --rq` adds to RQ's worker, or does in another way."""
+"""What `coordq rq worker` adds to RQ's worker, or does in another way."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_job_that_calls_delay_uses_the_redis_of_its_worker(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("arguments", "order"), [((), "hhhlll"), (("--rq-fair",), "hlhlhl")])
+@pytest.mark.parametrize(("arguments", "order"), [((), "hhhlll"), (("--fair",), "hlhlhl")])
 def test_queues_are_emptied_in_order_or_in_turn(
     new_worker: NewWorker, connection: redis.Redis, arguments: tuple[str, ...], order: str
 ) -> None:
@@ -61,7 +61,7 @@ def test_forks_reuse_a_connection_only_if_it_is_clean(new_worker: NewWorker, que
     """Or a job would read the reply to a command of the one before it."""
     jobs = [queue.enqueue("jobs.add", number, number) for number in (0, 1, 2, 3, 4, 5)]
 
-    assert new_worker("--burst", "--rq-worker-class", "jobs.NotesItsConnection").wait() == 0
+    assert new_worker("--burst", "--worker-class", "jobs.NotesItsConnection").wait() == 0
 
     assert [result_of(job) for job in jobs] == [0, 2, 4, 6, 8, 10]
     blocked, closed, *later = queue.connection.lrange("connections", 0, -1)
@@ -89,7 +89,7 @@ def test_a_fork_of_a_job_records_no_outcome(
     """It has the job's claim, and would commit its own end before the job does."""
     forking, following = queue.enqueue("jobs.forks"), queue.enqueue("jobs.add", 1, 2)
 
-    assert new_worker("--burst", "--rq-worker-class", worker_class).wait() == 0
+    assert new_worker("--burst", "--worker-class", worker_class).wait() == 0
 
     assert [result.return_value for result in forking.results()] == [[3, 1, 0]]
     assert result_of(following) == 3
@@ -253,9 +253,9 @@ def test_the_classes_and_handlers_of_the_application_are_used(
 ) -> None:
     """With RQ's SimpleWorker a job runs in the child itself, which is replaced after two."""
     worker = new_worker(
-        *("--rq-worker-class", "rq.SimpleWorker", "--rq-job-class", "jobs.LoudJob"),
-        *("--rq-exception-handler", "jobs.note_error", "--rq-preload", "jobs"),
-        *("--max-tasks-per-child", "2", "--rq-result-ttl", "-1"),
+        *("--worker-class", "rq.SimpleWorker", "--job-class", "jobs.LoudJob"),
+        *("--exception-handler", "jobs.note_error", "--preload", "jobs"),
+        *("--max-tasks-per-child", "2", "--result-ttl", "-1"),
     )
     first, _, third = (queue.enqueue(f"jobs.{name}") for name in ("pid", "fail", "pid"))
 

@@ -106,7 +106,7 @@ def test_a_class_may_put_a_job_off(new_worker: NewWorker, queue: Queue) -> None:
     """That is no crash: with one attempt, the job would fail as abandoned."""
     job = queue.enqueue("jobs.flaky", 0)
 
-    worker = new_worker("--burst", "--rq-attempts", "1", "--rq-worker-class", "jobs.PutsOffOnce")
+    worker = new_worker("--burst", "--attempts", "1", "--worker-class", "jobs.PutsOffOnce")
 
     assert (worker.wait(), result_of(job)) == (0, 1)
     assert queue.started_job_registry.get_job_ids() == []
@@ -117,7 +117,7 @@ def test_a_job_does_not_run_again_if_its_class_records_no_failure(
     new_worker: NewWorker, queue: Queue, client: coordq.Client
 ) -> None:
     """Neither a stop nor an exception is a crash, also if the class fails while it handles one."""
-    new_worker("--rq-worker-class", "jobs.RecordsNoFailure")
+    new_worker("--worker-class", "jobs.RecordsNoFailure")
     stopped = [queue.enqueue("jobs.gated", description=text) for text in ("ignore", "raise")]
     failed = queue.enqueue("jobs.flaky", 1)
     last = queue.enqueue("jobs.add", 1, 2)
@@ -137,7 +137,7 @@ def test_a_job_does_not_run_again_if_its_class_records_no_failure(
 def test_a_job_without_a_horse_is_ended_too(new_worker: NewWorker, queue: Queue, end: str) -> None:
     """What counts is where the job runs, and not from which class the worker derives."""
     options = FAST_LEASE if end == "lease" else ("--drain-timeout", "0.1s")
-    worker = new_worker("--rq-worker-class", "jobs.NeverForks", *options)
+    worker = new_worker("--worker-class", "jobs.NeverForks", *options)
     job = queue.enqueue("jobs.gated")
     child = wait_for_run(job)
 
@@ -172,12 +172,12 @@ def test_a_script_that_starts_a_worker_is_refused(
         f"redis = Redis.from_url({rq_server.url!r})\n{start}\n"
     )
     job = queue.enqueue("os.getpid")
-    command = [sys.executable, "-m", "coordq", "worker", "--rq", "default", "--url", rq_server.url]
-    command += ["--rq-preload", "script"]
+    command = [sys.executable, "-m", "coordq", "rq", "worker", "default", "--url", rq_server.url]
+    command += ["--preload", "script"]
 
     done = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60
     )
 
     assert (done.returncode, queue.job_ids) == (1, [job.id])
-    assert "--rq-preload script has exited: it starts RQ's own worker" in done.stderr
+    assert "--preload script has exited: it starts RQ's own worker" in done.stderr

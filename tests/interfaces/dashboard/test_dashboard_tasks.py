@@ -163,7 +163,7 @@ def test_jobs_of_rq_are_listed_found_and_retried(
     with redis.Redis.from_url(url) as connection:
         queue = rq.Queue(connection=connection)
         failing = queue.enqueue("math.sqrt", -1)
-        with RQWorkerProcess(tmp_path, url, "--rq", "default"), coordq.connect(url) as client:
+        with RQWorkerProcess(tmp_path, url, "default"), coordq.connect(url) as client:
             wait_until(lambda: client.tasks.list(state="failed"), what="the job has failed")
         waiting = queue.enqueue("math.floor", 1.5)
 

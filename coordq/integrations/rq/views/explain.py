@@ -227,7 +227,7 @@ def _age(since_ms: int) -> str:
 
 
 def _worker_command(job: RQJob) -> str:
-    return f"coordq worker --rq {quote(job.queue)}"
+    return f"coordq rq worker {quote(job.queue)}"
 
 
 def _requeue_command(job: RQJob) -> str:

@@ -1,1 +1,1 @@
-"""`coordq worker --rq`: RQ's own code runs its jobs; coordq claims, fences and recovers them."""
+"""`coordq rq worker`: RQ's own code runs its jobs; coordq claims, fences and recovers them."""

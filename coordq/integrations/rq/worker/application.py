@@ -1,4 +1,4 @@
-"""Imports the modules and classes that the `--rq-...` options name, and builds RQ's worker."""
+"""Imports the modules and classes that the options name, and builds RQ's worker."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ _log = logging.getLogger("coordq.worker")
 
 
 def preload(settings: RQSettings) -> None:
-    """Imports the modules of --rq-preload. Raises InvalidOption."""
+    """Imports the modules of --preload. Raises InvalidOption."""
     sys.path.insert(0, str(Path.cwd()))  # as `rq worker` does
     class_checks.forbid_plain_workers(as_programs=bool(settings.preload))
     for module in settings.preload:
-        load("--rq-preload", module, import_module)
+        load("--preload", module, import_module)
 
 
 def build_worker(mixin: type[M], settings: RQSettings, connection: Redis, *, name: str) -> M:
@@ -75,21 +75,21 @@ def build_worker(mixin: type[M], settings: RQSettings, connection: Redis, *, nam
 
 def _worker_options(settings: RQSettings) -> dict[str, Any]:
     """Returns the classes and handlers that the options name, or else the project's own."""
-    options = load("--rq-django", settings.django, lambda _: django_defaults(settings)) or {}
+    options = load("--django", settings.django, lambda _: django_defaults(settings)) or {}
     from_options = {
-        "serializer": load("--rq-serializer", settings.serializer, resolve_serializer),
-        "worker_class": load("--rq-worker-class", settings.worker_class, import_worker_class),
-        "job_class": load("--rq-job-class", settings.job_class, import_job_class),
-        "queue_class": load("--rq-queue-class", settings.queue_class, import_queue_class),
+        "serializer": load("--serializer", settings.serializer, resolve_serializer),
+        "worker_class": load("--worker-class", settings.worker_class, import_worker_class),
+        "job_class": load("--job-class", settings.job_class, import_job_class),
+        "queue_class": load("--queue-class", settings.queue_class, import_queue_class),
         "exception_handlers": [
-            load("--rq-exception-handler", path, import_attribute)
+            load("--exception-handler", path, import_attribute)
             for path in settings.exception_handlers
         ],
     }
     options |= {name: value for name, value in from_options.items() if value}
     if settings.flask:
         with_context = partial(flask_job_class, base=options.get("job_class"))
-        options["job_class"] = load("--rq-flask", settings.flask, with_context)
+        options["job_class"] = load("--flask", settings.flask, with_context)
     return options
 
 
@@ -115,7 +115,7 @@ def load(option: str, path: str, loader: Callable[[str], T]) -> T | None:
 
 
 def _refuse_pickle(_data: bytes) -> NoReturn:
-    raise pickle.UnpicklingError("this worker refuses pickle (--rq-serializer)")
+    raise pickle.UnpicklingError("this worker refuses pickle (--serializer)")
 
 
 def _keep_unreadable_meta() -> None:
@@ -148,7 +148,7 @@ def known_queue_names(queue_class: type[Queue], connection: Redis) -> set[str]:
 def warn_of_unknown_queues(worker: ClaimingWorker, shown_url: str) -> None:
     """Warns of queues that no producer has used: often the name or the Redis URL is wrong."""
     if Path("manage.py").exists() and "django" not in sys.modules:
-        _log.warning("Django is not set up. For a Django project, give --rq-django SETTINGS")
+        _log.warning("Django is not set up. For a Django project, give --django SETTINGS")
     known = known_queue_names(worker.queue_class, worker.connection)
     if not known:
         _log.warning(

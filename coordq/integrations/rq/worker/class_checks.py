@@ -61,7 +61,7 @@ def check_worker_class(worker_class: type[BaseWorker], mixin: type) -> None:
             problem = (
                 f"does not call super().{name}(), so coordq could not keep a job from running "
                 "twice. Call it there. Use rq.Worker, rq.SimpleWorker or a subclass of them; "
-                "for Flask-RQ, use --rq-flask"
+                "for Flask-RQ, use --flask"
             )
         elif name in NEVER_CALLED:
             problem = f"would never be called by coordq: {NEVER_CALLED[name]}"
@@ -71,7 +71,7 @@ def check_worker_class(worker_class: type[BaseWorker], mixin: type) -> None:
             continue
         raise InvalidOption(
             f"The worker class {worker_class.__name__} cannot be used: {owner}.{name} {problem}.",
-            option="--rq-worker-class",
+            option="--worker-class",
         )
 
 
@@ -82,7 +82,7 @@ def check_queue_class(queue_class: type[Queue]) -> None:
             raise InvalidOption(
                 f"The queue class {queue_class.__name__} cannot be used: {owner}.{name} would "
                 f"never be called by coordq: {_TAKES_JOBS}.",
-                option="--rq-queue-class",
+                option="--queue-class",
             )
 
 

@@ -30,10 +30,10 @@ def find_url(settings: RQSettings, given_url: str | None, namespace: str | None)
     Raises InvalidSetting unless all queues are there; InvalidOption; the errors of `open_engine`.
     """
     application.preload(settings)
-    option = "--rq-flask"
+    option = "--flask"
     read = frameworks.flask_queues
     if settings.django:
-        option = "--rq-django"
+        option = "--django"
         read = frameworks.django_queues
     project = settings.django or settings.flask
     queues = application.load(option, project, lambda _: read(settings)) or []

@@ -71,7 +71,7 @@ def warn_of_own_rqworker() -> None:
         _log.warning(
             "the app %s has its own command `rqworker`, which this worker does not run. If that "
             "command does more than start a worker, such as scheduling jobs, do the same in a "
-            "module for --rq-preload, or when you deploy",
+            "module for --preload, or when you deploy",
             app,
         )
 
@@ -92,7 +92,7 @@ def _check_names(settings: RQSettings, known: dict[str, Any]) -> None:
         if name not in known:
             raise InvalidSetting(
                 f"RQ_QUEUES has no queue {name!r}{did_you_mean(name, known) or '.'} "
-                f"Name some of these after --rq: {', '.join(known)}."
+                f"Name some of these: {', '.join(known)}."
             )
 
 

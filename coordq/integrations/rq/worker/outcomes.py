@@ -60,12 +60,12 @@ def _advice_on_data(job: Job, cause: BaseException | None) -> str:
     reads_pickle = job.serializer is DefaultSerializer
     if job.data.startswith(b"\x80") and not reads_pickle:
         return (
-            "The job is pickled, and this worker refuses pickle (--rq-serializer). "
+            "The job is pickled, and this worker refuses pickle (--serializer). "
             "Give its producer's Queue the same serializer."
         )
     if job.data.startswith(b"[") and reads_pickle:
-        return "The job is JSON, and this worker reads pickle. Start it with --rq-serializer json."
+        return "The job is JSON, and this worker reads pickle. Start it with --serializer json."
     return (
         f"The job's function and arguments cannot be read ({type(cause).__name__}: {cause!s:.200})"
-        ". The worker needs the producer's serializer (--rq-serializer), and its classes."
+        ". The worker needs the producer's serializer (--serializer), and its classes."
     )

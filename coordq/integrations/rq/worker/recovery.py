@@ -187,7 +187,7 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         transaction.execute()
     if is_exhausted:
         times = pluralize(claim.crashes, "time")
-        message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
+        message = f"Its worker died {times} while running it, which is the limit (--attempts)."
         job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
     elif was_started:
         _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)

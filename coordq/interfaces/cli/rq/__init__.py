@@ -1,1 +1,1 @@
-"""Commands and options for RQ's jobs."""
+"""The command and the views for RQ's jobs."""

@@ -1,36 +1,34 @@
-"""`coordq worker`."""
+"""`coordq worker`, and what `coordq rq worker` shares with it."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
-from coordq.interfaces.cli.click_base import option
+from coordq.base import settings
+from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
-from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
-from coordq.interfaces.cli.rq.worker_options import (
-    CommandWithRQAliases,
-    rq_options,
-    take_rq_settings,
-    url_for_rq,
-)
 from coordq.interfaces.cli.shared_options import PROCESS_SECTIONS, process_options, worker_targets
 
 _EXAMPLES: Final = """\b
 Examples:
   coordq worker ./workers --processes 4
   coordq worker app.tasks:agent --queues critical:5,default --reload
-  coordq worker --rq high,default --processes 4
 """
-_SECTIONS: Final = {
-    "Everyday options": "--processes --concurrency --threads --queues --burst --reload",
+WORKER_SECTIONS: Final = {
     "Stops and restarts": (
         "--drain-timeout --max-tasks-per-child --max-rss --stall-after --stall-policy "
         "--heartbeat-interval --lease"
     ),
     **PROCESS_SECTIONS,
+}
+_SECTIONS: Final = {
+    "Everyday options": "--processes --concurrency --threads --queues --burst --reload",
+    **WORKER_SECTIONS,
 }
 
 _FIELDS: Final = {
@@ -44,10 +42,75 @@ _FIELDS: Final = {
 }
 """Fields of the settings whose names differ from the options."""
 
+worker_options = option_group(
+    option("--processes -p", "Number of child processes.", type=int, default=1),
+    option("--label", "Metadata shown in lists.", multiple=True, type=PAIR),
+    option("--heartbeat-interval", "Time between heartbeats.", type=DURATION, default="2s"),
+    option(
+        "--lease",
+        "Other workers take over its tasks after this time without a heartbeat. Default: five "
+        "heartbeat intervals.",
+        type=DURATION,
+        default=0.0,
+    ),
+    option("--burst -b", "Exit when no task is ready or running.", is_flag=True),
+    option(
+        "--max-tasks-per-child N", "Restart a child process after N tasks.", type=int, default=0
+    ),
+    option("--max-rss MB", "Restart a child process above this memory.", type=float, default=0.0),
+    option(
+        "--stall-after",
+        "Report a child process whose event loop is blocked for this time.",
+        type=DURATION,
+        default="10s",
+    ),
+    option(
+        "--stall-policy",
+        "kill: also end such a child process after twice that time.",
+        choices=("report", "kill"),
+        default="report",
+    ),
+    option(
+        "--release NAME",
+        "The version of your code, for the history and its charts. Default: a hash of the code.",
+        envvar="COORDQ_RELEASE",
+        default="",
+    ),
+    option(
+        "--log-tasks/--no-log-tasks",
+        "Log a line for each task that ends. Default: on.",
+        default=True,
+    ),
+    consensus_option,
+    process_options,
+)
 
-@click.command("worker", cls=CommandWithRQAliases, sections=_SECTIONS, epilog=_EXAMPLES)
+
+def drain_option(default: str) -> Callable[[Function], Function]:
+    """Returns the option --drain-timeout with this default."""
+    text = "How long tasks may finish after SIGTERM."
+    return option("--drain-timeout", text, type=DURATION, default=default)
+
+
+class CommandWithRQHint(CLICommand):
+    """Refuses the ways in which 0.1.0 started RQ's worker, and names its command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. Raises UsageError."""
+        given = [word for word in args if word.startswith(("--rq", "--with-scheduler"))]
+        if settings.get("WORKER_RQ"):  # if it were ignored, nobody would run the jobs
+            given.append("COORDQ_WORKER_RQ")
+        if given and not ctx.resilient_parsing:
+            raise click.UsageError(
+                f"This command does not take {given[0]}. To run RQ's jobs, use "
+                "`coordq rq worker QUEUES`, whose options have no prefix rq.",
+                ctx,
+            )
+        return super().parse_args(ctx, args)
+
+
+@click.command("worker", cls=CommandWithRQHint, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
-@option("--processes -p", "Number of child processes.", type=int, default=1)
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
 @option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)
 @option(
@@ -57,44 +120,9 @@ _FIELDS: Final = {
     type=QUEUES,
     default=(),
 )
-@option("--label", "Metadata shown in lists.", multiple=True, type=PAIR)
-@option("--heartbeat-interval", "Time between heartbeats.", type=DURATION, default="2s")
-@option(
-    "--lease",
-    "Other workers take over its tasks after this time without a heartbeat. Default: five "
-    "heartbeat intervals.",
-    type=DURATION,
-    default=0.0,
-)
-@option("--burst -b", "Exit when no task is ready or running.", is_flag=True)
 @option("--reload", "Restart the child processes when a file changes.", is_flag=True)
-@option("--max-tasks-per-child N", "Restart a child process after N tasks.", type=int, default=0)
-@option("--max-rss MB", "Restart a child process above this memory.", type=float, default=0.0)
-@option("--drain-timeout", "How long tasks may finish after SIGTERM.", type=DURATION, default="30s")
-@option(
-    "--stall-after",
-    "Report a child process whose event loop is blocked for this time.",
-    type=DURATION,
-    default="10s",
-)
-@option(
-    "--stall-policy",
-    "kill: also end such a child process after twice that time.",
-    choices=("report", "kill"),
-    default="report",
-)
-@option(
-    "--release NAME",
-    "The version of your code, for the history and its charts. Default: a hash of the code.",
-    envvar="COORDQ_RELEASE",
-    default="",
-)
-@option(
-    "--log-tasks/--no-log-tasks", "Log a line for each task that ends. Default: on.", default=True
-)
-@rq_options
-@consensus_option
-@process_options
+@drain_option("30s")
+@worker_options
 def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:
     """Start a worker that runs tasks.
 
@@ -102,20 +130,16 @@ def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: A
     default is ./workers, or with DJANGO_SETTINGS_MODULE the Django project. The first SIGTERM or
     Ctrl-C lets running tasks finish; the second one interrupts them, and other workers run them
     again.
-
-    With --rq it runs the jobs of RQ's queues instead, in place of `rq worker`: one at a time in
-    each process.
     """
+    export_consensus_url(cli)
+    start_worker(cli, targets=worker_targets(targets), url=cli.url, **options)
+
+
+def start_worker(cli: GlobalOptions, **options: Any) -> None:
+    """Runs a worker with these options and settings, and exits with its code."""
     from coordq.work.worker.settings import WorkerSettings
     from coordq.work.worker.worker import run_worker
 
-    export_consensus_url(cli)
-    rq = take_rq_settings(options, targets)
     fields = {_FIELDS.get(name, name): value for name, value in options.items()}
     fields["labels"] = dict(fields["labels"])
-    if rq is None:
-        fields |= {"targets": worker_targets(targets), "url": cli.url}
-    else:
-        fields |= {"targets": (), "url": url_for_rq(cli, rq), "rq": rq}
-    settings = WorkerSettings(namespace=cli.namespace, **fields)
-    raise click.exceptions.Exit(run_worker(settings))
+    raise click.exceptions.Exit(run_worker(WorkerSettings(namespace=cli.namespace, **fields)))

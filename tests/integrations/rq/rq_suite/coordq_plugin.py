@@ -7,7 +7,7 @@ It runs in a process in which `tests` is RQ's package. It reads:
     RQ_SUITE_BUG      if set, claims have a bug
 
 There is no parent process, so leases are long and are not extended. A job has one attempt, as with
-`--rq-attempts 1`: RQ's tests expect a job to fail when its process is killed.
+`--attempts 1`: RQ's tests expect a job to fail when its process is killed.
 """
 
 from __future__ import annotations

@@ -1,0 +1,166 @@
+"""`coordq rq worker`, which also takes the options of `rq worker` that people paste."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base import settings
+from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option
+from coordq.interfaces.cli.consensus_option import export_consensus_url
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.work.worker import (
+    WORKER_SECTIONS,
+    drain_option,
+    start_worker,
+    worker_options,
+)
+
+if TYPE_CHECKING:
+    from coordq.work.worker.rq_settings import RQSettings
+
+RQ_DEFAULT_URL: Final = "redis://localhost:6379"
+_EXAMPLES: Final = """\b
+Examples:
+  coordq rq worker high default --processes 4
+  coordq rq worker default --django mysite.settings
+"""
+_SECTIONS: Final = {
+    "Everyday options": "--processes --burst --django --flask --preload --fair --attempts",
+    "As in rq worker": (
+        "--serializer --exception-handler --job-class --queue-class --worker-class --result-ttl"
+    ),
+    **WORKER_SECTIONS,
+}
+_SAME_MEANING: Final = {
+    "-u": "--url",
+    "--results-ttl": "--result-ttl",
+    "--settings": "--django",
+    "--app -A": "--flask",
+    "--num-workers": "--processes",
+    "--verbose -v": "--log-level=debug",
+    "--quiet": "--log-level=warning",
+    "--with-scheduler -s": "",  # it is always on
+}
+_HINTS: Final = {
+    "-n": "use --name for a name, or --processes for the size of a pool",
+    "-q": "use --quiet for less output, and give the queues as arguments",
+    "--queues": "give the queues as arguments",
+    "--concurrency --threads": "each process runs one job at a time; use --processes",
+    "--reload": "each job imports its function anew",
+    "-c": "use --processes for more jobs at once, or --preload to import a module of settings",
+    "--config": "give its settings as options; --preload MODULE imports it, but reads none",
+    "--path -P --pythonpath": "set PYTHONPATH",
+    "--dequeue-strategy -ds": "use --fair to take from the queues in turn",
+    "--max-jobs": "--max-tasks-per-child N replaces the process, and the worker goes on",
+    "--max-idle-time": "--burst ends the worker as soon as no job is left",
+    "--logging_level --logging-level -l": "use --log-level debug, info, warning or error",
+    "--date-format": "leave it out, or use --log-format json",
+    "--worker-ttl --job-monitoring-interval": "--lease says when a dead worker's job runs again",
+    "--maintenance-interval --disable-default-exception-handler -d": (
+        "set it in a subclass of rq.Worker, and name that with --worker-class"
+    ),
+    "--disable-job-desc-logging": "--log-level warning leaves out the lines that start each job",
+    "--connection-class": "the URL decides: redis://, rediss://, unix:// or redis+sentinel://",
+    "--pid": "leave it out; the first line of the log has the process id",
+}
+
+rq_command = CLIGroup("rq", help="Run the jobs of an existing RQ application.", epilog=_EXAMPLES)
+
+
+class CommandWithRQAliases(CLICommand):
+    """Takes RQ's options that mean the same here, and has a hint for the others."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. Raises UsageError."""
+        return super().parse_args(ctx, [new for word in args for new in _translate(word, ctx)])
+
+
+def _translate(word: str, ctx: click.Context) -> list[str]:
+    """Returns our words for an argument of `rq worker`: itself, its equivalent, or none."""
+    name, equals, value = word.partition("=")
+    if hint := _look_up(name, _HINTS):
+        raise click.UsageError(f"{name} is not supported: {hint}.", ctx)
+    ours = _look_up(name, _SAME_MEANING)
+    if ours is None:
+        return [word]
+    return [ours + equals + value] if ours else []
+
+
+def _look_up(name: str, table: dict[str, str]) -> str | None:
+    return next((text for names, text in table.items() if name in names.split()), None)
+
+
+@rq_command.command("worker", cls=CommandWithRQAliases, sections=_SECTIONS, epilog=_EXAMPLES)
+@click.argument("queues", nargs=-1, required=True, envvar="COORDQ_RQ_WORKER_QUEUES")
+@option(
+    "--django SETTINGS",
+    "Set up this django-rq project. Default: DJANGO_SETTINGS_MODULE.",
+    default="",
+)
+@option("--flask APP", "Run jobs in this Flask-RQ application. Default: FLASK_APP.", default="")
+@option("--preload MODULE", "Import this module once, before the first job.", multiple=True)
+@option("--fair", "Take from the queues in turn (round robin).", is_flag=True)
+@option("--attempts N", "Start a job at most N times if it is killed.", type=int, default=3)
+@option("--serializer -S PATH", "json, or a dotted path. Default: pickle.", default="")
+@option("--exception-handler PATH", "A function that is called when a job fails.", multiple=True)
+@option("--job-class -j PATH", "A subclass of RQ's Job.", default="")
+@option("--queue-class PATH", "A subclass of RQ's Queue.", default="")
+@option("--worker-class -w PATH", "Such as rq.SimpleWorker, which does not fork.", default="")
+@option(
+    "--result-ttl SECONDS",
+    "How long results are kept if a job sets no result_ttl.",
+    type=int,
+    default=500,
+)
+@drain_option("1d")  # the longest there is: `rq worker` waits for its job without a limit
+@worker_options
+def rq_worker(cli: GlobalOptions, **options: Any) -> None:
+    """Start a worker that runs RQ's jobs, in place of `rq worker`.
+
+    QUEUES are RQ's queues; the first is emptied first. Each process runs one job at a time, and the
+    scheduler is always on.
+
+    --url defaults to COORDQ_URL, the Redis of a Django or Flask project, RQ_REDIS_URL or
+    redis://localhost:6379.
+    """
+    export_consensus_url(cli)
+    rq = take_rq_settings(options)
+    start_worker(cli, targets=(), url=_redis_url(cli, rq), rq=rq, concurrency=1, **options)
+
+
+def take_rq_settings(options: dict[str, Any]) -> RQSettings:
+    """Removes the options that only RQ's worker has, and returns them as settings."""
+    from coordq.work.worker.rq_settings import RQSettings
+
+    django = options.pop("django")
+    flask = options.pop("flask")
+    if django:
+        settings.django_settings_module(django)
+    elif not flask:
+        django = settings.django_settings_module() if find_spec("django") else ""
+        flask = settings.flask_app() if find_spec("flask_rq") else ""
+    queues = ",".join(options.pop("queues")).split(",")  # also as in `coordq worker --queues`
+    same = ("preload", "fair", "attempts", "serializer", "job_class", "queue_class", "worker_class")
+    return RQSettings(
+        tuple(name.strip() for name in queues),
+        django=django,
+        flask=flask,
+        exception_handlers=options.pop("exception_handler"),
+        result_ttl_s=options.pop("result_ttl"),
+        **{name: options.pop(name) for name in same},
+    )
+
+
+def _redis_url(cli: GlobalOptions, rq: RQSettings) -> str:
+    """The address of Redis: coordq's if one is set, else the one that RQ's worker would use."""
+    url = cli.url
+    if url is None and (settings.get("URL") or settings.is_empty("URL")):
+        url = settings.get("URL", "")
+    if rq.django or rq.flask:
+        from coordq.integrations.rq.requirements import ask_project
+
+        url = ask_project(rq, url, cli.namespace)
+    return url if url is not None else (settings.rq_url() or RQ_DEFAULT_URL)
