@@ -156,7 +156,7 @@ def test_a_reader_is_refused_each_change(
         *(
             "queue pause default",
             "queue purge default --yes",
-            "queue dead-letter purge --all --yes",
+            "dead-letter purge --all --yes",
         ),
         *("queue limit set a --concurrency 1", "schedule delete s", "schedule trigger s"),
         *("signal go", "agent register a", "bus publish news a=1", "memory add a"),

@@ -50,7 +50,7 @@ STRIDE = 1 if FULL or ROUNDS > 1 else 3
 """The short form does every third damage to the values of a fleet."""
 SEED = os.environ.get("FUZZ_SEED", "0")
 LISTS = (
-    "list, queue dead-letter list, task events, queue list, fleet workers list, fleet status, "
+    "list, dead-letter list, task events, queue list, fleet workers list, fleet status, "
     "doctor, queue audit, schedule list, flow list, queue limit list, queue tenant list, "
     "agent list, agent stats, fleet breaker list, bus list, bus groups, bus dead-letter list, "
     "bus session list"

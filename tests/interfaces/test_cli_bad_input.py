@@ -138,13 +138,13 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "a size in words": (["queue", "set", "mail", "--max-bytes", "big"], 2, "usage", "64MB"),
     "pause of a bad name": (["queue", "pause", "a b"], 2, "invalid-name", "queue name"),
     "requeue without a choice": (
-        ["queue", "dead-letter", "requeue"],
+        ["dead-letter", "requeue"],
         2,
         "usage",
         "Select dead letters",
     ),
     "requeue of ids and all": (
-        ["queue", "dead-letter", "requeue", NOBODY, "--all"],
+        ["dead-letter", "requeue", NOBODY, "--all"],
         2,
         "usage",
         "either ids, or",

@@ -175,7 +175,7 @@ def test_dead_letters_are_listed_and_requeued(shell: Shell, client: Client) -> N
 
 
 def test_doctor_mentions_dead_messages(shell: Shell, client: Client) -> None:
-    """`coordq queue dead-letter` shows only tasks, so they are easily overlooked."""
+    """`coordq dead-letter` shows only tasks, so they are easily overlooked."""
     assert "bus dead-letter" not in shell("doctor").stdout
     make_dead_letter(client)
 

@@ -55,29 +55,25 @@ def test_dead_letters_are_listed_requeued_and_purged(
     """Filters select them."""
     first, second, third = dead_letter(), dead_letter("parse"), dead_letter(queue="mail")
 
-    assert [
-        task["id"] for task in shell.json("queue", "dead-letter", "list", "--name", "parse")
-    ] == [second]
-    assert shell.json("queue", "dead-letter", "requeue", first) == {"requeued": 1}
+    assert [task["id"] for task in shell.json("dead-letter", "list", "--name", "parse")] == [second]
+    assert shell.json("dead-letter", "requeue", first) == {"requeued": 1}
     assert client.tasks.get(first).state == "ready"
-    assert shell.json("queue", "dead-letter", "purge", "--queue", "mail", "--yes") == {"deleted": 1}
+    assert shell.json("dead-letter", "purge", "--queue", "mail", "--yes") == {"deleted": 1}
     assert shell.json("show", third)["expired"]
-    assert shell.json("queue", "dead-letter", "requeue", "--all") == {"requeued": 1}
+    assert shell.json("dead-letter", "requeue", "--all") == {"requeued": 1}
 
 
 def test_purge_by_age(shell: Shell, dead_letter: DeadLetter) -> None:
     """Recent dead letters stay."""
     dead_letter()
 
-    assert shell.json("queue", "dead-letter", "purge", "--older-than", "1d", "--yes") == {
-        "deleted": 0
-    }
-    assert shell.json("queue", "dead-letter", "purge", "--all", "--yes") == {"deleted": 1}
+    assert shell.json("dead-letter", "purge", "--older-than", "1d", "--yes") == {"deleted": 0}
+    assert shell.json("dead-letter", "purge", "--all", "--yes") == {"deleted": 1}
 
 
 def test_requeue_reports_unknown_ids(shell: Shell, dead_letter: DeadLetter) -> None:
     """The other dead letters are still requeued."""
-    result = shell("queue", "dead-letter", "requeue", dead_letter(), "0" * 22)
+    result = shell("dead-letter", "requeue", dead_letter(), "0" * 22)
 
     assert result.exit_code == 3
     assert "requeued 1" in result.stdout
@@ -122,7 +118,7 @@ def test_purge_a_queue(shell: Shell, client: Client) -> None:
     "words",
     [
         ["queue", "purge", "default"],
-        ["queue", "dead-letter", "purge", "--all"],
+        ["dead-letter", "purge", "--all"],
         ["fleet", "workers", "stop", "web-1"],
         ["cancel", "0" * 22, "1" * 22],
     ],
@@ -144,12 +140,7 @@ def test_confirmation_by_variable(shell: Shell, dead_letter: DeadLetter) -> None
     """Like every other option."""
     dead_letter()
 
-    assert (
-        shell(
-            "queue", "dead-letter", "purge", "--all", COORDQ_QUEUE_DEAD_LETTER_PURGE_YES="1"
-        ).exit_code
-        == 0
-    )
+    assert shell("dead-letter", "purge", "--all", COORDQ_DEAD_LETTER_PURGE_YES="1").exit_code == 0
 
 
 def test_tenants(shell: Shell, client: Client) -> None:
@@ -224,7 +215,7 @@ def test_cancel_by_state_leaves_the_other_states(shell: Shell, client: Client) -
 def test_dead_letters_are_selected_by_group(shell: Shell, dead_letter: DeadLetter) -> None:
     """The list of groups has the key that the other commands take."""
     dead_letter(), dead_letter()
-    command = ("queue", "dead-letter")
+    command = ("dead-letter",)
     (group,) = shell.json(*command, "list", "--group-by-error")
 
     assert group["key"] in shell(*command, "list", "--group-by-error").stdout
@@ -243,7 +234,7 @@ def test_a_list_says_how_to_get_its_next_page(shell: Shell, client: Client) -> N
     assert second.stderr == ""
 
 
-@pytest.mark.parametrize("command", ["cancel --tenant", "queue dead-letter purge --group"])
+@pytest.mark.parametrize("command", ["cancel --tenant", "dead-letter purge --group"])
 def test_an_empty_filter_is_refused(
     shell: Shell, client: Client, dead_letter: DeadLetter, stored: Stored, command: str
 ) -> None:
@@ -258,7 +249,7 @@ def test_an_empty_filter_is_refused(
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("command", ["cancel", "queue dead-letter purge"])
+@pytest.mark.parametrize("command", ["cancel", "dead-letter purge"])
 def test_what_arrives_during_the_question_stays(
     client: Client, url: str, dead_letter: DeadLetter, command: str
 ) -> None:

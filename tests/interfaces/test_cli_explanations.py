@@ -120,7 +120,7 @@ def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize(
     "command",
-    ["queue dead-letter requeue --all", "queue dead-letter requeue {} --json", "retry {}"],
+    ["dead-letter requeue --all", "dead-letter requeue {} --json", "retry {}"],
 )
 def test_a_requeued_node_continues_its_flow(
     shell: Shell, client: Client, command: str, others: int
@@ -224,7 +224,7 @@ def test_why_names_the_task_for_which_a_record_is_kept(shell: Shell, client: Cli
     (child,) = client.tasks.list(state="failed")
     assert shell.line("why", child.id).endswith(f"{parent.id}, which spawned it or waited for it.")
 
-    shell.line("queue", "dead-letter", "purge", "--all", "--yes")
+    shell.line("dead-letter", "purge", "--all", "--yes")
 
     assert "It was purged, and is deleted when" in shell.line("why", child.id)
 

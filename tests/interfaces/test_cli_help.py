@@ -31,9 +31,9 @@ COMMAND_FLAGS = {
     "task logs": "--follow",
     "cancel": "--reason --yes",
     "retry": "",
-    "queue dead-letter list": "--queue --name --older-than --limit",
-    "queue dead-letter requeue": "--queue --name --all",
-    "queue dead-letter purge": "--queue --name --older-than --all --yes",
+    "dead-letter list": "--queue --name --older-than --limit",
+    "dead-letter requeue": "--queue --name --all",
+    "dead-letter purge": "--queue --name --older-than --all --yes",
     "schedule add": "--every --cron --tz --overlap --missed --start --end --jitter --paused "
     "--replace --args --queue --priority --max-attempts --backoff --timeout --expires "
     "--total-timeout --result-ttl --role --capability --on-full --header",
@@ -134,6 +134,9 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
         ("logs", "task logs"),
         ("limit", "queue limit"),
         ("beat", "schedule"),
+        ("dlq", "dead-letter"),
+        ("dead-letters", "dead-letter"),
+        ("queue dead-letter list", "coordq dead-letter"),
         ("verdicts show", "judges"),
         ("task list", "coordq list"),
         ("flow approve", "coordq approve"),

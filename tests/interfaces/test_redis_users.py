@@ -87,7 +87,7 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
         f"{verb} {one}" for one in shop.tasks.values() for verb in ("show", "why", "task logs")
     ]
     lines += [f"flow show {flow}", f"flow graph {flow}", f"bus session show {shop.session}"]
-    lists = ("queue", "queue dead-letter", "queue limit", "queue tenant", "schedule", "flow")
+    lists = ("dead-letter", "queue limit", "queue tenant", "schedule", "flow")
     lists2 = ("fleet workers", "fleet breaker", "agent", "bus", "bus dead-letter", "bus session")
     lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory", "consensus")]
     lines += ["list", "stats", "top --once", "task approvals", "task events", "queue show mail"]

@@ -127,7 +127,7 @@ def test_secrets_reach_the_handler_and_no_output(
     client.tasks.enqueue("delegate")
     run_burst(client, agent)
 
-    commands = ["list", "queue dead-letter list", "schedule list", "schedule pause plain"]
+    commands = ["list", "dead-letter list", "schedule list", "schedule pause plain"]
     commands += ["plan show plan", "plan show plan item", "plan history plan item"]
     commands += [f"{verb} {task_id}" for verb in ("show", "result", "task logs", "task progress")]
     for command in commands:

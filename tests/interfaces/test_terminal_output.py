@@ -58,7 +58,7 @@ def test_rich_reads_no_markup_and_passes_no_escape(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["task events", "queue dead-letter list", "top", "show ID", "why ID", "result ID"]
+    "command", ["task events", "dead-letter list", "top", "show ID", "why ID", "result ID"]
 )
 def test_an_error_forges_no_line(shell: Shell, client: Client, command: str) -> None:
     """The message of an exception often quotes what a stranger sent."""

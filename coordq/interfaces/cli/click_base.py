@@ -26,11 +26,14 @@ _INSTEAD_IN_GROUP: Final = {
     ("bus", "subscribe"): "bus tail",
     ("bus", "topics"): "bus list",
     ("consensus", "members"): "consensus status",
-    ("coordq", "dead"): "queue dead-letter",
-    ("coordq", "dlq"): "queue dead-letter",
+    ("coordq", "dead"): "dead-letter",
+    ("coordq", "dlq"): "dead-letter",
+    ("coordq", "failed"): "dead-letter",
     ("coordq", "verdicts"): "judges",
     ("coordq", "version"): "--version",
     ("plan", "milestones"): "plan show",
+    ("queue", "dead"): "coordq dead-letter",
+    ("queue", "dead-letter"): "coordq dead-letter",
     **{
         ("task", name): f"coordq {name}"
         for name in ("enqueue", "list", "show", "result", "why", "cancel", "retry")

@@ -28,6 +28,9 @@ SECTIONS: Final[Sections] = {
             "work.tasks.cancel_retry",
             "Run failed, cancelled or scheduled tasks now, with all their attempts.",
         ),
+        "dead-letter": CommandSpec(
+            "work.dead_letters", "List, requeue and purge tasks that have used up their retries."
+        ),
     },
     "Tasks and queues": {
         "task": CommandSpec(
@@ -36,9 +39,7 @@ SECTIONS: Final[Sections] = {
         "catalog": CommandSpec(
             "work.catalog", "List the tasks that workers have declared, with their signatures."
         ),
-        "queue": CommandSpec(
-            "work.queues", "Manage queues, with their limits, tenants and dead letters."
-        ),
+        "queue": CommandSpec("work.queues", "Manage queues, with their limits and tenants."),
         "schedule": CommandSpec(
             "work.schedules", "Enqueue tasks periodically: at intervals, or by cron."
         ),

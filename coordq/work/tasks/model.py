@@ -197,7 +197,7 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
     start = f": {record[:60]!r}" if record else ""
     return UnrecognizedData(
         f"The record of task {task_id} was not written by coordq{start}. Unless a newer version of "
-        f"coordq wrote it, delete it with `coordq queue dead-letter purge {task_id}`.",
+        f"coordq wrote it, delete it with `coordq dead-letter purge {task_id}`.",
         id=task_id,
     )
 

@@ -60,7 +60,7 @@ def test_a_requeue_says_what_it_has_kept(client: Client, shell: Shell) -> None:
     first, second, third = (dead_letter(client) for _ in range(3))
     client.queues.set("default", max_backlog=1)
 
-    output = shell("queue", "dead-letter", "requeue", first, second, third).stdout
+    output = shell("dead-letter", "requeue", first, second, third).stdout
 
     assert "requeued 1 dead letter\n" in output
     assert f"kept {second} and 1 more: its queue 'default' is full" in output
@@ -166,7 +166,7 @@ def release(**options: Any) -> Agent:
 
 @pytest.mark.parametrize(
     "command",
-    [["retry"], ["retry", "--from", "query", "--yes"], ["queue", "dead-letter", "requeue"]],
+    [["retry"], ["retry", "--from", "query", "--yes"], ["dead-letter", "requeue"]],
     ids=" ".join,
 )
 def test_a_dead_letter_can_get_the_options_that_it_declares_now(

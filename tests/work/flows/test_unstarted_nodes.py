@@ -125,7 +125,7 @@ def test_the_command_says_which_dead_letter_it_has_kept(
     card = id_of(client, flow_id, "card")
     time_out(client, card)
 
-    kept = shell.json("queue", "dead-letter", "requeue", card)["kept"]
+    kept = shell.json("dead-letter", "requeue", card)["kept"]
 
     assert f"coordq flow retry {flow_id}" in kept[card]
 

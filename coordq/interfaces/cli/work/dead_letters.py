@@ -1,4 +1,4 @@
-"""`coordq queue dead-letter`: tasks that have used up their retries."""
+"""`coordq dead-letter`: tasks that have used up their retries."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from coordq.work.tasks.listing.model import ErrorGroup
 
 dead_letter_command = CLIGroup(
-    "dead-letter", help="List, requeue and purge tasks that have used up their retries."
+    "dead-letter",
+    help="List, requeue and purge tasks that have used up their retries.\n\n"
+    "For messages between agents, use `coordq bus dead-letter`.",
 )
 
 _filters = option_group(

@@ -14,7 +14,6 @@ from coordq.interfaces.cli.param_types import DURATION, SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields
 from coordq.interfaces.cli.work.audit import audit_command
-from coordq.interfaces.cli.work.dead_letters import dead_letter_command
 from coordq.interfaces.cli.work.limits import limit_command
 from coordq.interfaces.cli.work.tenants import tenant_command
 from coordq.interfaces.text_format import format_number
@@ -23,8 +22,8 @@ AMOUNT: Final = click.IntRange(min=0)
 
 queue_command = CLIGroup(
     "queue",
-    help="Manage queues, with their limits, tenants and dead letters.",
-    commands=[limit_command, tenant_command, dead_letter_command, audit_command],
+    help="Manage queues, with their limits and tenants.",
+    commands=[limit_command, tenant_command, audit_command],
 )
 
 
