@@ -447,7 +447,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
         "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
-        "unknown-task": "No worker has declared a task with this name. See `coordq catalog`.",
+        "unknown-task": "No worker has declared a task with this name. See `coordq catalog list`.",
         "worker-not-found": "No running worker has this name. See `coordq fleet workers list`.",
     },
     RedisUnreachable: {

@@ -161,12 +161,10 @@ def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, c
         command = group.get_command(context, name)
         assert command is not None, name
         path = f"{words} {name}"
-        if not isinstance(command, click.Group):
+        if isinstance(command, click.Group):
+            yield from commands(command, path)
+        else:
             yield path, command
-            continue
-        if command.invoke_without_command:
-            yield path, command
-        yield from commands(command, path)
 
 
 def escaped(text: str) -> str:

@@ -50,7 +50,7 @@ def test_a_worker_a_supervisor_and_a_reader_are_denied_nothing(
         task = writer.tasks.enqueue("echo", {"text": "hi"})
         assert task.result(timeout=60) == "hi"
 
-    for line in ("list", "stats", "fleet status", f"result {task.id}", f"why {task.id}"):
+    for line in ("list", "top --once", "fleet status", f"result {task.id}", f"why {task.id}"):
         Shell(urls["reader"], namespace).json(*line.split())
 
     assert denials(redis_server, namespace) == []

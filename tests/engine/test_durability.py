@@ -316,7 +316,7 @@ def test_an_operator_can_look_and_turn_it_off_without_replicas(
         assert problems == ["durability"]
         with TestClient(create_app(client, authorize=lambda _: "ann")) as site:
             wait_until(lambda: "coordq durability off" in site.get("/").text)
-        for command in ("stats", "top", "fleet status", "queue audit"):
+        for command in ("top", "fleet status", "queue audit"):
             result = shell(*command.split())
             assert result.exit_code == 0
             assert "no replica keeps up" in result.stderr

@@ -27,7 +27,8 @@ def _declared(client: Client) -> None:
 
 def test_tasks_are_listed_shown_and_deleted(shell: Shell) -> None:
     """The group alone lists them too."""
-    assert "ship(zip_code: str, amount: int = 1) -> str\n    Ships an" in shell("catalog").stdout
+    listed = shell("catalog", "list").stdout
+    assert "ship(zip_code: str, amount: int = 1) -> str\n    Ships an" in listed
     assert '"type": "integer"' in shell("catalog", "show", "ship").stdout
     assert shell.json("catalog", "list")[0]["options"]["queue"] == "parcels"
     assert shell.json("catalog", "delete", "ship") == {"deleted": "ship"}

@@ -135,16 +135,15 @@ def test_new_lines_of_a_truncated_log() -> None:
     assert new_lines(["a"], ["a"]) == []
 
 
-def test_stats_and_queues(shell: Shell, client: Client, dead_letter: Callable[..., str]) -> None:
+def test_totals_and_queues(shell: Shell, client: Client, dead_letter: Callable[..., str]) -> None:
     """Totals, and a row for each queue."""
     client.tasks.enqueue("echo", {}, queue="mail")
     dead_letter()
 
-    shown = dict(line.split("\t") for line in shell("stats").stdout.splitlines())
-    assert (shown["ready"], shown["dead letters"], shown["enqueued"]) == ("1", "1", "2")
+    assert "1 ready, 0 scheduled, 0 running, 1 dead letter" in shell("top", "--once").stdout
     assert [queue["name"] for queue in shell.json("queue", "list")] == ["default", "mail"]
     assert shell.json("queue", "show", "mail")["ready"] == 1
-    assert shell.json("stats")["dead_letters"] == 1
+    assert shell.json("top")["dead_letters"] == 1
 
 
 def test_top_without_a_terminal(shell: Shell, client: Client) -> None:
@@ -222,7 +221,7 @@ def test_workers_are_listed_and_controlled(shell: Shell, client: Client) -> None
     info = {"state": "running", "running": 2, "concurrency": 8, "queues": ["default"], "agents": []}
     client.engine.run(heartbeat(0, HeartbeatRequest("web-1", info=json.dumps(info).encode())))
 
-    assert shell.json("fleet", "workers")[0]["name"] == "web-1"
+    assert shell.json("fleet", "workers", "list")[0]["name"] == "web-1"
     assert (
         shell("fleet", "workers", "list")
         .stdout.splitlines()[1]
@@ -271,7 +270,7 @@ def test_namespace_in_the_url_overrides_the_variable(redis_url: str, namespace: 
     """As in `coordq.connect`."""
     shell = Shell(f"{redis_url}?ns={namespace}", "other")
 
-    assert shell.json("stats")["namespace"] == namespace
+    assert shell.json("top")["namespace"] == namespace
 
 
 @pytest.mark.parametrize("columns", [TASK_COLUMNS, QUEUE_COLUMNS, worker_columns({})])

@@ -149,9 +149,7 @@ def test_top_shows_leader_health_and_rates(shell: Shell, client: Client) -> None
     assert lines[4] == "wait p50 - p95 - p99 -; run p50 1.2ms p95 250ms p99 -"
     (row,) = [line.split("\t") for line in lines if line.startswith("w1\t")]
     assert (row[2], row[5]) == ("healthy", "7.0 %")
-    stats = dict(line.split("\t") for line in shell("stats").stdout.splitlines())
-    assert stats["rates"].startswith("last minute: 12/s enqueued")
-    assert shell.json("fleet", "workers")[0]["health"] == "healthy"
+    assert shell.json("fleet", "workers", "list")[0]["health"] == "healthy"
 
 
 def test_top_shows_the_read_only_mode(shell: Shell) -> None:

@@ -90,7 +90,7 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
     lists = ("dead-letter", "queue limit", "queue tenant", "schedule", "flow")
     lists2 = ("fleet workers", "fleet breaker", "agent", "bus", "bus dead-letter", "bus session")
     lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory", "consensus")]
-    lines += ["list", "stats", "top --once", "task approvals", "task events", "queue show mail"]
+    lines += ["list", "top --once", "task approvals", "task events", "queue show mail"]
     lines += ["schedule show prices", "fleet status", "fleet topology show", "agent show writer"]
     lines += ["agent stats", "bus groups", "memory stats", "memory search battery --no-count-use"]
     lines += ["plan show spring-launch", "plan history spring-launch texts"]

@@ -138,7 +138,7 @@ def test_secrets_reach_the_handler_and_no_output(
         str([(task.error, client.tasks.progress(task.id)) for task in client.tasks.list()])
     )
     assert "hunter" not in str(client.catalog.list())
-    for command in ("catalog", "catalog show pay", "catalog list --json"):
+    for command in ("catalog list", "catalog show pay", "catalog list --json"):
         assert "coordq-secrets" not in shell(*command.split()).output
     shown = shell.json("show", task_id)["args"]
     assert shown["max_tokens"] == 4711

@@ -15,9 +15,9 @@ SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 1
 _INSTEAD_OF_CELERY: Final = {
     "beat": "schedule",
     "flower": "top",
-    "inspect": "fleet workers",
+    "inspect": "fleet workers list",
     "purge": "queue purge",
-    "registered": "catalog",
+    "registered": "catalog list",
     "revoke": "cancel",
 }
 _INSTEAD_IN_GROUP: Final = {
@@ -29,6 +29,7 @@ _INSTEAD_IN_GROUP: Final = {
     ("coordq", "dead"): "dead-letter",
     ("coordq", "dlq"): "dead-letter",
     ("coordq", "failed"): "dead-letter",
+    ("coordq", "stats"): "top --once",
     ("coordq", "verdicts"): "judges",
     ("coordq", "version"): "--version",
     ("plan", "milestones"): "plan show",

@@ -53,7 +53,6 @@ SECTIONS: Final[Sections] = {
         "signal": CommandSpec(
             "work.tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
         ),
-        "stats": CommandSpec("work.workers", "Show totals of tasks and workers, and rates."),
         "history": CommandSpec(
             "work.history",
             "Show statistics for each task name, list deploys, and set how long tasks are "

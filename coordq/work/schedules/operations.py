@@ -83,7 +83,7 @@ def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
         )
     return (
         f"Schedule {view.name!r} is overdue: no worker is running, its queue is full, or the "
-        "fleet is read-only. See `coordq stats` and `coordq fleet status`."
+        "fleet is read-only. See `coordq top` and `coordq fleet status`."
     )
 
 

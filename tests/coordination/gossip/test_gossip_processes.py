@@ -66,8 +66,10 @@ def test_a_worker_without_redis_is_cut_off_and_a_killed_one_is_dead(
     assert any(event.kind == "member-cut-off" for event in heard)
     (*_, detail) = wait_until(lambda: events(client, "worker-cut-off"))[0]
     assert "alive, but cut off from Redis" in detail
-    wait_until(lambda: [one["health"] for one in shell.json("fleet", "workers")] == ["cut-off"])
-    assert "cut-off" in shell("fleet", "workers").stdout
+    wait_until(
+        lambda: [one["health"] for one in shell.json("fleet", "workers", "list")] == ["cut-off"]
+    )
+    assert "cut-off" in shell("fleet", "workers", "list").stdout
     assert "1 cut-off" in shell("fleet", "status").stdout
 
     proxy.accept()

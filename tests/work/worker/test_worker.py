@@ -151,7 +151,7 @@ def test_sync_handler_can_enqueue_tasks(new_worker: NewWorker, client: Client) -
 
 
 def test_worker_reports_its_status(new_worker: NewWorker, client: Client) -> None:
-    """`coordq fleet workers` shows it, and the supervisor uses it."""
+    """`coordq fleet workers list` shows it, and the supervisor uses it."""
     worker = new_worker(processes=2, zone="rack-7", labels={"gpu": "no"}, beat_s=0.2, lease_s=2)
 
     def complete() -> bool:

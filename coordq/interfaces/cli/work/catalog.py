@@ -18,22 +18,15 @@ if TYPE_CHECKING:
 _EMPTY: Final = "The catalog has no such tasks. A worker adds its tasks when it starts."
 _name_argument = click.argument("name", shell_complete=complete_task_name)
 
-
-@click.group("catalog", cls=CLIGroup, invoke_without_command=True)
-def catalog_command(cli: GlobalOptions) -> None:
-    """List the tasks that workers have declared, with their signatures."""
-    if click.get_current_context().invoked_subcommand is None:
-        _print_list(cli, None)
+catalog_command = CLIGroup(
+    "catalog", help="List the tasks that workers have declared, with their signatures."
+)
 
 
 @catalog_command.command("list")
 @option("--agent NAME", "Only the tasks of this agent.")
 def catalog_list(cli: GlobalOptions, *, agent: str | None) -> None:
     """List all tasks, with their signatures and options."""
-    _print_list(cli, agent)
-
-
-def _print_list(cli: GlobalOptions, agent: str | None) -> None:
     definitions = cli.client.catalog.list(agent=agent)
     lines = []
     for definition in definitions:  # not as a table, which would cut the signatures

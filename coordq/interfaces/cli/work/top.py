@@ -26,6 +26,8 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
     """Show the leader, queues and workers, live.
 
     The queue rq:NAME also counts the jobs that wait in RQ's queue NAME. Press q to end.
+
+    For the runs, failures, durations and cost of each task name, use `coordq history stats`.
     """
     cli.stop_waiting_for_replicas()
     if on_terminal() and not once and not cli.json:
@@ -39,7 +41,7 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
     stats = stats_with_jobs(cli.client)
     fleet = cli.client.fleet.status()
     if cli.json:
-        print_json({**stats.to_json(), "fleet": fleet})
+        print_json({"namespace": cli.client.namespace, **stats.to_json(), "fleet": fleet})
         return
     for line in fleet_lines(fleet):
         print_text(line.text)

@@ -1,37 +1,20 @@
-"""`coordq fleet workers` and `coordq stats`."""
+"""`coordq fleet workers`."""
 
 from __future__ import annotations
 
 import click
 
-from coordq.interfaces.cli.click_base import CLICommand, CLIGroup
+from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import confirm, yes_option
-from coordq.interfaces.cli.views.rates import NO_SUPERVISOR, rate_lines, worker_notes
+from coordq.interfaces.cli.views.rates import worker_notes
 from coordq.interfaces.cli.views.table import (
-    on_terminal,
-    print_fields,
     print_json,
     print_table,
-    print_text,
 )
-from coordq.interfaces.cli.views.tasks import (
-    QUEUE_COLUMNS,
-    QUEUE_COUNTERS,
-    worker_columns,
-)
-from coordq.interfaces.text_format import format_number
+from coordq.interfaces.cli.views.tasks import worker_columns
 
-
-@click.group("workers", cls=CLIGroup, invoke_without_command=True)
-@click.pass_context
-def workers_command(ctx: click.Context, cli: GlobalOptions) -> None:
-    """List, drain and stop workers.
-
-    Without a command, it lists them.
-    """
-    if ctx.invoked_subcommand is None:
-        _print_workers(cli)
+workers_command = CLIGroup("workers", help="List, drain and stop workers.")
 
 
 @workers_command.command("list")
@@ -41,7 +24,22 @@ def workers_list(cli: GlobalOptions) -> None:
     Overhead is the share of the time in which a slot held a task, but ran no handler. It is high
     for very short tasks, and says little about a worker that is nearly idle.
     """
-    _print_workers(cli)
+    from coordq.work.tasks.queues.calls import WorkerView
+
+    workers = cli.client.workers.list()
+    status = cli.client.fleet.status()
+    notes = worker_notes(status)
+    listed = {worker.name for worker in workers}
+    workers += [  # they run too, but Redis has no info of them
+        WorkerView(worker.name, worker.silence_ms, {"state": "cut-off", "zone": worker.zone})
+        for worker in status.workers
+        if worker.health == "cut-off" and worker.name not in listed
+    ]
+    if cli.json:
+        health = {name: {"health": text} for name, (text, _) in notes.items()}
+        print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])
+    else:
+        print_table(worker_columns(notes), workers, empty="There are no workers.")
 
 
 @workers_command.command("drain")
@@ -72,50 +70,3 @@ def workers_dump_stacks(cli: GlobalOptions, *, name: str) -> None:
 
 def _print_sent(cli: GlobalOptions, name: str, command: str, effect: str) -> None:
     cli.print({"worker": name, "command": command}, f"sent to worker {name}: {effect}")
-
-
-def _print_workers(cli: GlobalOptions) -> None:
-    from coordq.work.tasks.queues.calls import WorkerView
-
-    workers = cli.client.workers.list()
-    status = cli.client.fleet.status()
-    notes = worker_notes(status)
-    listed = {worker.name for worker in workers}
-    workers += [  # they run too, but Redis has no info of them
-        WorkerView(worker.name, worker.silence_ms, {"state": "cut-off", "zone": worker.zone})
-        for worker in status.workers
-        if worker.health == "cut-off" and worker.name not in listed
-    ]
-    if cli.json:
-        health = {name: {"health": text} for name, (text, _) in notes.items()}
-        print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])
-    else:
-        print_table(worker_columns(notes), workers, empty="There are no workers.")
-
-
-@click.command("stats", cls=CLICommand)
-def stats_command(cli: GlobalOptions) -> None:
-    """Show totals of tasks and workers, and rates.
-
-    For the runs, failures, durations and cost of each task name, use `coordq history stats`.
-    """
-    cli.stop_waiting_for_replicas()
-    stats = cli.client.stats()
-    fleet = cli.client.fleet.status()
-    namespace = cli.client.namespace
-    if cli.json:
-        rates = {key: value for key, value in fleet.rates.items() if key != "workers"}
-        print_json({"namespace": namespace, **stats.to_json(), "rates": rates})
-        return
-    totals = {name: sum(map(count, stats.queues)) for name, count in QUEUE_COUNTERS.items()}
-    totals |= {"dead letters": stats.dead_letters, "workers": len(stats.workers)}
-    print_fields(
-        [
-            ("namespace", namespace),
-            *((name, format_number(amount)) for name, amount in totals.items()),
-            ("rates", "; ".join(rate_lines(fleet.rates)) or NO_SUPERVISOR),
-        ]
-    )
-    if on_terminal() and stats.queues:
-        print_text("")
-        print_table(QUEUE_COLUMNS, stats.queues)
