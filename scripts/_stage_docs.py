@@ -35,6 +35,12 @@ HIDDEN_MEMBERS: Final = {
 }
 """Only the worker creates a context, so its constructor is left out."""
 
+PROVISIONAL_PAGES: Final = ("consensus", "gossip", "judges", "verdicts", "plans")
+PROVISIONAL: Final = (
+    "Consensus, gossip, verdicts and plans are "
+    "[provisional](../../production/upgrading.md#provisional-features) until coordq 1.0."
+)
+
 NAME_PAGES: Final = {
     "client": ("Client", ("coordq.connection", "coordq._sync.client", "coordq.interfaces")),
     "agent": ("Agent", ("coordq.work.handlers.agent",)),
@@ -131,10 +137,10 @@ def api_pages() -> dict[str, str]:
     for name, path in features.CLIENT_ATTRIBUTES.items():
         package, _, rest = path.rpartition(".")
         apis[name] = f"{package}._sync.{rest.replace(':Async', '.')}"
-        pages[name] = (
-            f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
-            f"::: {apis[name]}\n{NO_HEADING}"
-        )
+        introduction = "The async client has the same methods, with `await`."
+        if name in PROVISIONAL_PAGES:
+            introduction += f" {PROVISIONAL}"
+        pages[name] = f"# client.{name}\n\n{introduction}\n\n::: {apis[name]}\n{NO_HEADING}"
     paths = class_paths()
     pages["bus"] += f"\n::: {paths['BusDeadLettersAPI']}\n"
     # What methods return is often not exported. It goes on the first page that returns it.
@@ -207,7 +213,8 @@ def command_pages() -> dict[str, str]:
         sections = [
             command_section(path, command) for path, command in every if path.split()[1] in names
         ]
-        pages[next(iter(names))] = "\n\n".join([f"# {title}", shared, *sections]) + "\n"
+        introduction = f"{shared} {PROVISIONAL}" if "consensus" in names else shared
+        pages[next(iter(names))] = "\n\n".join([f"# {title}", introduction, *sections]) + "\n"
     return pages
 
 
