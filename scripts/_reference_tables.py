@@ -20,6 +20,7 @@ from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.metrics import definitions
 from coordq.work.tasks.events.model import EVENTS
+from coordq.work.tasks.option_table import OPTIONS
 from tests.lua_keys import LUA_KEYS
 
 LUA: Final = Path(__file__).resolve().parents[1] / "lua"
@@ -36,18 +37,26 @@ def table(head: str, rows: list[str]) -> str:
     return "\n".join(f"| {row} |" for row in (head, rule, *rows))
 
 
-def task_options() -> str:
-    """A section for each field of TaskOptions, with its type, default and docstring."""
+def option_helps() -> dict[str, str]:
+    """The docstring of each field of TaskOptions, which Python does not keep."""
     (definition,) = ast.parse(inspect.getsource(coordq.TaskOptions)).body
     assert isinstance(definition, ast.ClassDef)
-    sections = []
+    helps = {}
     for field, doc in itertools.pairwise(definition.body):
-        if isinstance(field, ast.AnnAssign) and field.value:
-            assert isinstance(doc, ast.Expr), f"{ast.unparse(field)} has no docstring"
-            name, kind, default = map(ast.unparse, (field.target, field.annotation, field.value))
-            text = inspect.cleandoc(ast.literal_eval(doc.value))
-            sections.append(f"## {name}\n\nType: `{kind}`. Default: `{default}`.\n\n{text}")
-    return "\n\n".join(sections)
+        if isinstance(field, ast.AnnAssign):
+            name = ast.unparse(field.target)
+            assert isinstance(doc, ast.Expr), f"{name} has no docstring"
+            helps[name] = inspect.cleandoc(ast.literal_eval(doc.value))
+    return helps
+
+
+def task_options() -> str:
+    """A section for each field of TaskOptions, with its type, default and docstring."""
+    types = coordq.TaskOptions.__annotations__
+    return "\n\n".join(
+        f"## {name}\n\nType: `{types[name]}`. Default: `{OPTIONS[name].default!r}`.\n\n{text}"
+        for name, text in option_helps().items()
+    )
 
 
 def settings() -> str:

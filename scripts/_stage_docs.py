@@ -30,10 +30,13 @@ IMAGES: Final = DOCS / "images"
 STAGE: Final = ROOT / "build" / "docs"
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
+NO_CONSTRUCTOR: Final = '    options:\n      merge_init_into_class: false\n      filters: ["!^_"]\n'
 HIDDEN_MEMBERS: Final = {
-    "Context": '    options:\n      merge_init_into_class: false\n      filters: ["!^_"]\n'
+    # Only the worker creates a context.
+    "Context": NO_CONSTRUCTOR,
+    # Its source has whole rows in place of the defaults, which the page of task options lists.
+    "TaskOptions": NO_CONSTRUCTOR + "      show_attribute_values: false\n",
 }
-"""Only the worker creates a context, so its constructor is left out."""
 
 PROVISIONAL_PAGES: Final = ("consensus", "gossip", "judges", "verdicts", "plans")
 PROVISIONAL: Final = (

@@ -18,7 +18,7 @@ from coordq.errors import InvalidOption, Refused, WaitTimeout
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.options import DURATION_OPTIONS
+from coordq.work.tasks.option_table import DURATION_OPTIONS
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -25,7 +25,8 @@ from coordq.errors import (
 )
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
-from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
+from coordq.work.tasks.option_table import NAMES
+from coordq.work.tasks.options import DEFAULTS, unique_digest
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
 

@@ -45,7 +45,7 @@ from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.model import Task, TaskState, task_not_found
-from coordq.work.tasks.options import CAPABILITIES_MAX
+from coordq.work.tasks.option_values import CAPABILITIES_MAX
 from coordq.work.tasks.payload import dump_args
 
 ID_MAX: Final = 200

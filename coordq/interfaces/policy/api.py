@@ -21,7 +21,8 @@ from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reser
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.options import UNDECLARED, GivenOptions, TaskOptions
+from coordq.work.tasks.option_table import TaskOptions
+from coordq.work.tasks.options import UNDECLARED, GivenOptions
 from coordq.work.tasks.shards.api import read_backlog
 from coordq.work.tasks.shards.calls import full_error
 

@@ -26,7 +26,8 @@ from coordq.work.flows.status.view import GONE, FlowView
 from coordq.work.tasks.ambiguous_values import from_yaml, split_readings
 from coordq.work.tasks.builtin_names import RESERVED, SYNTHESIZE
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.options import DEFAULTS, NAMES
+from coordq.work.tasks.option_table import NAMES
+from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.result_refs import Mark
 
 CALLER_LABEL: Final = "coordq-caller"

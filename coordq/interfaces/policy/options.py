@@ -12,7 +12,8 @@ from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.key_templates import templates_in
-from coordq.work.tasks.options import DEFAULTS, DURATION_OPTIONS, NAMES
+from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES
+from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 RESULT_TTL_S: Final = 86_400

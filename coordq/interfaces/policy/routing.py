@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.interfaces.policy.tokens import permission_denied
 from coordq.work.tasks.catalog.declared_options import Declaration, choose
-from coordq.work.tasks.options import DEFAULTS, TaskOptions
+from coordq.work.tasks.option_table import TaskOptions
+from coordq.work.tasks.options import DEFAULTS
 
 if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView

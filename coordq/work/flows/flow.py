@@ -58,7 +58,7 @@ from coordq.work.flows.typed_options import (
     NodeStartOptionsDict,
 )
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
-from coordq.work.tasks.options import to_seconds, to_unix_ms
+from coordq.work.tasks.option_values import to_seconds, to_unix_ms
 from coordq.work.tasks.typed_options import CommonOptionsDict
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))

@@ -25,13 +25,13 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import EMPTY, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
+from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import (
     TaskTemplate,
     TaskTemplateCache,
     is_by_name,
     merge_options,
     template_of_call,
-    to_seconds,
     with_tenant,
 )
 from coordq.work.tasks.payload import FLAT, dump_args

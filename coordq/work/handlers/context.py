@@ -65,7 +65,7 @@ from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
-from coordq.work.tasks.options import INSTEAD_OF, NAMES
+from coordq.work.tasks.option_table import INSTEAD_OF, NAMES
 from coordq.work.tasks.progress import Progress, make_progress
 from coordq.work.tasks.secret_arguments import current_secrets
 from coordq.work.tasks.spec import MAX_ATTEMPTS

@@ -24,7 +24,8 @@ from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.options import TaskOptions, to_seconds
+from coordq.work.tasks.option_table import TaskOptions
+from coordq.work.tasks.option_values import to_seconds
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

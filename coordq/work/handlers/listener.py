@@ -23,7 +23,8 @@ from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_erro
 from coordq.work.handlers.decorated import named_layer
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.topics import check_pattern
-from coordq.work.tasks.options import DEFAULTS, to_seconds
+from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 if TYPE_CHECKING:

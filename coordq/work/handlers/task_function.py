@@ -32,10 +32,9 @@ from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.option_table import DEPENDS_ON, NAMES
 from coordq.work.tasks.options import (
     DEFAULTS,
-    DEPENDS_ON,
-    NAMES,
     FunctionName,
     dependency_ids,
     merge_options,

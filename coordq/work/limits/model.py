@@ -344,11 +344,8 @@ def encode_limit_name(text: object) -> str:
     return f"{name}:{spelled}"
 
 
-def check_limits(limits: object, cost: object) -> None:
-    """Checks a task's options `limits` and `cost`.
-
-    Raises InvalidInput (invalid-limit, invalid-name).
-    """
+def check_limits(limits: object) -> None:
+    """Checks a task's option `limits`. Raises InvalidInput (invalid-limit, invalid-name)."""
     if not isinstance(limits, tuple | list):
         raise _invalid(
             "limits", f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).'
@@ -363,7 +360,6 @@ def check_limits(limits: object, cost: object) -> None:
             )
     if len(limits) > LIMITS_MAX or len(set(limits)) < len(limits):
         raise _invalid("limits", f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.")
-    check_units("cost", cost)
 
 
 def check_units(field: str, value: object) -> float:

@@ -19,9 +19,9 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
 from coordq.work.schedules.occurrences import check_cron, explain_cron, time_zone
 from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.option_values import DURATION_MAX_S
 from coordq.work.tasks.options import (
     DEFAULTS,
-    DURATION_MAX_S,
     make_template,
     options_from_json,
     options_to_json,

@@ -1,4 +1,4 @@
-"""The options of a task: their meaning, their checks, and the cached templates made from them."""
+"""Merges the options of a task, and makes the cached templates from which tasks are sent."""
 
 from __future__ import annotations
 
@@ -6,323 +6,37 @@ import hashlib
 import logging
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields, replace
-from datetime import datetime
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
-from coordq.base.durations import DURATION_FORMS, Duration, as_seconds
-from coordq.base.ids import Id, as_id, is_id, is_uuid
-from coordq.base.names import check_choice, check_name
-from coordq.base.number_validation import is_number, whole
-from coordq.base.wording import did_you_mean, warn_once
-from coordq.engine.codes import OPTION, UNIQUE_MODE
-from coordq.errors import InvalidInput, InvalidOption, invalid_time
-from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name
+from coordq.base.durations import Duration, as_seconds
+from coordq.base.ids import Id, as_id, is_id
+from coordq.base.names import check_name
+from coordq.base.wording import warn_once
+from coordq.engine.codes import OPTION
+from coordq.errors import InvalidInput, InvalidOption
+from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
-from coordq.work.tasks.spec import HEADERS_MAX, PRIORITIES, TaskSpec, write_headers, write_spec
+from coordq.work.tasks.option_table import (
+    DEPENDS_ON,
+    DURATION_OPTIONS,
+    NAMES,
+    ON_DUPLICATE,
+    STORED_DURATIONS,
+    TaskOptions,
+)
+from coordq.work.tasks.option_values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
+from coordq.work.tasks.spec import TaskSpec, write_spec
 
-if TYPE_CHECKING:
-    from coordq.work.tasks.backoff import Backoff
-
-DURATION_MAX_S: Final = 10 * 366 * 86400.0
-"""Ten years: a longer time means that somebody used the wrong unit."""
-ATTEMPTS_MAX: Final = 10_000
-CAPABILITIES_MAX: Final = 32
-ON_FULL: Final = ("wait", "reject", "shed", "force")
-ON_DUPLICATE: Final = {
-    "return": "",
-    "reject": "",
-    "throttle": "",
-    "replace": UNIQUE_MODE.REPLACE,
-    "debounce": UNIQUE_MODE.DEBOUNCE,
-    "keep-last": UNIQUE_MODE.KEEP_LAST,
-}
-"""Values of on_duplicate, as tasks/enqueue takes them."""
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most so many delays, unless `unique_for` says how long."""
 
-DURATION_OPTIONS: Final = (
-    "delay",
-    "unique_for",
-    "timeout",
-    "expires",
-    "total_timeout",
-    "estimate",
-    "result_ttl",
-    "on_full_timeout",
-)
 _CACHE_MAX: Final = 1024
 _log: Final = logging.getLogger("coordq.tasks")
-
-
-@dataclass(frozen=True, slots=True)
-class TaskOptions:
-    """Options of a task. Times are seconds, timedeltas or text such as "5m"."""
-
-    queue: str = "default"
-    """The queue in which the task waits. A worker serves the queues that its tasks name."""
-    priority: str = "normal"
-    """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves."""
-    delay: Duration = 0
-    """How long to wait before the task may start."""
-    at: datetime | float | None = None
-    """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
-    unique: str | None = None
-    """A deduplication key. Only one task of a tenant holds it, until that task ends or for
-    `unique_for`. In a decorator, it may name parameters, as in `user:{user_id}`."""
-    unique_for: Duration = 0
-    """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
-    ended. With 0, it holds the key until it ends."""
-    on_duplicate: str = "return"
-    """What `enqueue` does if another task holds the `unique` key:
-
-    - `return` returns the handle of that task, and `reject` raises DuplicateTask.
-    - `throttle` is like `return`, for `unique_for` after the first task.
-    - `replace` gives that task the new arguments and options, if it has not started.
-    - `debounce` also restarts its `delay`, for at most `unique_for` in all.
-    - `keep-last` is like `replace`, but lets one more task wait while that one runs.
-    """
-    max_attempts: int | None = None
-    """How often the task is tried, including the first attempt. Defaults to 9."""
-    backoff: Backoff | None = None
-    """The delays between attempts. Without it, they double from about one second."""
-    timeout: Duration = 0
-    """How long one attempt may run. With 0, there is no limit."""
-    expires: Duration = 0
-    """If no worker starts the task in this time, it becomes a dead letter. With 0, it waits."""
-    total_timeout: Duration = 0
-    """The time from enqueueing to the end, including all attempts. With 0, there is no limit."""
-    estimate: Duration = 0
-    """How long a run is expected to take. Forecasts of flows and plans use it until a task with
-    this name has succeeded. It limits nothing."""
-    result_ttl: Duration | None = None
-    """How long the task is kept after it has succeeded or was cancelled. Without it, that is ten
-    minutes, or a day if the task has steps or was spawned. It is at least five seconds."""
-    role: str = ""
-    """Only agents with this role may run the task."""
-    capabilities: tuple[str, ...] = ()
-    """Only agents with all of these capabilities may run the task."""
-    on_full: str = "wait"
-    """What `enqueue` does if the queue has reached its `max_backlog`: `wait` for room, `reject`
-    with QueueFull, `shed` the least urgent task, or `force` the task in."""
-    on_full_timeout: Duration = 30
-    """How long `on_full="wait"` waits before it raises QueueFull."""
-    id: Id | None = None
-    """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`, as an idempotency key.
-    Enqueueing it again has no effect until a day after the task has expired. With another name or
-    other arguments, that raises InvalidInput (id-conflict)."""
-    headers: Mapping[str, str] | None = None
-    """Short strings that travel with the task, such as a request id."""
-    force: bool = False
-    """Enqueue even while the fleet is read-only. The task starts when that has ended."""
-    limits: tuple[str, ...] = ()
-    """The limits that the task counts against, besides those of its queue, name and tenant. Give
-    a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
-    may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`."""
-    cost: float = 1
-    """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
-    tenant: str | None = None
-    """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
-    handler spawns or enqueues inherits the handler's tenant."""
-    budget: float | None = None
-    """The units that the task and all its descendants may report with `ctx.spend`. After that,
-    their steps and spawns raise BudgetExceeded. The budgets of its ancestors apply as well."""
-
-    def __post_init__(self) -> None:
-        _check(self)
-
-    def merge(self, /, **changes: Any) -> TaskOptions:
-        """Returns a copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
-        if not changes:
-            return self
-        _refuse_unknown(changes)
-        return replace(self, **changes)
-
-
-NAMES: Final = tuple(field.name for field in fields(TaskOptions))
-DEPENDS_ON: Final = "depends_on"
-"""An option of single calls, which is no field of TaskOptions: it chooses another script."""
-INSTEAD_OF: Final = {
-    "acks_late": "a task is always acknowledged after it has run",
-    "autoretry_for": "exceptions are retried by default; 'retry_on' limits that to those it lists",
-    "base": "put the hooks of the class into a coordq.Middleware, for Agent(middleware=[...])",
-    "bind": "give the handler a first parameter `ctx: Context`",
-    "countdown": "use 'delay'",
-    "default_retry_delay": "use backoff=Backoff.fixed(seconds)",
-    DEPENDS_ON: "give it to the call that enqueues the task; in a flow or a spawn, use 'after'",
-    "eta": "use 'at'",
-    "ignore_result": "leave it out; 'result_ttl' says how long a result is kept",
-    "max_retries": "use 'max_attempts', which counts the first attempt, too",
-    "quorum": "use client.verdicts.enqueue, or the name and options from Quorum.as_task",
-    "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
-    "soft_time_limit": "use 'timeout'",
-    "time_limit": "use 'timeout'",
-    "timezone": "a schedule takes 'tz'",
-}
-"""Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
-
-
-def _refuse_unknown(options: Mapping[str, Any]) -> None:
-    for name in options:
-        if name not in NAMES:
-            hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
-            if name in INSTEAD_OF:
-                hint = f": {INSTEAD_OF[name]}."
-            raise InvalidOption(f"There is no option {name!r}{hint}", option=name)
-
-
-def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
-    """Converts a length of time to seconds.
-
-    Raises InvalidOption (invalid-time) when it makes no sense.
-    """
-    value = as_seconds(value)
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise invalid_time(option, f"{option}={value!r:.80}: give {DURATION_FORMS}.")
-    if abs(value) > 10**18:
-        value = math.inf if value > 0 else -math.inf
-    if math.isnan(value) or value < 0 or (value == 0 and not zero):
-        raise invalid_time(option, f"{option}={value!r}: a time must not be negative.")
-    if value > DURATION_MAX_S:
-        raise invalid_time(
-            option, f"{option}={value!r} is more than ten years: the unit is seconds."
-        )
-    return float(value)
-
-
-def _check(options: TaskOptions) -> None:
-    check_name("queue", options.queue)
-    check_choice("priority", options.priority, PRIORITIES)
-    check_choice("on_full", options.on_full, ON_FULL)
-    check_choice("on_duplicate", options.on_duplicate, ON_DUPLICATE)
-    if not isinstance(options.force, bool):
-        raise InvalidOption(f"force={options.force!r}: use True or False.", option="force")
-    _check_times(options)
-    _check_routing(options)
-    if options.max_attempts is not None:
-        whole("max_attempts", options.max_attempts, 1, ATTEMPTS_MAX)
-    backoff: object = options.backoff
-    if isinstance(backoff, str) or not (backoff is None or hasattr(backoff, "encode")):
-        raise InvalidOption(f"backoff={backoff!r}: give a coordq.Backoff.", option="backoff")
-    if options.id is not None:
-        _check_id(options.id)
-    _check_headers(options.headers)
-    if options.limits != () or options.cost != 1 or options.cost is True:
-        check_limits(options.limits, options.cost)
-    if options.budget is not None:
-        check_units("budget", options.budget)
-
-
-def _check_id(given: object) -> None:
-    task_id = as_id(given)
-    if isinstance(task_id, str) and is_id(task_id):
-        return
-    advice = "make ids with coordq.new_id()"
-    if is_uuid(given):
-        advice = (
-            "make the UUID with coordq.new_uuid(), since an id contains its time and its shard. To"
-            " enqueue a task once for a key of your own, use unique="
-        )
-    raise InvalidOption(f"id={given!r}: {advice}.", option="id")
-
-
-def _check_times(options: TaskOptions) -> None:
-    for name in DURATION_OPTIONS:
-        value = getattr(options, name)
-        if value is not None or name != "result_ttl":
-            to_seconds(name, value)
-            # Kept as seconds, since "0s" would count as a time that is set.
-            object.__setattr__(options, name, as_seconds(value))
-    if options.at is not None:
-        to_unix_ms(options.at)
-        if options.delay:
-            raise InvalidOption(
-                "the start is given twice, by delay and by at: use one.", option="at"
-            )
-    if options.unique_for and options.unique is None:
-        raise InvalidOption("unique_for needs unique.", option="unique_for")
-    _check_duplicates(options)
-    key = options.unique
-    if key is not None and (not isinstance(key, str) or not key):
-        raise InvalidOption(f"unique={key!r}: give text that is not empty.", option="unique")
-
-
-def _result_ttl(options: TaskOptions) -> int | None:
-    ttl = options.result_ttl
-    return None if ttl is None else math.ceil(to_seconds("result_ttl", ttl))
-
-
-def _check_duplicates(options: TaskOptions) -> None:
-    mode = options.on_duplicate
-    if options.unique is None:
-        return
-    if mode == "throttle" and not options.unique_for:
-        raise InvalidOption("on_duplicate='throttle' needs unique_for.", option="unique_for")
-    if mode == "debounce" and not options.delay:
-        raise InvalidOption("on_duplicate='debounce' needs delay.", option="delay")
-    if mode == "keep-last" and options.unique_for:
-        raise InvalidOption(
-            "on_duplicate='keep-last' holds the key until the task ends: leave out unique_for.",
-            option="unique_for",
-        )
-
-
-def _check_routing(options: TaskOptions) -> None:
-    if options.role != "":
-        check_name("role", options.role)
-    if options.tenant is not None:
-        check_name("tenant", options.tenant)
-    capabilities: object = options.capabilities
-    if not isinstance(capabilities, tuple | list | set | frozenset):
-        raise InvalidOption(
-            f"capabilities={capabilities!r}: give a collection of names.", option="capabilities"
-        )
-    if len(capabilities) > CAPABILITIES_MAX:
-        raise InvalidOption(
-            f"{len(capabilities)} capabilities: at most {CAPABILITIES_MAX} may be required.",
-            option="capabilities",
-        )
-    for capability in capabilities:
-        check_name("capability", capability)
-
-
-def _check_headers(headers: object) -> None:
-    if headers is None:
-        return
-    if not isinstance(headers, Mapping) or not all(
-        isinstance(key, str) and isinstance(value, str) for key, value in headers.items()
-    ):
-        raise InvalidOption("headers: give a mapping of text to text.", option="headers")
-    try:
-        "".join([*headers, *headers.values()]).encode()
-    except UnicodeEncodeError as error:
-        raise InvalidOption(
-            "headers hold half a surrogate pair, which is not Unicode.", option="headers"
-        ) from error
-    size = sum(len(key) + len(value) for key, value in headers.items())
-    if size > HEADERS_MAX or len(write_headers(dict(headers))) > 4 * HEADERS_MAX:
-        size_limit = f"{HEADERS_MAX} characters, or {4 * HEADERS_MAX} bytes as percent-encoded JSON"
-        raise InvalidOption(
-            f"headers hold over {size_limit}. Use arguments instead.", option="headers"
-        )
-
-
-def to_unix_ms(at: object, option: str = "at") -> int:
-    """Converts a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
-    if isinstance(at, datetime):
-        if at.tzinfo is None:
-            advice = "use datetime.now(timezone.utc) or astimezone()"
-            raise invalid_time(option, f"{option}={at!r} has no time zone: {advice}.")
-        at = at.timestamp()
-    if not is_number(at, 0, 2**33):
-        raise invalid_time(
-            option, f"{option}={at!r}: give seconds since 1970, or in Python an aware datetime."
-        )
-    return int(at * 1000)
 
 
 def unique_digest(name: str, key: str, tenant: str | None = None) -> str:
@@ -581,13 +295,8 @@ def make_template(
         capabilities=tuple(sorted(set(options.capabilities))),
         max_attempts=options.max_attempts or 0,
         result_ttl=_result_ttl(options),
-        expires_ms=_ms(options.expires),
-        total_timeout_ms=_ms(options.total_timeout),
-        timeout_ms=_ms(options.timeout),
-        estimate_ms=_ms(options.estimate),
         backoff=options.backoff,
         unique=unique,
-        unique_ms=_ms(_unique_duration(options)),
         headers=dict(options.headers or {}),
         tenant=options.tenant or "",
         limits=_limit_slots(() if is_unfilled else options.limits, options.on_duplicate, unique),
@@ -595,6 +304,7 @@ def make_template(
         cost=float(options.cost),
         budget=options.budget,
         given_options=given_options,
+        **_durations_ms(options),
     )
     delay = f"@{to_unix_ms(options.at)}" if options.at is not None else str(_ms(options.delay))
     return TaskTemplate(
@@ -607,6 +317,17 @@ def make_template(
         on_duplicate=ON_DUPLICATE[options.on_duplicate] if unique else "",
         force=options.force,
     )
+
+
+def _durations_ms(options: TaskOptions) -> dict[str, Any]:
+    durations = {field: getattr(options, name) for name, field, _code in STORED_DURATIONS}
+    durations["unique_ms"] = _unique_duration(options)
+    return {field: _ms(duration) for field, duration in durations.items() if duration}
+
+
+def _result_ttl(options: TaskOptions) -> int | None:
+    ttl = options.result_ttl
+    return None if ttl is None else math.ceil(to_seconds("result_ttl", ttl))
 
 
 def _unique_duration(options: TaskOptions) -> Duration:

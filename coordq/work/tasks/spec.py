@@ -10,11 +10,9 @@ options to its line. `TaskSpec` has no field for some of them, such as `OPTION.C
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
 from coordq.base.ids import is_id
@@ -22,19 +20,20 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import OPTION
+from coordq.work.tasks.option_table import PRIORITIES, STORED_DURATIONS
+from coordq.work.tasks.option_values import write_headers
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
 
 _FLOW_OPTION: Final = f" {OPTION.FLOW}=".encode()
-PRIORITIES: Final = ("critical", "high", "normal", "low")
+LETTERS: Final = tuple(letter for name, letter in vars(OPTION).items() if name.isupper())
+"""The letters of all options, in the order of their words in a line."""
 NORMAL: Final = PRIORITIES.index("normal")
 MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
 MAX_CRASHES: Final = 3
 """The default, as in lua/tasks/lib/release_claim.lua."""
-HEADERS_MAX: Final = 4096
-"""Characters in all headers of a task."""
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
 
@@ -141,13 +140,8 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.MAX_ATTEMPTS: str(spec.max_attempts or ""),
         OPTION.MAX_CRASHES: str(spec.max_crashes or ""),
         OPTION.RESULT_TTL: "" if spec.result_ttl is None else str(spec.result_ttl),
-        OPTION.QUEUE_TIMEOUT: str(spec.expires_ms or ""),
-        OPTION.TOTAL_TIMEOUT: str(spec.total_timeout_ms or ""),
-        OPTION.RUN_TIMEOUT: str(spec.timeout_ms or ""),
-        OPTION.ESTIMATE: str(spec.estimate_ms or ""),
         OPTION.BACKOFF: spec.backoff.encode() if spec.backoff else "",
         OPTION.UNIQUE: spec.unique,
-        OPTION.UNIQUE_FOR: str(spec.unique_ms or ""),
         OPTION.HEADERS: write_headers(spec.headers) if spec.headers else "",
         OPTION.SCHEDULE: f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
         OPTION.TENANT: spec.tenant,
@@ -168,13 +162,13 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.MAPPED_ROUTE: spec.mapped_route,
         OPTION.UNDECLARED: "" if given is None else ",".join(given) or "-",
     }
-    option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    for _name, spec_field, letter in STORED_DURATIONS:
+        if duration_ms := getattr(spec, spec_field):
+            options[letter] = str(duration_ms)
+    option_words = "".join(
+        [f" {letter}={options[letter]}" for letter in filter(options.get, LETTERS)]
+    )
     return f"{spec.queue} {spec.name}{option_words}"
-
-
-def write_headers(headers: Mapping[str, str]) -> str:
-    """Writes the value of the option `h`."""
-    return quote(json.dumps(headers, separators=(",", ":")))
 
 
 def read_spec(line: bytes) -> TaskSpec:
@@ -192,6 +186,11 @@ def _parse(line: bytes) -> TaskSpec:
     budget = options.get(OPTION.BUDGET)
     conditions = options.get(OPTION.CONDITIONS)
     given = options.get(OPTION.UNDECLARED)
+    durations_ms: dict[str, Any] = {
+        spec_field: read_ms(options[letter])
+        for _name, spec_field, letter in STORED_DURATIONS
+        if letter in options
+    }
     return TaskSpec(
         queue=queue,
         name=name,
@@ -201,13 +200,8 @@ def _parse(line: bytes) -> TaskSpec:
         max_attempts=int(options.get(OPTION.MAX_ATTEMPTS, 0)),
         max_crashes=int(options.get(OPTION.MAX_CRASHES, 0)),
         result_ttl=int(options[OPTION.RESULT_TTL]) if OPTION.RESULT_TTL in options else None,
-        expires_ms=read_ms(options.get(OPTION.QUEUE_TIMEOUT, 0)),
-        total_timeout_ms=read_ms(options.get(OPTION.TOTAL_TIMEOUT, 0)),
-        timeout_ms=read_ms(options.get(OPTION.RUN_TIMEOUT, 0)),
-        estimate_ms=read_ms(options.get(OPTION.ESTIMATE, 0)),
         backoff=_backoff(options.get(OPTION.BACKOFF)),
         unique=options.get(OPTION.UNIQUE, ""),
-        unique_ms=read_ms(options.get(OPTION.UNIQUE_FOR, 0)),
         headers=_headers(options[OPTION.HEADERS]) if OPTION.HEADERS in options else {},
         schedule=schedule,
         occurrence_ms=read_ms(occurrence or 0),
@@ -230,6 +224,7 @@ def _parse(line: bytes) -> TaskSpec:
         parent=options.get(OPTION.SPAWNED_BY, ""),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
         given_options=None if given is None else tuple(filter(None, given.strip("-").split(","))),
+        **durations_ms,
     )
 
 

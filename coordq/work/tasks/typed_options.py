@@ -1,7 +1,7 @@
 """The options of a task as keyword arguments, for type checkers and editors.
 
-`TaskOptions` in `options.py` explains each option and checks its value at run time. A method that
-takes options declares `**options: Unpack[...]` with the class below that has the ones it accepts.
+`TaskOptions` in `option_table.py` explains each option and checks its value at run time.
+A method declares `**options: Unpack[...]` with the class that has the options that it accepts.
 """
 
 from __future__ import annotations

@@ -117,7 +117,7 @@ async def test_every_refusal_is_a_problem_and_stores_nothing(url: str) -> None:
 
 async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
     """The client expects Python's types, but a caller can send any JSON."""
-    from coordq.work.tasks.options import NAMES
+    from coordq.work.tasks.option_table import NAMES
 
     values: list[Any] = [None, True, -1, 10**400, "", "x", [], [[]], ["x"], {}, {"x": []}]
     failures = []

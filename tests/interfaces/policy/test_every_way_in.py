@@ -16,7 +16,7 @@ import coordq
 from coordq import Agent, Backoff, Context, Flow
 from coordq.errors import CoordqError
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.option_table import NAMES
 from coordq.work.tasks.spec import TaskSpec
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until

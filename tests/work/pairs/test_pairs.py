@@ -19,7 +19,7 @@ import pytest
 
 from coordq import Agent
 from coordq.work.handlers import default_client
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.option_table import NAMES
 from coordq.work.tasks.typed_options import EnqueueOptionsDict
 from coordq.work.worker.settings import WorkerSettings
 from tests.work.pairs import factors

@@ -12,10 +12,10 @@ from coordq.work.flows.task_validation import _NOT_IN_FLOWS
 from coordq.work.flows.typed_options import NodeOptionsDict
 from coordq.work.handlers.agent import _NOT_ALLOWED
 from coordq.work.handlers.injection import is_context
-from coordq.work.tasks import options, typed_options
-from coordq.work.tasks.spec import PRIORITIES
+from coordq.work.tasks import option_table, typed_options
+from coordq.work.tasks.option_table import PRIORITIES
 
-NAMES = set(options.NAMES)
+NAMES = set(option_table.NAMES)
 
 
 def test_each_method_has_the_types_of_the_options_that_it_accepts() -> None:
@@ -31,8 +31,8 @@ def test_each_method_has_the_types_of_the_options_that_it_accepts() -> None:
 def test_the_typed_choices_are_the_valid_ones() -> None:
     """Editors offer these values."""
     assert set(get_args(typed_options.Priority)) == set(PRIORITIES)
-    assert set(get_args(typed_options.OnDuplicate)) == set(options.ON_DUPLICATE)
-    assert set(get_args(typed_options.OnFull)) == set(options.ON_FULL)
+    assert set(get_args(typed_options.OnDuplicate)) == set(option_table.ON_DUPLICATE)
+    assert set(get_args(typed_options.OnFull)) == set(option_table.ON_FULL)
 
 
 @pytest.mark.parametrize(

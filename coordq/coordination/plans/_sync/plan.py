@@ -70,8 +70,9 @@ from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.options import DEFAULTS, to_unix_ms
-from coordq.work.tasks.spec import PRIORITIES
+from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.option_values import to_unix_ms
+from coordq.work.tasks.options import DEFAULTS
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow

@@ -12,7 +12,7 @@ from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.errors import InvalidInput
 from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.status.critical_path import Forecast, compute_forecast
-from coordq.work.tasks.options import DURATION_MAX_S
+from coordq.work.tasks.option_values import DURATION_MAX_S
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:

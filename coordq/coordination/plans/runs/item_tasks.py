@@ -10,7 +10,7 @@ from coordq.errors import InvalidFlow, InvalidOption
 from coordq.work.flows.file.parser import parse_standalone
 from coordq.work.flows.file.values import FieldReader
 from coordq.work.flows.flow import Flow
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.option_table import NAMES
 
 _FOR_WHOLE_FLOW: Final = ("force", "on_full", "on_full_timeout")
 """The options that apply to the start of a flow, and are no defaults for its nodes."""

@@ -38,7 +38,7 @@ from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
 from coordq.work.tasks.secret_arguments import masking_secrets_of, secrets_of
 from coordq.work.tasks.shards._sync.api import flush_outboxes

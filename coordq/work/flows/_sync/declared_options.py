@@ -19,7 +19,8 @@ from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
 from coordq.work.tasks.key_templates import filled_limits
-from coordq.work.tasks.options import TaskTemplate, current_tenant, to_seconds
+from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options import TaskTemplate, current_tenant
 from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.tasks.spec import read_spec
 

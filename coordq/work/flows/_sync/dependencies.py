@@ -24,7 +24,9 @@ from coordq.work.tasks.calls.enqueue import (
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.options import DEPENDS_ON, dependency_ids, to_seconds, without_shedding
+from coordq.work.tasks.option_table import DEPENDS_ON
+from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options import dependency_ids, without_shedding
 from coordq.work.tasks.shards._sync.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items

@@ -51,7 +51,7 @@ from coordq.work.flows.flow import EDGE_OPTIONS, TTL_S, Flow, as_list
 from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.ambiguous_values import from_yaml
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.option_table import NAMES
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",

@@ -19,7 +19,7 @@ from coordq.base.file_reader import (
 )
 from coordq.errors import CoordqError, InvalidFlow
 from coordq.work.flows.flow import as_list
-from coordq.work.tasks.options import NAMES
+from coordq.work.tasks.option_table import NAMES
 
 DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "estimate", "result_ttl")
 """Options whose values are durations."""

@@ -10,7 +10,7 @@ from coordq.base.number_validation import whole
 from coordq.errors import InvalidOption
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import Reject, Retry
-from coordq.work.tasks.options import ATTEMPTS_MAX, to_seconds
+from coordq.work.tasks.option_values import ATTEMPTS_MAX, to_seconds
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -12,8 +12,6 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
-from coordq.work.tasks.results._sync.handler_waits import check_tenant_slot
-
 from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.durations import Duration
@@ -56,6 +54,7 @@ from coordq.work.tasks.options import (
     with_tenant,
 )
 from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.results._sync.handler_waits import check_tenant_slot
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter

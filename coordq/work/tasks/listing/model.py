@@ -20,7 +20,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidInput
 from coordq.work.tasks import arguments
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options import to_unix_ms
+from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
 
 NEVER_MS: Final = 2**53

@@ -49,7 +49,8 @@ from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
-from coordq.work.tasks.options import to_seconds, with_tenant, without_shedding
+from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options import with_tenant, without_shedding
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist

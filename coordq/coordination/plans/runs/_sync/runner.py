@@ -45,7 +45,9 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import TaskOptions, template_of_call, to_seconds
+from coordq.work.tasks.option_table import TaskOptions
+from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options import template_of_call
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words

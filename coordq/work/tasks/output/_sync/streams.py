@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
-
 from coordq.base import inline
 from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
@@ -21,6 +19,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
 from coordq.work.tasks.output.watcher import OutputWatcher
+from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import TASKS
 
 ENDED_READ_S: Final = 1.0

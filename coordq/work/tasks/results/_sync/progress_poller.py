@@ -13,8 +13,6 @@ from itertools import groupby
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
-
 from coordq.base import inline
 from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
@@ -29,6 +27,7 @@ from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
+from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import CompletionKind
 
 T = TypeVar("T")
