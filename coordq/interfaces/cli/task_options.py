@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
@@ -10,6 +11,37 @@ import coordq
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, PAIR, TIME
 from coordq.interfaces.cli.shared_options import given_options
+from coordq.work.tasks.option_table import DURATION_OPTIONS, OPTIONS
+
+_BY_OPTION_TYPE: Final[dict[str, dict[str, Any]]] = {
+    "str": {},
+    "Id": {},
+    "int": {"type": int},
+    "float": {"type": float},
+    "bool": {"is_flag": True, "default": None},
+    "Duration": {"type": DURATION},
+    "Backoff": {"type": DURATIONS},
+    "datetime | float": {"type": TIME},
+    "tuple[str, ...]": {"multiple": True},
+    "Mapping[str, str]": {"multiple": True, "type": PAIR},
+}
+_OF_SINGLE_TASKS: Final = (
+    "delay",
+    "at",
+    "unique",
+    "unique_for",
+    "on_duplicate",
+    "on_full_timeout",
+    "id",
+    "force",
+)
+
+
+def task_flag(name: str) -> Callable[[Any], Any]:
+    """Returns the decorator for a row of the table of task options."""
+    row = OPTIONS[name]
+    return option(*row.flag, choices=row.choices, **_BY_OPTION_TYPE[row.type])
+
 
 arguments_options = option_group(
     click.argument("pairs", nargs=-1, metavar="[KEY=VALUE]..."),
@@ -17,31 +49,7 @@ arguments_options = option_group(
 )
 """The arguments of a task, for `read_arguments`."""
 execution_options = option_group(
-    option("--queue -q NAME", "The queue. Default: the one that the task declares, or default."),
-    option("--priority", choices=("critical", "high", "normal", "low")),
-    option(
-        "--max-attempts N",
-        "How often it may run. Default: 9, within two to four minutes.",
-        type=int,
-    ),
-    option("--backoff", "Delays between attempts, such as 1s,10s,5m.", type=DURATIONS),
-    option("--timeout", "Time limit of one attempt.", type=DURATION),
-    option("--expires", "Make it a dead letter if it has not started by then.", type=DURATION),
-    option("--total-timeout", "Time limit from now for all attempts.", type=DURATION),
-    option("--estimate", "Expected time of one attempt, for forecasts.", type=DURATION),
-    option("--result-ttl", "How long the result is kept. Default: 10m.", type=DURATION),
-    option("--role NAME", "Only agents with this role may run it."),
-    option("--capability NAME", "Only agents with this capability may run it.", multiple=True),
-    option(
-        "--on-full",
-        "What to do when the queue is full.",
-        choices=("wait", "reject", "shed", "force"),
-    ),
-    option("--tenant NAME", "The tenant that the task belongs to."),
-    option("--limit NAME[:KEY]", "A limit that the task counts against.", multiple=True),
-    option("--cost UNITS", "Units it uses of a limit's quota. Default: 1.", type=float),
-    option("--budget UNITS", "Units that it and its descendants may spend.", type=float),
-    option("--header", "Metadata for the handler.", multiple=True, type=PAIR),
+    *(task_flag(name) for name in OPTIONS if name not in _OF_SINGLE_TASKS),
     option(
         "--quorum",
         "Let judges decide it. equal: their answers must match. judge: they vote on one answer.",
@@ -62,23 +70,8 @@ execution_options = option_group(
 )
 """Options for tasks and schedules; `to_options` converts them."""
 enqueue_options = option_group(
-    option("--delay", "Do not start before this time has passed.", type=DURATION),
-    option("--at", "Do not start before this time.", type=TIME),
+    *(task_flag(name) for name in _OF_SINGLE_TASKS),
     option("--after ID", "Start when the task with this id has succeeded.", multiple=True),
-    option("--unique KEY", "Allow only one unfinished task with this key at a time."),
-    option(
-        "--unique-for",
-        "Hold the --unique key for this time, not until the task ends.",
-        type=DURATION,
-    ),
-    option(
-        "--on-duplicate",
-        "When the key is held: return the id of its task, fail, or update that task.",
-        choices=("return", "reject", "throttle", "replace", "debounce", "keep-last"),
-    ),
-    option("--on-full-timeout", "Time limit of --on-full wait. Default: 30s.", type=DURATION),
-    option("--id ID", "Id of the task, to enqueue it only once."),
-    option("--force", "Enqueue even if the fleet is read-only.", is_flag=True, default=None),
 )
 """Options for single tasks, which schedules do not have."""
 
@@ -109,19 +102,7 @@ def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     return options
 
 
-_TYPES: Final = {"at": TIME} | dict.fromkeys(
-    (
-        "delay",
-        "unique_for",
-        "timeout",
-        "expires",
-        "total_timeout",
-        "estimate",
-        "result_ttl",
-        "wait",
-    ),
-    DURATION,
-)
+_TYPES: Final = {"at": TIME} | dict.fromkeys(DURATION_OPTIONS - {"on_full_timeout"}, DURATION)
 
 
 def from_file(written: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from coordq.interfaces.http import model
 from coordq.interfaces.http.problems import PROBLEM_TYPE
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.option_table import OPTIONS
 
 if TYPE_CHECKING:
     from coordq.work.tasks.catalog.model import TaskDefinition
@@ -25,6 +25,16 @@ _LOCAL_DEFINITIONS: Final = "#/$defs/"
 _TEXT: Final = {"type": "string"}
 _AMOUNT: Final = {"type": "number", "minimum": 0}
 _DURATION: Final = {"anyOf": [_AMOUNT, {"type": "string", "examples": ["5m"]}]}
+_TEXTS: Final = {"type": "array", "items": _TEXT}
+_BY_OPTION_TYPE: Final[dict[str, Schema]] = {
+    "str": _TEXT,
+    "int": {"type": "integer", "minimum": 1},
+    "float": _AMOUNT,
+    "Duration": _DURATION,
+    "datetime | float": {**_AMOUNT, "description": "The earliest start, as a Unix timestamp."},
+    "tuple[str, ...]": _TEXTS,
+    "Mapping[str, str]": {"type": "object", "additionalProperties": _TEXT},
+}
 _TASK: Final = {"$ref": f"{_COMPONENTS}Task"}
 
 
@@ -43,6 +53,14 @@ def _task_schema(result: Schema) -> Schema:
     )
 
 
+def _option_schemas() -> dict[str, Schema]:
+    return {
+        name: {**_TEXT, "enum": row.choices} if row.choices else _BY_OPTION_TYPE[row.type]
+        for name, row in OPTIONS.items()
+        if row.caller != "nothing" and row.type != "Backoff"  # JSON cannot express a Backoff
+    }
+
+
 _COMMON_SCHEMAS: Final = {
     "Task": _task_schema({}),
     "Problem": _object(
@@ -55,20 +73,7 @@ _COMMON_SCHEMAS: Final = {
             " declares."
         ),
         "additionalProperties": False,
-        **_object(
-            {},
-            priority={"type": "string", "enum": PRIORITIES},
-            **dict.fromkeys(("delay", "expires", "timeout", "total_timeout"), _DURATION),
-            at={**_AMOUNT, "description": "The earliest start, as a Unix timestamp."},
-            max_attempts={"type": "integer", "minimum": 1},
-            budget=_AMOUNT,
-            result_ttl=_AMOUNT,
-            **dict.fromkeys(("queue", "role", "unique", "on_duplicate"), _TEXT),
-            capabilities={"type": "array", "items": _TEXT},
-            unique_for=_AMOUNT,
-            depends_on={"type": "array", "items": _TEXT},
-            headers={"type": "object", "additionalProperties": _TEXT},
-        ),
+        **_object({}, **_option_schemas(), depends_on=_TEXTS),
     },
 }
 _ID: Final = {"name": "id", "in": "path", "required": True, "schema": _TEXT}

@@ -27,7 +27,7 @@ from coordq.work.tasks.ambiguous_values import from_yaml, split_readings
 from coordq.work.tasks.builtin_names import RESERVED, SYNTHESIZE
 from coordq.work.tasks.model import Task
 from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options import DEFAULTS, merge_options
 from coordq.work.tasks.result_refs import Mark
 
 CALLER_LABEL: Final = "coordq-caller"
@@ -115,7 +115,7 @@ async def _check_entry(policy: CallerPolicy, entry: FlowEntry, defaults: Mapping
         await _check_arguments(policy, definition.name, entry, deferred)
     if policy.caller.tenant:
         entry.fields["tenant"] = policy.caller.tenant
-    return str({**declared, **options}.get("queue", DEFAULTS.queue))
+    return str(merge_options(declared, options).get("queue", DEFAULTS.queue))
 
 
 async def _check_arguments(

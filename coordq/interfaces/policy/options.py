@@ -1,4 +1,4 @@
-"""The options that a caller may give a task. An option that is not listed here is refused."""
+"""The options that a caller may give a task. The column `caller` of their table decides."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.key_templates import templates_in
-from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.option_table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS
+from coordq.work.tasks.options import DEFAULTS, merge_options
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 RESULT_TTL_S: Final = 86_400
@@ -21,18 +21,10 @@ RESULT_TTL_S: Final = 86_400
 RESERVED_HEADERS: Final = ("a2a-", "coordq-")
 """Handlers and workers trust the headers that begin like this."""
 
-_FREE: Final = frozenset({"priority", "delay", "at", "expires", "estimate", "depends_on"})
-_FREE_UNLESS_DECLARED: Final = frozenset({"queue", "role", "capabilities", "backoff"})
 _DEDUPLICATION: Final = frozenset({"unique", "unique_for", "on_duplicate"})
 _REPLACING: Final = ("replace", "debounce", "keep-last")
-_CEILINGS: Final[Mapping[str, float]] = {
-    "budget": float("inf"),
-    "timeout": float("inf"),
-    "total_timeout": float("inf"),
-    "max_attempts": MAX_ATTEMPTS,
-    "result_ttl": RESULT_TTL_S,
-}
-"""What a caller may only lower, with the ceiling for a task that declares none."""
+_CEILINGS: Final = {"max_attempts": MAX_ATTEMPTS, "result_ttl": RESULT_TTL_S}
+"""What a caller may ask for if the task declares nothing. Other options have no ceiling then."""
 
 
 def check_options(
@@ -45,7 +37,7 @@ def check_options(
     """
     may_choose_queue = not (caller.tenant if declared is None else caller.is_restricted)
     for option, value in options.items():
-        if option not in NAMES and option not in _FREE:
+        if option not in OPTIONS and option != DEPENDS_ON:
             DEFAULTS.merge(**{option: value})  # raises the error that suggests another name
         if option == "tenant":
             problem = "" if value == caller.tenant else "the token decides the tenant"
@@ -70,27 +62,28 @@ def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
     """Says why a value is refused. Returns "" if it is allowed."""
     if option in DURATION_OPTIONS:
         value = as_seconds(value)
-    if option in _FREE or (option, value) == ("on_full", "reject"):
+    may = "set" if option == DEPENDS_ON else OPTIONS[option].caller
+    if may == "set" or (option, value) == ("on_full", "reject"):
         return ""
     own_value = declared.get(option, getattr(DEFAULTS, option))
     # A caller who repeats the text of a template would get a literal key, and so another limit.
     is_comparable = option != "backoff" and not templates_in({option: own_value})
     if is_comparable and plain(value) == plain(own_value):
         return ""
-    if option in _CEILINGS:
+    if may == "lower":
         return _ceiling_problem(option, value, declared.get(option))
-    if option == "headers":
+    if may == "add":
         return _headers_problem(value, declared.get(option) or {})
-    if option in _FREE_UNLESS_DECLARED | _DEDUPLICATION:
+    if may == "set-unless-declared":
         deciding = "unique" if option in _DEDUPLICATION else option
         return f"the task declares its own {deciding!r}" if declared.get(deciding) else ""
     return "only the task's own declaration decides it"
 
 
 def _ceiling_problem(option: str, value: object, declared: float | None) -> str:
-    zero_is_unlimited = option.endswith("timeout")
+    zero_is_unlimited = OPTIONS[option].default == 0
     if declared is None or (zero_is_unlimited and declared == 0):
-        declared = _CEILINGS[option]
+        declared = _CEILINGS.get(option, float("inf"))
     if is_number(value, 0, declared) and not (zero_is_unlimited and value == 0):
         return ""
     return f"it must be a positive number of at most {declared:g}"
@@ -114,7 +107,7 @@ def for_enqueue(
     completed.pop("tenant", None)  # an explicit None would remove a declared tenant
     if caller.tenant:
         completed["tenant"] = caller.tenant
-    effective = {**declared, **options}
+    effective = merge_options(declared, options)
     if effective.get("on_full", "wait") == "wait":  # a server does not hold requests for room
         completed["on_full"] = "reject"
     if effective.get("result_ttl") is None:

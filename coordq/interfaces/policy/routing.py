@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.interfaces.policy.tokens import permission_denied
 from coordq.work.tasks.catalog.declared_options import Declaration, choose
 from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options import DEFAULTS, merge_options
 
 if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView
@@ -39,7 +39,7 @@ def other_runners(
     if len(declarations) <= 1:
         return []
     chosen = choose(declarations, options)
-    routing = read_routing({**chosen.options, **options})
+    routing = read_routing(merge_options(chosen.options, options))
     return [other for other in declarations if other.agent != chosen.agent and fits(other, routing)]
 
 

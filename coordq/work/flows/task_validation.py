@@ -39,7 +39,7 @@ from coordq.work.tasks.result_refs import Mark
 from coordq.work.tasks.secret_arguments import reveal
 from coordq.work.tasks.spec import TaskSpec
 
-_NOT_IN_FLOWS: Final = {
+NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
     "at": "a task starts when its parents have ended: put a timer before it, or use delay",
     "unique": "keys in a flow are unique: enqueue a unique task from a task of the flow",
@@ -159,7 +159,7 @@ class CheckedTaskBuilder:
         _, inputs = self._split_args(key, args, None)
         results = [result for value in inputs.values() for result in inputs_of(value)]
         placeholders = placeholders_in(args.values()) if args else ()
-        merged = {**self._defaults, **options}
+        merged = merge_options(self._defaults, options)
         shared = {name: value for name, value in merged.items() if name in ("queue", "tenant")}
         template, _ = self.template(key, EMPTY, shared)
         return CheckedTask(EMPTY, template, 0, b"{}", {}, (*results, *placeholders))
@@ -192,9 +192,9 @@ class CheckedTaskBuilder:
         if not options:
             return self._templates.get_default(name), 0
         for option in options:
-            if option in _NOT_IN_FLOWS:
+            if option in NOT_IN_FLOWS:
                 refuse(
-                    self.flow, key, f"{option}= cannot be used in a flow: {_NOT_IN_FLOWS[option]}"
+                    self.flow, key, f"{option}= cannot be used in a flow: {NOT_IN_FLOWS[option]}"
                 )
         delay = options.get("delay", 0)
         if delay:

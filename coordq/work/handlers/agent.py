@@ -33,6 +33,7 @@ from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.option_table import OPTIONS
 from coordq.work.tasks.options import DEFAULTS, merge_options
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Options of a single task, not of all tasks with one name.
-_NOT_ALLOWED: Final = ("id", "at")
+_NOT_ALLOWED: Final = [name for name, row in OPTIONS.items() if not row.declarable]
 _HANDLER_DEFAULTS: Final = {
     "retry_on": None,
     "no_retry_on": (),

@@ -149,7 +149,7 @@ class Task(JSONFields):
             "parent": self.spec.parent or None,
             "role": self.spec.role or None,
             "capabilities": list(self.spec.capabilities),
-            "estimate_ms": self.spec.estimate_ms or None,
+            **self.spec.shown_options(),
             "schedule": self.spec.schedule or None,
             "occurrence_ms": self.spec.occurrence_ms or None,
         }

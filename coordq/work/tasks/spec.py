@@ -20,7 +20,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import OPTION
-from coordq.work.tasks.option_table import PRIORITIES, STORED_DURATIONS
+from coordq.work.tasks.option_table import PRIORITIES, STORED, STORED_DURATIONS
 from coordq.work.tasks.option_values import write_headers
 
 if TYPE_CHECKING:
@@ -107,6 +107,10 @@ class TaskSpec:
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
         return self.inherited_budgets + (() if self.budget is None else (task_id,))
+
+    def shown_options(self) -> dict[str, Any]:
+        """Returns the fields of the options that the table marks as `shown`; None if not set."""
+        return {one.field: getattr(self, one.field) or None for one in STORED.values() if one.shown}
 
     @property
     def route(self) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 import coordq
 from coordq.work.flows.flow import EDGE_OPTIONS
-from coordq.work.flows.task_validation import _NOT_IN_FLOWS
+from coordq.work.flows.task_validation import NOT_IN_FLOWS
 from coordq.work.flows.typed_options import NodeOptionsDict
 from coordq.work.handlers.agent import _NOT_ALLOWED
 from coordq.work.handlers.injection import is_context
@@ -24,7 +24,7 @@ def test_each_method_has_the_types_of_the_options_that_it_accepts() -> None:
     assert set(typed_options.EnqueueOptionsDict.__annotations__) == NAMES | {"depends_on"}
     assert set(typed_options.DeclaredOptionsDict.__annotations__) == NAMES - set(_NOT_ALLOWED)
     # A flow accepts on_full_timeout, but it has no effect there.
-    in_flows = NAMES - {*_NOT_IN_FLOWS, "on_full_timeout"}
+    in_flows = NAMES - {*NOT_IN_FLOWS, "on_full_timeout"}
     assert set(NodeOptionsDict.__annotations__) == in_flows | set(EDGE_OPTIONS)
 
 

@@ -108,9 +108,14 @@ def task_fields(task: Task) -> Fields:
         ("version", str(task.version)),
     ]
     headers = {key: value for key, value in spec.headers.items() if not key.startswith("coordq-")}
+    shown = {
+        field.removesuffix("_ms"): format_duration(value) if field.endswith("_ms") else str(value)
+        for field, value in spec.shown_options().items()
+        if value
+    }
     optional = {
         "tenant": spec.tenant,
-        "estimate": format_duration(spec.estimate_ms) if spec.estimate_ms else "",
+        **shown,
         "crashes": str(task.crashes) if task.crashes else "",
         "fence": str(task.fence) if task.fence else "",
         "worker": task.worker or "",

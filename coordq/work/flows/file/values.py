@@ -19,11 +19,14 @@ from coordq.base.file_reader import (
 )
 from coordq.errors import CoordqError, InvalidFlow
 from coordq.work.flows.flow import as_list
-from coordq.work.tasks.option_table import NAMES
+from coordq.work.flows.task_validation import NOT_IN_FLOWS
+from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES, OPTIONS
 
-DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "estimate", "result_ttl")
-"""Options whose values are durations."""
-_TEXT_OPTIONS: Final = ("queue", "role", "capabilities", "headers", "limits", "tenant")
+_DURATIONS: Final = DURATION_OPTIONS - NOT_IN_FLOWS.keys()
+_TEXT_OPTIONS: Final = {
+    name for name, row in OPTIONS.items() if "str" in row.type and not row.choices
+} - NOT_IN_FLOWS.keys()
+"""Options whose values stay text, even if they look like numbers."""
 
 DEPTH_MAX: Final = 50
 
@@ -57,7 +60,7 @@ class FieldReader:
             value = as_text(task.get(name)) if name in _TEXT_OPTIONS else as_value(task.get(name))
             if value is None:
                 continue
-            if name in DURATIONS:
+            if name in _DURATIONS:
                 value = self.duration(f"{place}.{name}", value)
             elif name == "backoff":
                 value = self._backoff(f"{place}.{name}", value)

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput
+from coordq.work.tasks.catalog.late_declarations import TOO_LATE
 from coordq.work.tasks.key_templates import read_fields, with_templates
+from coordq.work.tasks.option_table import STORED
 from coordq.work.tasks.options import (
     DEFAULTS,
     UNDECLARED,
@@ -22,25 +24,6 @@ from coordq.work.tasks.options import (
     options_from_json,
 )
 from coordq.work.tasks.spec import TaskSpec
-
-_SPEC_FIELDS: Final = {
-    "queue": "queue",
-    "priority": "priority",
-    "role": "role",
-    "capabilities": "capabilities",
-    "max_attempts": "max_attempts",
-    "backoff": "backoff",
-    "timeout": "timeout_ms",
-    "expires": "expires_ms",
-    "total_timeout": "total_timeout_ms",
-    "estimate": "estimate_ms",
-    "result_ttl": "result_ttl",
-    "tenant": "tenant",
-    "limits": "limits",
-    "cost": "cost",
-    "budget": "budget",
-}
-"""The options that a spec can get after it was made, and its fields for them."""
 
 
 class Declaration(NamedTuple):
@@ -139,14 +122,14 @@ def with_declared_options(spec: TaskSpec, declared: Mapping[str, Any]) -> TaskSp
 
     A unique key and a delay are not applied, since they act while a task is created.
     """
-    left_open = _SPEC_FIELDS.keys() - set(spec.given_options or ())
+    left_open = STORED.keys() - {*TOO_LATE, *(spec.given_options or ())}
     options = {option: value for option, value in declared.items() if option in left_open}
     source = make_template(spec.name, DEFAULTS.merge(**options)).spec
-    fields = [_SPEC_FIELDS[option] for option, value in options.items() if value is not None]
+    fields = [STORED[option].field for option, value in options.items() if value is not None]
     changes = {field: getattr(source, field) for field in fields}
     if "limits" in changes:
         changes["limit_templates"] = source.limit_templates
     if "limits" in changes and spec.unique:
         changes["limits"] += spec.limits  # on_duplicate="keep-last" adds a limit of its own
-    headers = {**(declared.get("headers") or {}), **spec.headers}
-    return replace(spec, **changes, headers=headers, given_options=None)
+    changes["headers"] = merge_options(declared, {"headers": spec.headers})["headers"]
+    return replace(spec, **changes, given_options=None)

@@ -11,29 +11,20 @@ from typing import Any, Final, NamedTuple
 
 from coordq.engine.call import Call
 from coordq.engine.codes import OPTION
+from coordq.work.tasks.option_table import STORED
 from coordq.work.tasks.options import DEFAULTS, make_template
-from coordq.work.tasks.spec import requirement
+from coordq.work.tasks.spec import LETTERS, requirement
 
 KEEP_MS: Final = 30 * 86_400_000
 """When a declaration has expired, the next worker stores it again and repeats the sweep."""
-OPTIONS_BY_LETTER: Final = {
-    OPTION.PRIORITY: "priority",
-    OPTION.MAX_ATTEMPTS: "max_attempts",
-    OPTION.RESULT_TTL: "result_ttl",
-    OPTION.QUEUE_TIMEOUT: "expires",
-    OPTION.TOTAL_TIMEOUT: "total_timeout",
-    OPTION.RUN_TIMEOUT: "timeout",
-    OPTION.ESTIMATE: "estimate",
-    OPTION.BACKOFF: "backoff",
-    OPTION.HEADERS: "headers",
-    OPTION.TENANT: "tenant",
-    OPTION.LIMITS: "limits",
-    OPTION.LIMIT_TEMPLATES: "limits",
-    OPTION.COST: "cost",
-    OPTION.BUDGET: "budget",
-}
 TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
 """The options that only work at the moment of enqueueing."""
+_OPTIONS_BY_LETTER: Final = {
+    stored.code: name
+    for name, stored in STORED.items()
+    if name not in (*TOO_LATE, "queue", "role", "capabilities")
+} | {OPTION.LIMIT_TEMPLATES: "limits"}
+"""The options that a declaration holds as words. Those that route a task are stored apart."""
 
 
 class ShardDeclaration(NamedTuple):
@@ -74,7 +65,8 @@ def make_declaration(
     lists = {
         "words": [
             (option, letter, values.get(letter, ""))
-            for letter, option in OPTIONS_BY_LETTER.items()
+            for letter in LETTERS
+            if (option := _OPTIONS_BY_LETTER.get(letter))
             if letter in values or (option in named and letter != OPTION.LIMIT_TEMPLATES)
         ],
         "too_late": [
