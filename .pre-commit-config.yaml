@@ -30,6 +30,12 @@ repos:
         language: system
         files: ^coordq/engine/codes\.py$
         pass_filenames: false
+      - id: task-options
+        name: generate from the table of task options
+        entry: .venv/bin/python scripts/generate_task_options.py
+        language: system
+        files: ^coordq/work/
+        pass_filenames: false
       - id: docs
         name: copy the examples and lists into the pages
         entry: .venv/bin/python scripts/generate_docs.py

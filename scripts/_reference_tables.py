@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
-import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -20,7 +18,8 @@ from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.metrics import definitions
 from coordq.work.tasks.events.model import EVENTS
-from coordq.work.tasks.option_table import OPTIONS
+from coordq.work.tasks.option_table import DEPENDS_ON, OPTIONS
+from generate_task_options import option_helps
 from tests.lua_keys import LUA_KEYS
 
 LUA: Final = Path(__file__).resolve().parents[1] / "lua"
@@ -37,19 +36,6 @@ def table(head: str, rows: list[str]) -> str:
     return "\n".join(f"| {row} |" for row in (head, rule, *rows))
 
 
-def option_helps() -> dict[str, str]:
-    """The docstring of each field of TaskOptions, which Python does not keep."""
-    (definition,) = ast.parse(inspect.getsource(coordq.TaskOptions)).body
-    assert isinstance(definition, ast.ClassDef)
-    helps = {}
-    for field, doc in itertools.pairwise(definition.body):
-        if isinstance(field, ast.AnnAssign):
-            name = ast.unparse(field.target)
-            assert isinstance(doc, ast.Expr), f"{name} has no docstring"
-            helps[name] = inspect.cleandoc(ast.literal_eval(doc.value))
-    return helps
-
-
 def task_options() -> str:
     """A section for each field of TaskOptions, with its type, default and docstring."""
     types = coordq.TaskOptions.__annotations__
@@ -57,6 +43,23 @@ def task_options() -> str:
         f"## {name}\n\nType: `{types[name]}`. Default: `{OPTIONS[name].default!r}`.\n\n{text}"
         for name, text in option_helps().items()
     )
+
+
+def options_of_callers() -> str:
+    """What a caller from the network may do with each task option."""
+    rules = {
+        "set": "set it",
+        "set-unless-declared": "set it, unless the task declares it",
+        "lower": "lower it",
+        "add": "add headers, except those that begin with `a2a-` or `coordq-`",
+        "nothing": "not change it",
+    }
+    callers = {name: row.caller for name, row in OPTIONS.items()} | {DEPENDS_ON: "set"}
+    rows = []
+    for rule, text in rules.items():
+        names = ", ".join(f"`{name}`" for name, caller in callers.items() if caller == rule)
+        rows.append(f"{names} | {text}")
+    return table("Option | A caller may", rows)
 
 
 def settings() -> str:
@@ -126,6 +129,15 @@ def lua_scripts() -> str:
 
 LISTS: Final[dict[str, Callable[[], str]]] = {
     build.__name__.replace("_", " "): build
-    for build in (task_options, settings, events, error_codes, metrics, redis_keys, lua_scripts)
+    for build in (
+        task_options,
+        options_of_callers,
+        settings,
+        events,
+        error_codes,
+        metrics,
+        redis_keys,
+        lua_scripts,
+    )
 }
 """By the words with which a page asks for them."""

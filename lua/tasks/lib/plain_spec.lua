@@ -5,13 +5,14 @@ tasks/lib/plain_spec: tells the short paths of claim and finish whether a task's
 -- has to act on.
 local function read_plain_spec(spec)
   local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
+  -- scripts/generate_task_options.py writes this list, from `short_path` in the table of options.
   local OTHER_OPTION = ' [^'
     .. OPTION.BACKOFF
     .. OPTION.COST
     .. OPTION.ESTIMATE
     .. OPTION.HEADERS
-    .. OPTION.MAX_CRASHES
     .. OPTION.MAX_ATTEMPTS
+    .. OPTION.MAX_CRASHES
     .. OPTION.PRIORITY
     .. OPTION.REQUIREMENT
     .. OPTION.RESULT_TTL
