@@ -101,7 +101,8 @@ def flow_data(content: str | dict[str, Any]) -> dict[str, Any]:
 
 async def _check_entry(policy: CallerPolicy, entry: FlowEntry, defaults: Mapping[str, Any]) -> str:
     """Checks an entry, gives it the caller's tenant, and returns its queue."""
-    options = {**defaults, **_READER.options(entry.place, entry.fields, known=entry.fields)}
+    own_options = _READER.options(entry.place, entry.fields, known=entry.fields)
+    options = merge_options(defaults, own_options)
     declared: Mapping[str, Any] = {}
     if entry.name is None:
         check_options(policy.caller, entry.place, options, declared)

@@ -81,7 +81,7 @@ def is_by_name(name: object) -> bool:
 def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the declared options, overridden by those of a call. Headers are merged by name."""
     merged = {**declared, **given}
-    if declared.get("headers") and isinstance(given.get("headers"), Mapping):
+    if isinstance(declared.get("headers"), Mapping) and isinstance(given.get("headers"), Mapping):
         merged["headers"] = {**declared["headers"], **given["headers"]}
     if given.get("at") is not None and "delay" not in given:
         merged.pop("delay", None)
