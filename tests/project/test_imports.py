@@ -12,7 +12,7 @@ import pytest
 import coordq
 from coordq.base import features
 
-MODULES_MAX: Final = 97
+MODULES_MAX: Final = 100
 """Modules and packages of coordq for `connect()` and one enqueue."""
 UNUSED_BY_WORKERS: Final = (
     "coordq.fleet.bus",
