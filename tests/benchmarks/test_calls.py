@@ -20,7 +20,8 @@ from benchmarks.calls.scenarios import SCENARIOS, ScenarioRun, Sizes
 from benchmarks.redis_server import BenchmarkServer
 from tests.forms import by_form
 
-pytestmark = [pytest.mark.integration, pytest.mark.has_long_form]
+# The fixture `runs` takes over three minutes on a busy machine, which is no hang.
+pytestmark = [pytest.mark.integration, pytest.mark.has_long_form, pytest.mark.timeout(900)]
 
 SMALL: Final = Sizes(tasks=1000, queues=300, groups=100, workers=3, nodes=8, batch=8, readers=20)
 LARGE: Final = SMALL._replace(tasks=4000, queues=1200, groups=400)

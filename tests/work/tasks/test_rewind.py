@@ -460,7 +460,7 @@ def test_a_failed_flow_goes_on_without_the_dropped_child(app: App) -> None:
     ids="-".join,
 )
 def test_a_failed_node_is_rewound_unless_the_scripts_have_started_another(
-    app: App, edges: tuple[str, ...], *, has_fallback: bool
+    app: App, edges: tuple[Any, ...], *, has_fallback: bool
 ) -> None:
     """`consumers.py` follows the edges as the scripts do, and must not drift from them."""
     flow = coordq.Flow("f")
