@@ -1,9 +1,10 @@
-"""Changes one module in small ways, and lists the changes that no test notices.
+"""Changes a Python or Lua file in small ways, and lists the changes that no test notices.
 
     scripts/run.py mutate coordq/base/durations.py tests/base/test_durations.py
+    scripts/run.py mutate lua/tasks/cancel.lua tests/work/tasks/test_cancel.py
 
-Cosmic Ray makes the mutants. They are tested in a copy of the checkout, so yours never changes.
-A mutant that survives shows a missing assertion, unless it behaves like the original.
+The mutants are tested in a copy of the checkout, so yours never changes. A mutant that survives
+shows a missing assertion, unless it behaves like the original.
 """
 
 from __future__ import annotations
@@ -12,42 +13,54 @@ import argparse
 import difflib
 import os
 import random
-import re
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from cosmic_ray.ast import ast_nodes, get_ast
-from cosmic_ray.mutating import mutate_code
-from cosmic_ray.plugins import get_operator, operator_names
+import tree_sitter_lua
+import tree_sitter_python
+from tree_sitter import Language, Node, Parser
 
 from generate_sync_client import MARKER
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-LIKELY_MISTAKES: Final = re.compile(
-    r"AddNot|Delete_|With|NumberReplacer|ZeroIterationForLoop"
-    r"|_(Add_Sub|Sub_Add|Mul_Div|Div_Mul|Eq_NotEq|NotEq_Eq|Is_IsNot|IsNot_Is)$"
-    r"|_(Lt_LtE|LtE_Lt|Gt_GtE|GtE_Gt|Lt_Gt|Gt_Lt|LtE_GtE|GtE_LtE)$"
-)
-"""The operators that imitate people. The others turn `+` into `<<`, or change type hints."""
+GRAMMARS: Final = {".py": tree_sitter_python, ".lua": tree_sitter_lua}
+CONSTANTS: Final = {".py": (b"True", b"False"), ".lua": (b"true", b"false")}
+WRONG_OPERATORS: Final = {"<": b"<=", "<=": b"<", ">": b">=", ">=": b">", "+": b"-", "-": b"+"}
 CLEAN_UP_S: Final = 15
 
 
-def list_mutations(source: str) -> list[tuple[Any, int]]:
-    """Returns each possible change, as an operator and the number of its place in the source."""
-    nodes = list(ast_nodes(get_ast(source)))
-    mutations: list[tuple[Any, int]] = []
-    for name in sorted(filter(LIKELY_MISTAKES.search, operator_names())):
-        operator = get_operator(name)()
-        places = [place for node in nodes for place in operator.mutation_positions(node)]
-        mutations += [(operator, number) for number in range(len(places))]
-    return mutations
+def list_changes(node: Node, constants: tuple[bytes, bytes]) -> Iterator[tuple[Node, bytes]]:
+    """Yields mistakes that people make, each as a part of the code and its replacement."""
+    condition = node.child_by_field_name("condition")
+    if condition is not None and condition.text != b"TYPE_CHECKING":
+        yield from ((condition, value) for value in constants if value != condition.text)
+    for part in node.children:
+        if part.type in {"and", "or"}:
+            for side in ("left", "right"):
+                half = node.child_by_field_name(side)
+                assert half is not None
+                yield node, b"(%b)" % (half.text or b"")
+        elif part.type in WRONG_OPERATORS and part.prev_sibling and node.type != "attribute":
+            yield part, WRONG_OPERATORS[part.type]
+        yield from list_changes(part, constants)
+
+
+def list_mutants(path: Path) -> list[str]:
+    """Returns the text of the file once for each possible change."""
+    source = path.read_bytes()
+    tree = Parser(Language(GRAMMARS[path.suffix].language())).parse(source)
+    return [
+        (source[: node.start_byte] + replacement + source[node.end_byte :]).decode()
+        for node, replacement in list_changes(tree.root_node, CONSTANTS[path.suffix])
+    ]
 
 
 def run_tests(checkout: Path, arguments: list[str], *, timeout_s: float | None = None) -> bool:
@@ -73,7 +86,7 @@ def run_tests(checkout: Path, arguments: list[str], *, timeout_s: float | None =
 
 
 def write_mutant(checkout: Path, module: Path, mutant: str) -> None:
-    """Replaces a module in the copy, and its sync twin if it has one."""
+    """Replaces a file in the copy, and its sync twin if it has one."""
     path = checkout / module
     path.write_text(mutant)
     if MARKER in mutant:
@@ -97,17 +110,17 @@ def main() -> int:
     )
     parser.add_argument("--sample", type=int, metavar="N", help="try N random mutants, not all")
     parser.add_argument("--seed", type=int, default=0, help="chooses the sample; default: 0")
-    parser.add_argument("module", type=Path, help="the Python file to change")
+    parser.add_argument("module", type=Path, help="the Python or Lua file to change")
     parser.add_argument("tests", nargs=argparse.REMAINDER, help="arguments for pytest")
     options = parser.parse_args()
     module = options.module.resolve()
-    if not module.is_file() or not module.is_relative_to(ROOT):
-        parser.error(f"{options.module} is not a file of this checkout")
+    if module.suffix not in GRAMMARS or not module.is_file() or not module.is_relative_to(ROOT):
+        parser.error(f"{options.module} is not a Python or Lua file of this checkout")
 
     source = module.read_text()
-    mutations = list_mutations(source)
-    random.Random(options.seed).shuffle(mutations)
-    sample = mutations[: options.sample]
+    mutants = list_mutants(module)
+    random.Random(options.seed).shuffle(mutants)
+    sample = mutants[: options.sample]
     survivors = 0
     with tempfile.TemporaryDirectory() as folder:
         checkout = Path(folder, "checkout")
@@ -116,11 +129,10 @@ def main() -> int:
         if not run_tests(checkout, options.tests):
             parser.error("these tests must pass without a mutant, and one of them must be quick")
         timeout_s = 3 * (time.monotonic() - began) + 5
-        for operator, number in sample:
-            mutant = mutate_code(source, operator, number)
+        for mutant in sample:
             write_mutant(checkout, module.relative_to(ROOT), mutant)
             if run_tests(checkout, options.tests, timeout_s=timeout_s):
                 survivors += 1
                 print_survivor(source, mutant)
-    print(f"{survivors} of {len(sample)} mutants survived; the module has {len(mutations)}.")
+    print(f"{survivors} of {len(sample)} mutants survived; the file has {len(mutants)}.")
     return 1 if survivors else 0
