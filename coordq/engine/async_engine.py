@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Self, TypeVar
 
 from coordq.base import clock
@@ -21,9 +21,7 @@ from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
-from coordq.engine.reconnect import (
-    raise_unreachable,
-)
+from coordq.engine.reconnect import raise_unreachable
 from coordq.engine.redis_errors import (
     REPLACED,
     ConnectionLost,
@@ -40,14 +38,8 @@ from coordq.engine.server_discovery import (
     StaticLocator,
     make_locator,
 )
-from coordq.engine.wire import (
-    connection_options,
-    pack,
-)
-from coordq.errors import (
-    FlowNotFound,
-    TaskNotFound,
-)
+from coordq.engine.wire import connection_options, pack
+from coordq.errors import FlowNotFound, TaskNotFound
 
 T = TypeVar("T")
 WINDOW = 4
@@ -149,6 +141,8 @@ class AsyncEngine(AsyncAbstractEngine):
         super().__init__(address, redis_timeout_s=redis_timeout_s, name=name)
         self._locator: ServerLocator | None = None
         self._pools = LoopLocal(_ConnectionPool)
+        self.outages: dict[int, ConnectionLost] = {}
+        """The shards whose last call has failed, and why."""
 
     async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call as soon as fewer than CALLS_MAX are running."""
@@ -331,6 +325,9 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
     async def _connect(self) -> AsyncServerConnection:
         return await self._engine.connect(self.shard, self._deadline)
 
+    def _errors(self) -> tuple[type[Exception], ...]:
+        return connection_errors()
+
     def _keep(self, connection: AsyncServerConnection) -> None:
         self.connection = connection
 
@@ -341,6 +338,19 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
 
     def _time_limit(self, _: AsyncServerConnection, wait_s: float, block_s: float) -> AnswerTimeout:
         return AnswerTimeout(wait_s, self._deadline, block_s)
+
+    async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Also keeps the engine's `outages` current, for the calls that wait for their turn."""
+        engine = self._engine
+        try:
+            reply = await attempt()
+        except ConnectionLost as error:
+            # A copy, since the traceback of the error would keep the call's arguments alive.
+            engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
+            await engine.close_idle(self.shard)
+            reply = await self._repeat(attempt, error)
+        engine.outages.pop(self.shard, None)
+        return reply
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
         """Runs plain commands together, and only once; returns their raw replies.

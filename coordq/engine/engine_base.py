@@ -11,7 +11,6 @@ from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Confirmation, Durability
-from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption, SchemaMismatch
@@ -41,8 +40,6 @@ class EngineBase:
         self.rights_checked: set[int] = set()
         """The shards on which `acl.check_rights` has passed since the last outage or denial."""
         self.loss_detector = LossDetector(address.kind, address.path)
-        self.outages: dict[int, ConnectionLost] = {}
-        """The shards whose last call has failed, and why."""
         self.uses_default_url = False
         """Whether it is the default client's, and uses the embedded server as no URL is set."""
         self._name = name

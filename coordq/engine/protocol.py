@@ -29,7 +29,6 @@ from coordq.engine.reconnect import (
 from coordq.engine.redis_errors import (
     ConnectionLost,
     NoScriptError,
-    connection_errors,
     ignore_refused_command,
     reply_errors,
     translate,
@@ -99,10 +98,6 @@ class AsyncAbstractEngine(EngineBase, ABC):
         self, connection: AsyncServerConnection, deadline: Deadline
     ) -> None:
         """Raises one of the `connection_errors` if the connection's server is no longer master."""
-
-    @abstractmethod
-    async def close_idle(self, shard: int) -> None:
-        """Closes the idle connections of a shard, since their server may be gone."""
 
     @abstractmethod
     async def close(self) -> None:
@@ -186,6 +181,10 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         """Returns a connection without an open request. Raises ConnectionLost."""
 
     @abstractmethod
+    def _errors(self) -> tuple[type[Exception], ...]:
+        """Returns the errors with which a connection fails a request, and `translate` takes."""
+
+    @abstractmethod
     def _keep(self, connection: C) -> None:
         """Takes back a connection whose replies have all been read."""
 
@@ -206,7 +205,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         reply = await self._repeat_if_lost(lambda: self._run_script(call, packed))
         while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = await self.run(next_page(call, reply))
-        return read_reply(call, reply)
+        return self.read(call, reply)
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Runs a plain command; `timeout_s` as in the engine's `execute`."""
@@ -215,26 +214,25 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         name = str(command[0])
         return await self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
 
+    def read(self, call: Call[T], reply: Any) -> T:
+        """Returns the result of a call from its raw reply."""
+        return read_reply(call, reply)
+
     async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Repeats `attempt` after lost connections, and keeps the engine's `outages` current."""
-        engine = self._engine
         try:
-            reply = await attempt()
+            return await attempt()
         except ConnectionLost as error:
-            # A copy, since the traceback of the error would keep the call's arguments alive.
-            engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
-            await engine.close_idle(self.shard)
-            where = engine.address.shown
-            if self._deadline.left_s <= 0:
-                raise_unreachable(error, where, engine.redis_timeout_s)
-            reply = await retry_until_connected_async(
-                attempt,
-                where=where,
-                redis_timeout_s=engine.redis_timeout_s,
-                deadline=self._deadline,
-            )
-        engine.outages.pop(self.shard, None)
-        return reply
+            return await self._repeat(attempt, error)
+
+    async def _repeat(self, attempt: Callable[[], Awaitable[T]], error: ConnectionLost) -> T:
+        """Repeats an attempt that has failed with `error`, if there is time left."""
+        where = self._engine.address.shown
+        timeout_s = self._engine.redis_timeout_s
+        if self._deadline.left_s <= 0:
+            raise_unreachable(error, where, timeout_s)
+        return await retry_until_connected_async(
+            attempt, where=where, redis_timeout_s=timeout_s, deadline=self._deadline
+        )
 
     async def _check_shard(self) -> None:
         """Checks the user's rights and looks for lost data, at first and after each outage."""
@@ -281,14 +279,14 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         except NoScriptError:
             return await self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
-    async def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
+    async def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
         """Sends a request and returns its reply. Connects first if necessary.
 
         The connection is kept only once its reply has been read. Otherwise the next request would
         get the reply to this one.
 
         Args:
-            packed: The encoded request, or b"" if it was sent ahead on `self.connection`.
+            packed: The encoded request, or None if it was sent ahead on `self.connection`.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
         """
@@ -309,7 +307,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
             raise
-        except connection_errors() as error:
+        except self._errors() as error:
             raise await self._after_error(error, connection, operation) from error
         except BaseException as error:
             await self._discard(connection, error)

@@ -22,26 +22,13 @@ from coordq.engine import connect_errors, fake
 from coordq.engine._sync.protocol import AbstractEngine, ServerConnection, ShardConnection
 from coordq.engine.call import Argument, Call
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.reconnect import (
-    note_sent,
-)
-from coordq.engine.redis_errors import (
-    REPLACED,
-    ConnectionLost,
-    NoScriptError,
-    closed,
-    translate,
-)
+from coordq.engine.reconnect import note_sent
+from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection
 from coordq.engine.wire import REPLY_TIMEOUT_S, connection_options, limit_timeouts, read_reply
-from coordq.errors import (
-    FlowNotFound,
-    RedisFull,
-    SchemaMismatch,
-    TaskNotFound,
-)
+from coordq.errors import FlowNotFound, RedisFull, SchemaMismatch, TaskNotFound
 
 T = TypeVar("T")
 SENT_AHEAD_MAX = 2
@@ -113,13 +100,9 @@ class Engine(AbstractEngine):
 
     def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call in the calling thread."""
-        try:
-            return self._run_pooled(call, deadline)
-        except (TaskNotFound, FlowNotFound) as error:
-            raise self.explain_missing(call.shard, error) from None
-
-    def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
         return _PooledConnection(self, call.shard).run(call, deadline)
+
+    _run_pooled = run  # a caller waits for its turn only during a request, so calls may nest
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls of any shards, in order. The next is sent before the last has its reply."""
@@ -157,14 +140,12 @@ class Engine(AbstractEngine):
         """Returns the result of a call after `send_ahead`, and runs it again if necessary."""
         if connection is None:
             return self.run(call, deadline)
+        pooled = _PooledConnection(self, call.shard, connection, deadline)
         try:
-            reply = _PooledConnection(self, call.shard, connection, deadline).receive(call)
+            reply = pooled.receive(call)
         except (ConnectionLost, NoScriptError, RedisFull, SchemaMismatch):
             return self.run(call, deadline)
-        try:
-            return read_reply(call, reply)
-        except (TaskNotFound, FlowNotFound) as error:
-            raise self.explain_missing(call.shard, error) from None
+        return pooled.read(call, reply)
 
     def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Runs a plain command on a connection of the pool."""
@@ -238,9 +219,8 @@ class Engine(AbstractEngine):
         if self._closed:
             return
         self._closed = True
-        for idle in self.pool.get().idle.values():
-            while idle:
-                idle.pop().close()
+        for shard in list(self.pool.get().idle):
+            self.close_idle(shard)
         if self._locator is not None:
             self._locator.close()
 
@@ -252,6 +232,10 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     def _connect(self) -> BlockingConnection:
         return self._engine.get_connection(self.shard, self._deadline)
+
+    def _errors(self) -> tuple[type[Exception], ...]:
+        # redis-py wraps the errors of its sockets. Another OSError may be a signal handler's.
+        return redis.RedisError, ConnectionError
 
     def _keep(self, connection: BlockingConnection) -> None:
         self._engine.pool.get().idle[self.shard].append(connection)
@@ -268,7 +252,13 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
         connection.set_timeout(block_s + wait_s)
         return _NO_GUARD
 
-    def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
+    def read(self, call: Call[T], reply: Any) -> T:
+        try:
+            return read_reply(call, reply)
+        except (TaskNotFound, FlowNotFound) as error:
+            raise self._engine.explain_missing(call.shard, error) from None
+
+    def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
         guard: AbstractContextManager[None]
         if block_s:  # a blocking command does not count towards CALLS_MAX
             around_blocking_call = blocking_call_hook.get()
@@ -305,7 +295,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     def receive(self, call: Call[Any]) -> Any:
         """Returns the raw reply to a call that was sent ahead on this connection."""
-        return super()._round_trip(b"", call.script)
+        return super()._round_trip(packed=None, operation=call.script)
 
 
 def open_engine(

@@ -27,7 +27,6 @@ from coordq.engine.reconnect import (
 from coordq.engine.redis_errors import (
     ConnectionLost,
     NoScriptError,
-    connection_errors,
     ignore_refused_command,
     reply_errors,
     translate,
@@ -96,10 +95,6 @@ class AbstractEngine(EngineBase, ABC):
     @abstractmethod
     def check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
         """Raises one of the `connection_errors` if the connection's server is no longer master."""
-
-    @abstractmethod
-    def close_idle(self, shard: int) -> None:
-        """Closes the idle connections of a shard, since their server may be gone."""
 
     @abstractmethod
     def close(self) -> None:
@@ -183,6 +178,10 @@ class ShardConnection(ABC, Generic[E, C]):
         """Returns a connection without an open request. Raises ConnectionLost."""
 
     @abstractmethod
+    def _errors(self) -> tuple[type[Exception], ...]:
+        """Returns the errors with which a connection fails a request, and `translate` takes."""
+
+    @abstractmethod
     def _keep(self, connection: C) -> None:
         """Takes back a connection whose replies have all been read."""
 
@@ -203,7 +202,7 @@ class ShardConnection(ABC, Generic[E, C]):
         reply = self._repeat_if_lost(lambda: self._run_script(call, packed))
         while call.paged and reply[0]:  # the cursor, which is empty after the last page
             reply = self.run(next_page(call, reply))
-        return read_reply(call, reply)
+        return self.read(call, reply)
 
     def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Runs a plain command; `timeout_s` as in the engine's `execute`."""
@@ -212,26 +211,25 @@ class ShardConnection(ABC, Generic[E, C]):
         name = str(command[0])
         return self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
 
+    def read(self, call: Call[T], reply: Any) -> T:
+        """Returns the result of a call from its raw reply."""
+        return read_reply(call, reply)
+
     def _repeat_if_lost(self, attempt: Callable[[], T]) -> T:
-        """Repeats `attempt` after lost connections, and keeps the engine's `outages` current."""
-        engine = self._engine
         try:
-            reply = attempt()
+            return attempt()
         except ConnectionLost as error:
-            # A copy, since the traceback of the error would keep the call's arguments alive.
-            engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
-            engine.close_idle(self.shard)
-            where = engine.address.shown
-            if self._deadline.left_s <= 0:
-                raise_unreachable(error, where, engine.redis_timeout_s)
-            reply = retry_until_connected(
-                attempt,
-                where=where,
-                redis_timeout_s=engine.redis_timeout_s,
-                deadline=self._deadline,
-            )
-        engine.outages.pop(self.shard, None)
-        return reply
+            return self._repeat(attempt, error)
+
+    def _repeat(self, attempt: Callable[[], T], error: ConnectionLost) -> T:
+        """Repeats an attempt that has failed with `error`, if there is time left."""
+        where = self._engine.address.shown
+        timeout_s = self._engine.redis_timeout_s
+        if self._deadline.left_s <= 0:
+            raise_unreachable(error, where, timeout_s)
+        return retry_until_connected(
+            attempt, where=where, redis_timeout_s=timeout_s, deadline=self._deadline
+        )
 
     def _check_shard(self) -> None:
         """Checks the user's rights and looks for lost data, at first and after each outage."""
@@ -278,14 +276,14 @@ class ShardConnection(ABC, Generic[E, C]):
         except NoScriptError:
             return self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
-    def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
+    def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
         """Sends a request and returns its reply. Connects first if necessary.
 
         The connection is kept only once its reply has been read. Otherwise the next request would
         get the reply to this one.
 
         Args:
-            packed: The encoded request, or b"" if it was sent ahead on `self.connection`.
+            packed: The encoded request, or None if it was sent ahead on `self.connection`.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
         """
@@ -306,7 +304,7 @@ class ShardConnection(ABC, Generic[E, C]):
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
             raise
-        except connection_errors() as error:
+        except self._errors() as error:
             raise self._after_error(error, connection, operation) from error
         except BaseException as error:
             self._discard(connection, error)
