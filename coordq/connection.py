@@ -149,7 +149,7 @@ def _with_defaults(
 
 
 def _start_tracing() -> None:
-    if settings.wants_traces():
+    if settings.wants_traces():  # asked here too, so that other producers save the import
         with features.loading:
             from coordq.work.process.trace_export import start_from_environment
         start_from_environment()
@@ -157,8 +157,9 @@ def _start_tracing() -> None:
 
 def check_consensus_url(url: str | None) -> str | None:
     """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
-    if url is None and settings.get("CONSENSUS") is None:
-        return None  # most processes import nothing of consensus
-    with features.loading:
-        from coordq.coordination.consensus.store_url import configured_consensus_url
-    return configured_consensus_url(url)
+    chosen = settings.get("CONSENSUS") if url is None else url
+    if chosen is not None:  # most processes import nothing of consensus
+        with features.loading:
+            from coordq.coordination.consensus.store_url import parse_store_url
+        parse_store_url(chosen)
+    return chosen

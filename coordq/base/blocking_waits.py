@@ -92,7 +92,7 @@ def allow_blocking_waits() -> Iterator[None]:
         refused_namespace.reset(token)
 
 
-def check_may_wait(namespace: str, noun: str, subject: str) -> None:
+def refuse_wait_in_task(namespace: str, noun: str, subject: str) -> None:
     """Raises CoordqError if the caller is a task of `namespace`.
 
     Args:

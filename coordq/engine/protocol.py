@@ -60,7 +60,7 @@ class AsyncServerConnection(Protocol):
 
 
 class AsyncAbstractEngine(EngineBase, ABC):
-    """A namespace on a Redis server."""
+    """A namespace on a Redis server: `EngineBase` has its state, and this adds the requests."""
 
     @abstractmethod
     async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:

@@ -59,7 +59,7 @@ class ServerConnection(Protocol):
 
 
 class AbstractEngine(EngineBase, ABC):
-    """A namespace on a Redis server."""
+    """A namespace on a Redis server: `EngineBase` has its state, and this adds the requests."""
 
     @abstractmethod
     def run(self, call: Call[T], deadline: Deadline | None = None) -> T:

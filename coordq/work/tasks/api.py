@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, ov
 from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
-from coordq.base.blocking_waits import check_may_wait
+from coordq.base.blocking_waits import refuse_wait_in_task
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
@@ -349,7 +349,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             CoordqError: Any error of `enqueue` and of `result`.
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
-        check_may_wait(self._namespace, "task", repr(name))
+        refuse_wait_in_task(self._namespace, "task", repr(name))
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
             handle = await self.enqueue(name, args, **options)

@@ -17,7 +17,7 @@ from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_
 from coordq.engine.codes import FLAG, STATE
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
-from coordq.work.tasks.record import StatusWord, split_record, status_word
+from coordq.work.tasks.record import StatusWord, split_record, status_word, status_words
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -204,7 +204,7 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
 
 def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str, Any]) -> Task:
     status, spec_line, inline, last_line = split_record(record)
-    fields = status.decode().split(" ")
+    fields = status_words(status, errors="strict")
     state_and_version = fields[StatusWord.STATE_AND_VERSION]
     state = BY_LETTER[state_and_version[0]]
     spec = read_spec(spec_line)

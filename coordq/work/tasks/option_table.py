@@ -50,7 +50,7 @@ ON_DUPLICATE: Final = {
 """Values of on_duplicate, as tasks/enqueue takes them."""
 
 
-class Stored(NamedTuple):
+class StoredAs(NamedTuple):
     """How a task's record holds an option."""
 
     field: str
@@ -75,7 +75,7 @@ class Option(NamedTuple):
     choices: tuple[str, ...] = ()
     check: Callable[[str, Any], object] | None = None
     """Gets the name and a value, and raises if that is invalid. Durations and choices need none."""
-    stored: Stored | None = None
+    stored: StoredAs | None = None
     declarable: bool = True
     """Whether a decorator may declare it for all tasks of one name."""
     caller: Literal["set", "set-unless-declared", "lower", "add", "nothing"] = "nothing"
@@ -94,7 +94,7 @@ class TaskOptions:
     queue: str = option(
         default="default",
         check=check_name,
-        stored=Stored("queue"),
+        stored=StoredAs("queue"),
         caller="set-unless-declared",
         flag=("--queue -q NAME", "The queue. Default: the one that the task declares, or default."),
     )
@@ -102,7 +102,7 @@ class TaskOptions:
     priority: str = option(
         default="normal",
         choices=PRIORITIES,
-        stored=Stored("priority", OPTION.PRIORITY, short_path=True),
+        stored=StoredAs("priority", OPTION.PRIORITY, short_path=True),
         caller="set",
         flag=("--priority", ""),
     )
@@ -122,7 +122,7 @@ class TaskOptions:
     unique: str | None = option(
         default=None,
         check=check_text,
-        stored=Stored("unique", OPTION.UNIQUE),
+        stored=StoredAs("unique", OPTION.UNIQUE),
         caller="set-unless-declared",
         flag=("--unique KEY", "Allow only one unfinished task with this key at a time."),
     )
@@ -130,7 +130,7 @@ class TaskOptions:
     `unique_for`. In a decorator, it may name parameters, as in `user:{user_id}`."""
     unique_for: Duration = option(
         default=0,
-        stored=Stored("unique_ms", OPTION.UNIQUE_FOR),
+        stored=StoredAs("unique_ms", OPTION.UNIQUE_FOR),
         caller="set-unless-declared",
         flag=("--unique-for", "Hold the --unique key for this time, not until the task ends."),
     )
@@ -156,7 +156,7 @@ class TaskOptions:
     max_attempts: int | None = option(
         default=None,
         check=partial(whole, least=1, most=ATTEMPTS_MAX),
-        stored=Stored("max_attempts", OPTION.MAX_ATTEMPTS, short_path=True),
+        stored=StoredAs("max_attempts", OPTION.MAX_ATTEMPTS, short_path=True),
         caller="lower",
         flag=("--max-attempts N", "How often it may run. Default: 9, within two to four minutes."),
     )
@@ -164,35 +164,35 @@ class TaskOptions:
     backoff: Backoff | None = option(
         default=None,
         check=check_backoff,
-        stored=Stored("backoff", OPTION.BACKOFF, short_path=True),
+        stored=StoredAs("backoff", OPTION.BACKOFF, short_path=True),
         caller="set-unless-declared",
         flag=("--backoff", "Delays between attempts, such as 1s,10s,5m."),
     )
     """The delays between attempts. Without it, they double from about one second."""
     timeout: Duration = option(
         default=0,
-        stored=Stored("timeout_ms", OPTION.RUN_TIMEOUT, short_path=True),
+        stored=StoredAs("timeout_ms", OPTION.RUN_TIMEOUT, short_path=True),
         caller="lower",
         flag=("--timeout", "Time limit of one attempt."),
     )
     """How long one attempt may run. With 0, there is no limit."""
     expires: Duration = option(
         default=0,
-        stored=Stored("expires_ms", OPTION.QUEUE_TIMEOUT),
+        stored=StoredAs("expires_ms", OPTION.QUEUE_TIMEOUT),
         caller="set",
         flag=("--expires", "Make it a dead letter if it has not started by then."),
     )
     """If no worker starts the task in this time, it becomes a dead letter. With 0, it waits."""
     total_timeout: Duration = option(
         default=0,
-        stored=Stored("total_timeout_ms", OPTION.TOTAL_TIMEOUT),
+        stored=StoredAs("total_timeout_ms", OPTION.TOTAL_TIMEOUT),
         caller="lower",
         flag=("--total-timeout", "Time limit from now for all attempts."),
     )
     """The time from enqueueing to the end, including all attempts. With 0, there is no limit."""
     estimate: Duration = option(
         default=0,
-        stored=Stored("estimate_ms", OPTION.ESTIMATE, short_path=True, shown=True),
+        stored=StoredAs("estimate_ms", OPTION.ESTIMATE, short_path=True, shown=True),
         caller="set",
         flag=("--estimate", "Expected time of one attempt, for forecasts."),
     )
@@ -200,7 +200,7 @@ class TaskOptions:
     this name has succeeded. It limits nothing."""
     result_ttl: Duration | None = option(
         default=None,
-        stored=Stored("result_ttl", OPTION.RESULT_TTL, short_path=True),
+        stored=StoredAs("result_ttl", OPTION.RESULT_TTL, short_path=True),
         caller="lower",
         flag=("--result-ttl", "How long the result is kept. Default: 10m."),
     )
@@ -209,7 +209,7 @@ class TaskOptions:
     role: str = option(
         default="",
         check=check_name,
-        stored=Stored("role", OPTION.REQUIREMENT, short_path=True),
+        stored=StoredAs("role", OPTION.REQUIREMENT, short_path=True),
         caller="set-unless-declared",
         flag=("--role NAME", "Only agents with this role may run it."),
     )
@@ -217,7 +217,7 @@ class TaskOptions:
     capabilities: tuple[str, ...] = option(
         default=(),
         check=check_capabilities,
-        stored=Stored("capabilities", OPTION.REQUIREMENT, short_path=True),
+        stored=StoredAs("capabilities", OPTION.REQUIREMENT, short_path=True),
         caller="set-unless-declared",
         flag=("--capability NAME", "Only agents with this capability may run it."),
     )
@@ -243,7 +243,7 @@ class TaskOptions:
     headers: Mapping[str, str] | None = option(
         default=None,
         check=check_headers,
-        stored=Stored("headers", OPTION.HEADERS, short_path=True),
+        stored=StoredAs("headers", OPTION.HEADERS, short_path=True),
         caller="add",
         flag=("--header", "Metadata for the handler."),
     )
@@ -255,7 +255,7 @@ class TaskOptions:
     limits: tuple[str, ...] = option(
         default=(),
         check=lambda _name, limits: check_limits(limits),
-        stored=Stored("limits", OPTION.LIMITS),
+        stored=StoredAs("limits", OPTION.LIMITS),
         flag=("--limit NAME[:KEY]", "A limit that the task counts against."),
     )
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
@@ -264,14 +264,14 @@ class TaskOptions:
     cost: float = option(
         default=1,
         check=check_units,
-        stored=Stored("cost", OPTION.COST, short_path=True),
+        stored=StoredAs("cost", OPTION.COST, short_path=True),
         flag=("--cost UNITS", "Units it uses of a limit's quota. Default: 1."),
     )
     """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None = option(
         default=None,
         check=check_name,
-        stored=Stored("tenant", OPTION.TENANT),
+        stored=StoredAs("tenant", OPTION.TENANT),
         flag=("--tenant NAME", "The tenant that the task belongs to."),
     )
     """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
@@ -279,7 +279,7 @@ class TaskOptions:
     budget: float | None = option(
         default=None,
         check=check_units,
-        stored=Stored("budget", OPTION.BUDGET),
+        stored=StoredAs("budget", OPTION.BUDGET),
         caller="lower",
         flag=("--budget UNITS", "Units that it and its descendants may spend."),
     )

@@ -1,7 +1,8 @@
 """Takes the text of a task's record apart. lua/tasks/lib/record.lua describes its format.
 
-All Python code that reads a record goes through this module, except `calls/claim.py`, which reads
-one for every task and so saves the calls. `model.read_task` makes a `Task` of these parts.
+`model.read_task` makes a `Task` of these parts, and `spec.py` reads the line of options. Two
+modules read so many records that they take them apart themselves: `calls/claim.py` and
+`audit/calls.py`. Change them too if the format changes.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-OUTCOME_APART: Final = re.compile(rb"\n@(\d+)")
+LARGE_OUTCOME_MARK: Final = re.compile(rb"\n@(\d+)")
 """Finds the start of an outcome that has a key of its own, with its size in bytes."""
 
 
@@ -51,9 +52,9 @@ def state_letter(record: bytes) -> str:
     return record[:1].decode(errors="replace")
 
 
-def status_words(record: bytes) -> list[str]:
+def status_words(record: bytes, *, errors: str = "replace") -> list[str]:
     """Returns the words of the first line; see `StatusWord`. The other lines may be missing."""
-    return record.partition(b"\n")[0].decode(errors="replace").split(" ")
+    return record.partition(b"\n")[0].decode(errors=errors).split(" ")
 
 
 def status_word(words: list[str], position: int) -> str:

@@ -92,7 +92,7 @@ def drain_option(default: str) -> Callable[[Function], Function]:
     return option("--drain-timeout", text, type=DURATION, default=default)
 
 
-class CommandWithRQHint(CLICommand):
+class WorkerCommand(CLICommand):
     """Refuses the ways in which 0.1.0 started RQ's worker, and names its command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -109,7 +109,7 @@ class CommandWithRQHint(CLICommand):
         return super().parse_args(ctx, args)
 
 
-@click.command("worker", cls=CommandWithRQHint, sections=_SECTIONS, epilog=_EXAMPLES)
+@click.command("worker", cls=WorkerCommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
 @option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)

@@ -19,15 +19,13 @@ from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.builtin_names import EMPTY, EXPAND
 from coordq.work.tasks.model import BY_LETTER, TaskState
-from coordq.work.tasks.record import StatusWord
+from coordq.work.tasks.record import StatusWord, status_words
 
 SKIPPED: Final = "skipped"
 """State of a node that did not run because of a condition or the outcome of its parents. Its task
 is cancelled, with this reason."""
 GONE: Final = "gone"
 """State of a node whose task has expired."""
-_FULL_LENGTH: Final = 8
-"""Words in the first line of a task that has started, see coordq/work/tasks/model.py."""
 ENDED: Final = frozenset({*(state.value for state in TaskState if state.ended), SKIPPED})
 OPEN: Final = frozenset({"building", "running", "retrying"})
 """States of a flow that has not ended."""
@@ -277,9 +275,9 @@ def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None)
     if not status:
         return replace(node, state=GONE)
     try:
-        fields = status.decode().split(" ")
+        fields = status_words(status, errors="strict")
         state = BY_LETTER[fields[StatusWord.STATE_AND_VERSION][0]]
-        started = len(fields) >= _FULL_LENGTH
+        started = len(fields) > StatusWord.FLAGS
         flags = fields[StatusWord.FLAGS] if started else ""
         worker = fields[StatusWord.WORKER] if started else "-"
         is_skipped = state is TaskState.CANCELLED and FLAG.SKIPPED in flags

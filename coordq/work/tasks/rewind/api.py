@@ -112,7 +112,8 @@ async def rewind(
         raise _has_changed(plan.task)
     if budget is not None:
         check_new_cap(plan.task, budget)
-    # A refusal has to come before the children are cancelled.
+    # A refusal has to come before the children are cancelled. `plan_rewind` has asked too, but it
+    # accepts a full queue, and has read much since.
     await requeue_one(engine, task_id, partial(check_requeue, states=TERMINAL))
     await _cancel_children(client, plan)
     if budget is not None:

@@ -32,7 +32,7 @@ from coordq.work.tasks.blobs.model import (
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task, task_not_found
 from coordq.work.tasks.record import (
-    OUTCOME_APART,
+    LARGE_OUTCOME_MARK,
     split_record,
     state_letter,
     with_outcome,
@@ -162,12 +162,14 @@ def read_records(engine: Engine, ids: Collection[str]) -> dict[str, bytes | None
 
 def with_outcomes(engine: Engine, records: dict[str, bytes | None]) -> dict[str, bytes | None]:
     """Puts the outcomes that are stored outside records of one shard into these, by id."""
-    marks = ((task_id, OUTCOME_APART.search(record or b"")) for task_id, record in records.items())
+    marks = (
+        (task_id, LARGE_OUTCOME_MARK.search(record or b"")) for task_id, record in records.items()
+    )
     sizes = {task_id: int(mark[1]) for task_id, mark in marks if mark}
     for ids in chunks(sizes, size_of=sizes.__getitem__):
         texts = _read_outcomes(engine, ids)
         for task_id, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
-            mark = OUTCOME_APART.search(record or b"")
+            mark = LARGE_OUTCOME_MARK.search(record or b"")
             records[task_id] = record[: mark.start() + 1] + outcome if mark and outcome else record
     return records
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordq.base import features
-from coordq.base.blocking_waits import check_may_wait, current_claims, refused_namespace
+from coordq.base.blocking_waits import current_claims, refuse_wait_in_task, refused_namespace
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -41,7 +41,7 @@ def check_may_block(engine: Engine, noun: str, subject: str) -> None:
         noun: "task" or "flow".
         subject: Its id.
     """
-    check_may_wait(engine.namespace, noun, subject)
+    refuse_wait_in_task(engine.namespace, noun, subject)
     tenant = current_tenant()
     if tenant and noun == "task":
         shard = shard_of(subject)

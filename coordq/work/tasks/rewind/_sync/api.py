@@ -115,7 +115,8 @@ def rewind(
         raise _has_changed(plan.task)
     if budget is not None:
         check_new_cap(plan.task, budget)
-    # A refusal has to come before the children are cancelled.
+    # A refusal has to come before the children are cancelled. `plan_rewind` has asked too, but it
+    # accepts a full queue, and has read much since.
     requeue_one(engine, task_id, partial(check_requeue, states=TERMINAL))
     _cancel_children(client, plan)
     if budget is not None:
