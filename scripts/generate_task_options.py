@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq.engine.codes import OPTION
-from coordq.work.flows.task_validation import NOT_IN_FLOWS
-from coordq.work.tasks.option_table import OPTIONS, STORED, TaskOptions
+from coordq.work.tasks.option_table import NOT_IN_FLOWS, OPTIONS, STORED, TaskOptions
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 TYPED_OPTIONS: Final = ROOT / "coordq/work/tasks/typed_options.py"

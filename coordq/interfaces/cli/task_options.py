@@ -11,7 +11,7 @@ import coordq
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, PAIR, TIME
 from coordq.interfaces.cli.shared_options import given_options
-from coordq.work.tasks.option_table import DURATION_OPTIONS, OPTIONS
+from coordq.work.tasks.option_table import DURATION_OPTIONS, NOT_IN_SCHEDULES, OPTIONS
 
 _BY_OPTION_TYPE: Final[dict[str, dict[str, Any]]] = {
     "str": {},
@@ -25,21 +25,13 @@ _BY_OPTION_TYPE: Final[dict[str, dict[str, Any]]] = {
     "tuple[str, ...]": {"multiple": True},
     "Mapping[str, str]": {"multiple": True, "type": PAIR},
 }
-_OF_SINGLE_TASKS: Final = (
-    "delay",
-    "at",
-    "unique",
-    "unique_for",
-    "on_duplicate",
-    "on_full_timeout",
-    "id",
-    "force",
-)
+_OF_SINGLE_TASKS: Final = ("delay", *NOT_IN_SCHEDULES)
 
 
 def task_flag(name: str) -> Callable[[Any], Any]:
     """Returns the decorator for a row of the table of task options."""
     row = OPTIONS[name]
+    assert row.type in _BY_OPTION_TYPE, f"add {row.type!r}, the type of {name}, to _BY_OPTION_TYPE"
     return option(*row.flag, choices=row.choices, **_BY_OPTION_TYPE[row.type])
 
 

@@ -25,6 +25,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import EMPTY, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
+from coordq.work.tasks.option_table import NOT_IN_FLOWS
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import (
     TaskTemplate,
@@ -39,17 +40,6 @@ from coordq.work.tasks.result_refs import Mark
 from coordq.work.tasks.secret_arguments import reveal
 from coordq.work.tasks.spec import TaskSpec
 
-NOT_IN_FLOWS: Final = {
-    "id": "the flow gives its tasks their ids",
-    "at": "a task starts when its parents have ended: put a timer before it, or use delay",
-    "unique": "keys in a flow are unique: enqueue a unique task from a task of the flow",
-    "unique_for": "keys in a flow are unique: enqueue a unique task from a task of the flow",
-    "on_duplicate": "tasks of a flow have no unique keys",
-    "on_full": "a flow is accepted as a whole: give it where you run the flow",
-    "on_full_timeout": "a flow is accepted as a whole: give it where you run the flow",
-    "force": "give it for the whole flow, where you run it",
-}
-"""Options that tasks of a flow cannot have, and why."""
 _IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "force")
 """Options that do not reach a node from the definition of its task."""
 SEARCH_DEPTH: Final = 10

@@ -19,6 +19,7 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
 from coordq.work.schedules.occurrences import check_cron, explain_cron, time_zone
 from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.option_table import NOT_IN_SCHEDULES
 from coordq.work.tasks.option_values import DURATION_MAX_S
 from coordq.work.tasks.options import (
     DEFAULTS,
@@ -35,15 +36,6 @@ OVERLAP: Final = ("skip", "queue", "cancel-oldest")
 MISSED: Final = ("skip", "one", "all")
 SHORTEST_S: Final = 1.0
 _LATEST_TIME_S: Final = 2**33
-_NOT_ALLOWED: Final = {
-    "id": "every run has its own",
-    "at": "the schedule says when; use start=",
-    "unique": 'overlap="skip" keeps runs from piling up',
-    "unique_for": 'overlap="skip" keeps runs from piling up',
-    "on_duplicate": 'overlap="skip" keeps runs from piling up',
-    "force": "while the fleet is read-only, occurrences stay due",
-    "on_full_timeout": "while the queue is full, the occurrence stays due",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +193,7 @@ def inherited_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return {
         name: value
         for name, value in options.items()
-        if name not in _NOT_ALLOWED and (name, value) != ("on_full", "shed")
+        if name not in NOT_IN_SCHEDULES and (name, value) != ("on_full", "shed")
     }
 
 
@@ -261,7 +253,7 @@ def _check_schedule(schedule: Schedule) -> None:
 
 def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
     """Returns the options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
-    for option, reason in _NOT_ALLOWED.items():
+    for option, reason in NOT_IN_SCHEDULES.items():
         if option in options:
             raise _invalid(
                 option, f"The option {option!r} does not belong to a schedule: {reason}."

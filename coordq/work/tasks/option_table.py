@@ -80,6 +80,10 @@ class Option(NamedTuple):
     """Whether a decorator may declare it for all tasks of one name."""
     caller: Literal["set", "set-unless-declared", "lower", "add", "nothing"] = "nothing"
     """What a caller from the network may do with it. See `interfaces/policy/options.py`."""
+    not_in_flows: str = ""
+    """Why the tasks of a flow cannot have it, if so. It ends the error's sentence."""
+    not_in_schedules: str = ""
+    """The same for the runs of a schedule."""
 
 
 def option(*, default: T, **columns: Any) -> T:
@@ -116,6 +120,8 @@ class TaskOptions:
         check=lambda name, at: to_unix_ms(at, name),
         declarable=False,
         caller="set",
+        not_in_flows="a task starts when its parents have ended: put a timer before it, or use delay",
+        not_in_schedules="the schedule says when; use start=",
         flag=("--at", "Do not start before this time."),
     )
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
@@ -124,6 +130,8 @@ class TaskOptions:
         check=check_text,
         stored=StoredAs("unique", OPTION.UNIQUE),
         caller="set-unless-declared",
+        not_in_flows="keys in a flow are unique: enqueue a unique task from a task of the flow",
+        not_in_schedules='overlap="skip" keeps runs from piling up',
         flag=("--unique KEY", "Allow only one unfinished task with this key at a time."),
     )
     """A deduplication key. Only one task of a tenant holds it, until that task ends or for
@@ -132,6 +140,8 @@ class TaskOptions:
         default=0,
         stored=StoredAs("unique_ms", OPTION.UNIQUE_FOR),
         caller="set-unless-declared",
+        not_in_flows="keys in a flow are unique: enqueue a unique task from a task of the flow",
+        not_in_schedules='overlap="skip" keeps runs from piling up',
         flag=("--unique-for", "Hold the --unique key for this time, not until the task ends."),
     )
     """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
@@ -140,6 +150,8 @@ class TaskOptions:
         default="return",
         choices=tuple(ON_DUPLICATE),
         caller="set-unless-declared",
+        not_in_flows="tasks of a flow have no unique keys",
+        not_in_schedules='overlap="skip" keeps runs from piling up',
         flag=(
             "--on-duplicate",
             "When the key is held: return the id of its task, fail, or update that task.",
@@ -223,18 +235,26 @@ class TaskOptions:
     )
     """Only agents with all of these capabilities may run the task."""
     on_full: str = option(
-        default="wait", choices=ON_FULL, flag=("--on-full", "What to do when the queue is full.")
+        default="wait",
+        choices=ON_FULL,
+        not_in_flows="a flow is accepted as a whole: give it where you run the flow",
+        flag=("--on-full", "What to do when the queue is full."),
     )
     """What `enqueue` does if the queue has reached its `max_backlog`: `wait` for room, `reject`
     with QueueFull, `shed` the least urgent task, or `force` the task in."""
     on_full_timeout: Duration = option(
-        default=30, flag=("--on-full-timeout", "Time limit of --on-full wait. Default: 30s.")
+        default=30,
+        not_in_flows="a flow is accepted as a whole: give it where you run the flow",
+        not_in_schedules="while the queue is full, the occurrence stays due",
+        flag=("--on-full-timeout", "Time limit of --on-full wait. Default: 30s."),
     )
     """How long `on_full="wait"` waits before it raises QueueFull."""
     id: Id | None = option(
         default=None,
         check=check_id,
         declarable=False,
+        not_in_flows="the flow gives its tasks their ids",
+        not_in_schedules="every run has its own",
         flag=("--id ID", "Id of the task, to enqueue it only once."),
     )
     """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`, as an idempotency key.
@@ -249,7 +269,11 @@ class TaskOptions:
     )
     """Short strings that travel with the task, such as a request id."""
     force: bool = option(
-        default=False, check=check_bool, flag=("--force", "Enqueue even if the fleet is read-only.")
+        default=False,
+        check=check_bool,
+        not_in_flows="give it for the whole flow, where you run it",
+        not_in_schedules="while the fleet is read-only, occurrences stay due",
+        flag=("--force", "Enqueue even if the fleet is read-only."),
     )
     """Enqueue even while the fleet is read-only. The task starts when that has ended."""
     limits: tuple[str, ...] = option(
@@ -319,6 +343,10 @@ STORED: Final = {name: row.stored for name, row in OPTIONS.items() if row.stored
 STORED_DURATIONS: Final = tuple(
     (name, one.field, one.code) for name, one in STORED.items() if one.field.endswith("_ms")
 )
+NOT_IN_FLOWS: Final = {name: row.not_in_flows for name, row in OPTIONS.items() if row.not_in_flows}
+NOT_IN_SCHEDULES: Final = {
+    name: row.not_in_schedules for name, row in OPTIONS.items() if row.not_in_schedules
+}
 DEPENDS_ON: Final = "depends_on"
 """An option of single calls, which is no field of TaskOptions: it chooses another script."""
 INSTEAD_OF: Final = {

@@ -19,8 +19,7 @@ from coordq.base.file_reader import (
 )
 from coordq.errors import CoordqError, InvalidFlow
 from coordq.work.flows.flow import as_list
-from coordq.work.flows.task_validation import NOT_IN_FLOWS
-from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES, OPTIONS
+from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES, NOT_IN_FLOWS, OPTIONS
 
 _DURATIONS: Final = DURATION_OPTIONS - NOT_IN_FLOWS.keys()
 _TEXT_OPTIONS: Final = {
