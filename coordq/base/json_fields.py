@@ -56,6 +56,11 @@ def plain(value: Any) -> Any:
     return value
 
 
+def dump_json(value: Any) -> bytes:
+    """Returns JSON without spaces, in UTF-8."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+
+
 def read_json(text: bytes | str) -> Any:
     """Parses JSON that anybody may have written. Raises ValueError, and nothing else."""
     try:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.ids import created_ms, is_id, shard_of
+from coordq.base.json_fields import JSONFields
 from coordq.engine.call import Call
 from coordq.errors import FlowNotFound, NotFound
 
@@ -30,7 +31,7 @@ _log = logging.getLogger("coordq")
 
 
 @dataclass(frozen=True, slots=True)
-class DataLoss:
+class DataLoss(JSONFields):
     """A period of which Redis has lost writes, or may have. `str()` gives it as a sentence."""
 
     shard: int
@@ -45,15 +46,6 @@ class DataLoss:
     def is_recent(self) -> bool:
         """Whether the period ended less than a day ago."""
         return redis_now_ms() - self.until_ms < RECENT_MS
-
-    def to_json(self) -> dict[str, Any]:
-        """Returns the fields as plain JSON."""
-        return {
-            "shard": self.shard,
-            "since_ms": self.since_ms,
-            "until_ms": self.until_ms,
-            "certain": self.certain,
-        }
 
     def __str__(self) -> str:
         until = _format_time(self.until_ms + 999)  # rounded up, to include the whole period

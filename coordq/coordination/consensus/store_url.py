@@ -17,12 +17,12 @@ from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from coordq.base import settings
+from coordq.base.addresses import PORT_MAX
 from coordq.errors import InvalidInput
 
 DEFAULT_PORT: Final = 2379
 _TLS_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _HIDDEN: Final = "***"
-_PORT_MAX: Final = 65535
 _SCHEME: Final = re.compile(r"etcd(\+tls)?://")
 _ADDRESS: Final = re.compile(
     r"(\[[0-9a-f:.]+\]|[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*\.?)(?::([0-9]{1,5}))?"
@@ -126,7 +126,7 @@ def _normalize(text: str) -> str | None:
             ipaddress.IPv4Address(host)
     except ValueError:
         return None
-    return f"{host}:{port}" if 0 < port <= _PORT_MAX else None
+    return f"{host}:{port}" if 0 < port <= PORT_MAX else None
 
 
 def _parse_login(login: str) -> tuple[str, str]:

@@ -453,6 +453,12 @@ def agent_not_found(directory: Directory, name: str) -> AgentNotFound:
     return AgentNotFound(f"There is no agent {name!r}; there are: {names}.", name=name)
 
 
+def check_is_list(option: str, names: object) -> None:
+    """Raises InvalidOption unless `names` is a collection other than a string."""
+    if isinstance(names, str) or not isinstance(names, Collection):
+        raise InvalidOption(f"{option}={names!r} is not a list of names.", option=option)
+
+
 def make_query(
     *,
     role: str = "",
@@ -467,10 +473,7 @@ def make_query(
     for kind, name in (("role", role), ("task", task), ("zone", zone)):
         if name:
             check_name(kind, name)
-    if isinstance(capabilities, str) or not isinstance(capabilities, Collection):
-        raise InvalidOption(
-            f"capabilities={capabilities!r} is not a list of names.", option="capabilities"
-        )
+    check_is_list("capabilities", capabilities)
     check_is_text("text", text)
     check_load("max_load", max_load)
     check_choice("state", state, ("online", "all", *STATES))

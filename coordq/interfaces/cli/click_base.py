@@ -97,7 +97,7 @@ class CLICommand(click.Command):
     Args:
         sections: Headings of the help, each with the long names of its options, as in
             `{"Logging": "--log-format --log-level"}`. Several commands can share one table, since
-            names that a command lacks are skipped.
+            names that a command lacks are skipped. A test finds those that no command has.
     """
 
     def __init__(

@@ -48,11 +48,10 @@ def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None)
     from coordq.coordination.consensus._sync.api import ConsensusAPI
     from coordq.coordination.consensus.arguments import request_seconds
     from coordq.coordination.consensus.store_url import configured_consensus_url
-    from coordq.engine.redis_url import parse
     from coordq.work.process.logs import set_last_resort
 
     set_last_resort()
-    redis = parse(cli.url, namespace=cli.namespace)
+    redis = cli.address
     top = ConsensusAPI(configured_consensus_url(cli.consensus), redis, request_seconds(timeout))
     selected: ConsensusGroup = click.get_current_context().with_resource(top)
     if group is not None:

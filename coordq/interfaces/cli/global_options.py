@@ -23,6 +23,7 @@ from coordq.interfaces.cli.views.table import (
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.engine.engine_base import EngineBase
+    from coordq.engine.redis_url import RedisURL
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -49,6 +50,13 @@ class GlobalOptions:
     def timeout_s(self) -> float:
         """The `redis_timeout` to connect with."""
         return REDIS_TIMEOUT_S if self.redis_timeout is None else self.redis_timeout
+
+    @property
+    def address(self) -> RedisURL:
+        """The chosen Redis and namespace, for commands that may not need to connect."""
+        from coordq.engine.redis_url import parse
+
+        return parse(self.url, namespace=self.namespace)
 
     def extend_timeout(self, engine: EngineBase) -> None:
         """Gives calls that wait for replicas more time, unless the user has chosen a timeout."""

@@ -13,13 +13,12 @@ tasks of a map over a result.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Generator, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import dump_json, read_json
 from coordq.engine.codes import OPTION
 from coordq.errors import InvalidArguments, TaskNotFound
 from coordq.work.tasks.model import BY_LETTER, TaskState
@@ -58,7 +57,7 @@ def resolve(args: bytes) -> InputResolver:
         raise InvalidArguments(
             f"An input is gone: {error}", code="input-not-found", **error.facts
         ) from error
-    return _dump(fill(plain_args, inputs, outcomes))
+    return dump_json(fill(plain_args, inputs, outcomes))
 
 
 def resolve_outcomes(
@@ -116,7 +115,3 @@ def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
     fallback = _FALLBACK.search(lines.spec)
     fallback_id = fallback[1].decode() if fallback else ""
     return ParentOutcome(state.value, error=body, since_ms=since_ms), fallback_id
-
-
-def _dump(args: dict[str, Any]) -> bytes:
-    return json.dumps(args, ensure_ascii=False, separators=(",", ":")).encode()

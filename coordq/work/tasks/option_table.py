@@ -120,7 +120,9 @@ class TaskOptions:
         check=lambda name, at: to_unix_ms(at, name),
         declarable=False,
         caller="set",
-        not_in_flows="a task starts when its parents have ended: put a timer before it, or use delay",
+        not_in_flows=(
+            "a task starts when its parents have ended: put a timer before it, or use delay"
+        ),
         not_in_schedules="the schedule says when; use start=",
         flag=("--at", "Do not start before this time."),
     )

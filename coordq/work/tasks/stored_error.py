@@ -11,13 +11,13 @@ Scripts search this JSON as text instead of decoding it, so its layout is part o
 
 from __future__ import annotations
 
-import json
 import os
 import traceback
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final
 
+from coordq.base.json_fields import dump_json
 from coordq.errors import CoordqError
 from coordq.work.tasks.control_exceptions import ControlException
 
@@ -49,7 +49,7 @@ def error_body(error: BaseException, reason: str, **facts: Any) -> bytes:
     kind, colon, detail = reason.partition(":")
     reason = kind + colon + _masked(detail)
     body = {**fields, "traceback": trace, "reason": _without_escapes(reason)}
-    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+    return dump_json(body)
 
 
 def error_fields(error: BaseException) -> dict[str, Any]:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.content_hash import digest
+from coordq.base.json_fields import dump_json
 
 if TYPE_CHECKING:
     from coordq.work.tasks.control_exceptions import Suspended
@@ -38,7 +38,7 @@ def dump_wait(wait: Suspended, task_id: str, history: JournalHistory | None) -> 
         return fields
 
     if not wait.open_waits:
-        return _dump({"ids": wait.ids, **describe(wait, wait)})
+        return dump_json({"ids": wait.ids, **describe(wait, wait)})
     conditions = [
         describe(condition, call) | _as_condition(condition, call)
         for call in wait.open_waits
@@ -46,7 +46,7 @@ def dump_wait(wait: Suspended, task_id: str, history: JournalHistory | None) -> 
     ]
     ids = sorted({fields["name"] for fields in conditions if fields["kind"] == "tasks"})
     body = {"kind": "first", "key": wait.key, "conditions": conditions}
-    return _dump(body | {"ids": ids} if ids else body)
+    return dump_json(body | {"ids": ids} if ids else body)
 
 
 def _as_condition(condition: Suspended, call: Suspended) -> dict[str, Any]:
@@ -75,7 +75,3 @@ def open_conditions(wait: Mapping[str, Any]) -> list[Mapping[str, Any]]:
         and "answered_us" not in condition
     ]
     return found + [{"kind": "tasks", "ids": [task_id]} for task_id in wait.get("ids", ())]
-
-
-def _dump(body: Mapping[str, Any]) -> bytes:
-    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()

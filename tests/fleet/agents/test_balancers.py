@@ -16,7 +16,6 @@ from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
 from coordq.fleet.agents.balancers.strategies import (
     KINDS,
     LatencyHistogram,
-    ResponseTime,
     make_balancer,
 )
 
@@ -283,21 +282,6 @@ def test_old_durations_are_forgotten() -> None:
     assert both == pytest.approx(1000, rel=0.03)
     assert late == pytest.approx(10, rel=0.03)
     assert histogram.quantile(1.0, 1000.0) is None
-
-
-def test_quantiles_of_an_agent_are_available() -> None:
-    """p50, p95 and p99."""
-    balancer = ResponseTime(clock=Clock(), quantile="p50")
-    for ms in range(1, 101):
-        balancer.pick([BalancerCandidate("a")])
-        balancer.record_call("a", ms=ms)
-
-    found = balancer.quantiles("a")
-
-    assert found is not None
-    assert list(found) == ["p50", "p95", "p99"]
-    assert list(found.values()) == [pytest.approx(ms, rel=0.05) for ms in (50, 95, 99)]
-    assert balancer.quantiles("b") is None
 
 
 @pytest.mark.parametrize(

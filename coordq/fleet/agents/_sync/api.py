@@ -17,7 +17,7 @@ from coordq.engine import agent_keys, keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine._sync.scan import scan_as_list
 from coordq.engine.sync_engine import Engine
-from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
+from coordq.errors import AgentNotFound, Conflict, Refused, WrongConsensusStore
 from coordq.fleet.agents import calls
 from coordq.fleet.agents._sync import selection
 from coordq.fleet.agents._sync.selection import AGENTS_MAX, update_directory
@@ -26,6 +26,7 @@ from coordq.fleet.agents.directory import (
     AgentView,
     Directory,
     agent_not_found,
+    check_is_list,
     check_limit,
     check_load,
     make_query,
@@ -321,14 +322,9 @@ class AgentsAPI(APIBase):
             InvalidOption: An argument is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        preferred = preferred_capabilities
         whole("limit", limit, 1, AGENTS_MAX)
-        if isinstance(preferred, str) or not isinstance(preferred, Collection):
-            raise InvalidOption(
-                f"preferred_capabilities={preferred!r} is not a list of names.",
-                option="preferred_capabilities",
-            )
-        wanted = frozenset(check_name("capability", name) for name in preferred)
+        check_is_list("preferred_capabilities", preferred_capabilities)
+        wanted = frozenset(check_name("capability", name) for name in preferred_capabilities)
         query = make_query(
             role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
         )

@@ -112,16 +112,6 @@ class ResponseTime(Balancer):
         self._histograms: dict[str, LatencyHistogram] = {}
         super().__init__(**options)
 
-    def quantiles(self, name: str) -> dict[str, float] | None:
-        """Returns p50, p95 and p99 of an agent's last minute, in ms; None without calls."""
-        with self._lock:
-            histogram = self._histograms.get(name)
-            if histogram is None:
-                return None
-            now = self._clock()
-            durations = {key: histogram.quantile(share, now) for key, share in QUANTILES.items()}
-            return {key: ms for key, ms in durations.items() if ms is not None} or None
-
     def _choose(
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:

@@ -7,7 +7,7 @@ from dataclasses import astuple, dataclass, field
 from typing import Any, Final
 
 from coordq.base.durations import format_duration
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import join_names, pluralize
 from coordq.fleet.supervisor.membership.member_list import Member
@@ -38,7 +38,7 @@ class CounterSnapshot:
 
 
 @dataclass(slots=True)
-class Partition:
+class Partition(JSONFields):
     """A zone that is cut off, and its workers."""
 
     zone: str
@@ -124,16 +124,8 @@ class Partition:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as `from_json` reads them."""
-        return {
-            "zone": self.zone,
-            "since_ms": self.since_ms,
-            "missing": sorted(self.missing),
-            "returned": self.returned,
-            "returned_ms": self.returned_ms,
-            "lost_claims_before": self.lost_claims_before,
-            "crashed": self.crashed,
-            "counters": list(astuple(self.counters)) if self.counters else None,
-        }
+        counters = list(astuple(self.counters)) if self.counters else None
+        return JSONFields.to_json(self) | {"counters": counters}
 
     @classmethod
     def from_json(cls, facts: dict[str, Any]) -> Partition:

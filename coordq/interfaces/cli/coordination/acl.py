@@ -10,7 +10,6 @@ import click
 
 from coordq.base.settings import rq_key_prefix
 from coordq.engine import acl
-from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -31,7 +30,7 @@ def acl_role(cli: GlobalOptions, *, user: str | None, rq: bool, no_eval: bool) -
     new user cannot log in until you add one: ACL SETUSER NAME >PASSWORD.
     """
     role = click.get_current_context().info_name or ""
-    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    namespace = cli.address.namespace
     user = user or f"{namespace}-{role}"
     words = ["ACL", "SETUSER", user, "on", "resetkeys", "resetchannels", acl.key_rule(namespace)]
     if rq:

@@ -103,9 +103,8 @@ def _join(cli: GlobalOptions, seeds_option: str) -> LocalMember:
     from coordq.base.addresses import parse_seeds
     from coordq.coordination.gossip.local_member import LocalMember
     from coordq.coordination.gossip.seed_reader import read_seeds
-    from coordq.engine.redis_url import parse
 
-    redis = parse(cli.url, namespace=cli.namespace)
+    redis = cli.address
     seeds = parse_seeds(seeds_option or settings.get("GOSSIP", ""))
     member = LocalMember.join_as_client(redis.namespace, seeds, lambda: read_seeds(redis))
     click.get_current_context().call_on_close(member.close)

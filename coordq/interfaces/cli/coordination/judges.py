@@ -8,6 +8,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base import settings
+from coordq.base.json_fields import parse_object
 from coordq.coordination.consensus.store_url import configured_consensus_url
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
@@ -69,9 +70,8 @@ for _command in (verdict_command, records_command, evidence_command):
 def _judges(cli: GlobalOptions) -> JudgesAPI:
     from coordq.coordination.consensus._sync.api import ConsensusAPI
     from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
-    from coordq.engine.redis_url import parse
 
-    redis = parse(cli.url, namespace=cli.namespace)
+    redis = cli.address
     consensus = ConsensusAPI(configured_consensus_url(cli.consensus), redis)
     return JudgesAPI(click.get_current_context().with_resource(consensus), redis.namespace)
 
@@ -111,27 +111,23 @@ def judges_dev(cli: GlobalOptions, **options: Any) -> None:
     so they give no protection.
     """
     from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
-    from coordq.engine.redis_url import parse
 
     if (file := settings.get("JUDGES_FILE")) is None:
         raise click.UsageError(
             "Callers, workers and judges need the list: `export COORDQ_JUDGES_FILE=judges.json`."
         )
-    namespace = parse(cli.url, namespace=cli.namespace).namespace
-    _run_judges(cli, set_up_dev_judges(Path(file).expanduser(), namespace), **options)
+    _run_judges(cli, set_up_dev_judges(Path(file).expanduser(), cli.address.namespace), **options)
 
 
 def _run_judges(
     cli: GlobalOptions, keys: list[Path], *, log_format: Any, log_level: str, **options: Any
 ) -> None:
     from coordq.coordination.verdicts.judges.judge import JudgeSettings, run_judges
-    from coordq.engine.redis_url import parse
     from coordq.work.process.logs import configure
 
     who = keys[0].stem if len(keys) == 1 else "dev"
     configure(who, form=log_format, level=log_level, everything=False, role="judge")
-    address = parse(cli.url, namespace=cli.namespace)
-    run_judges(JudgeSettings(address, consensus=consensus_url(cli), **options), keys)
+    run_judges(JudgeSettings(cli.address, consensus=consensus_url(cli), **options), keys)
 
 
 @judges_command.command("key")
@@ -229,7 +225,6 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
 
     The exit code is 0 if it is valid, and 1 if it is not.
     """
-    from coordq.base.json_fields import parse_object
     from coordq.coordination.verdicts.protocol.certificate import Certificate
     from coordq.coordination.verdicts.protocol.evidence import Evidence
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base.file_reader import as_text, parse, read_text
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -72,7 +73,6 @@ def _parse(
 
 
 def _read(file: Path) -> Topology:
-    from coordq.base.file_reader import as_text, parse, read_text
     from coordq.fleet.topology.model import invalid_topology, read_topology
 
     try:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base.ids import as_id, is_id
 from coordq.base.wording import pluralize
 from coordq.errors import InvalidArguments
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
@@ -172,8 +173,6 @@ def flow_graph(
     cli: GlobalOptions, *, flow: str, set: tuple[tuple[str, str], ...], format: str
 ) -> None:
     """Draw a flow, given by its id or by its file."""
-    from coordq.base.ids import as_id, is_id
-
     if is_id(as_id(flow)):
         drawing = cli.client.flows.graph(flow, format=format)
     else:

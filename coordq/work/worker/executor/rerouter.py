@@ -9,7 +9,6 @@ the task waits ten minutes for it. It becomes a dead letter when no other versio
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 import sys
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.content_hash import short_hash
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import dump_json, read_json
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -93,7 +92,7 @@ class Rerouter:
         awaits_loading = not untried and rounds < len(DELAYS_S) and _any_loading(task, workers)
         if not untried and not awaits_loading:
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
-            return TaskOutcome("failed", claim.id, claim.fence, _dump(body))
+            return TaskOutcome("failed", claim.id, claim.fence, dump_json(body))
         _log.info("task %s is left to workers with another version of the code", claim.id)
         body |= {
             "rerouted_to": untried[rounds % len(untried)] if untried else "",
@@ -102,7 +101,7 @@ class Rerouter:
             "fence": claim.fence,
         }
         delay_s = DELAYS_S[min(rounds, len(DELAYS_S) - 1)]
-        return TaskOutcome("reroute", claim.id, claim.fence, _dump(body), delay_s * 1000)
+        return TaskOutcome("reroute", claim.id, claim.fence, dump_json(body), delay_s * 1000)
 
     async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
         """Returns the workers that take new tasks, and the recent versions.
@@ -141,10 +140,6 @@ def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
         if is_loading and (not queues or task.queue in queues):
             return True
     return False
-
-
-def _dump(body: dict[str, Any]) -> bytes:
-    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 # Code versions
