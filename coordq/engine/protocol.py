@@ -255,6 +255,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         except SchemaMismatch:
             await self._look_for_loss()
             await self._engine.confirm_layout(self.shard, self._deadline)
+            # It is packed again, since the request names the number of shards.
             return await self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
         except RedisFull:
             trim = trim_history(self.shard)
@@ -277,6 +278,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         try:
             return await self._round_trip(packed, call.script)
         except NoScriptError:
+            # A new or restarted server lacks the script. EVAL runs it and caches it in one request.
             return await self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
     async def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
@@ -303,6 +305,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
                     if packed:
                         await connection.send(packed)
                     reply = await connection.receive()
+            # A replaced master may still answer, but what it stores will be lost.
             await self._engine.check_not_replaced(connection, self._deadline)
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
@@ -319,6 +322,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         """Keeps or closes the connection of a failed request, and returns the error to raise."""
         translated = translate(error, operation, self._engine.address)
         if isinstance(translated, ConnectionLost | RedisAccessDenied):
+            # The next connection may lead to another server, or the rights may have changed.
             self._engine.rights_checked.clear()
         if isinstance(translated, ConnectionLost):
             await self._discard(connection, translated)

@@ -51,6 +51,8 @@ class CommandEncoder:
         if start is None:
             loaded = scripts.load(script)
             root = keys.root(self.namespace, shard)
+            # Scripts build their keys from the root, which is all that a Cluster needs to route
+            # them.
             script_keys = [root]
             if loaded.checks_layout and self._shards is not None:
                 script_keys.append(f"{root}{self._shards}")  # see lua/lib/layout.lua
@@ -74,6 +76,7 @@ def _arguments(call: Call[Any]) -> tuple[Argument, ...]:
     """Returns ARGV, which ends with a nonce if the script runs once; see lua/lib/receipt.lua."""
     if not scripts.load(call.script).runs_once:
         return call.args
+    # A repeat keeps the nonce, by which Redis finds the reply that was lost.
     call.nonce = call.nonce or os.urandom(12).hex()
     return (*call.args, call.nonce)
 

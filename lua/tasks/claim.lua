@@ -53,12 +53,15 @@ local function claim()
   --- @include tasks/lib/finalize_task
   --- @include tasks/lib/promote
   --- @include tasks/lib/grant_claims
+  -- After a lost reply the caller gets the same tasks again. They would otherwise stay claimed,
+  -- without a handler, until their leases expire.
   local granted = find_previous_grant(ARG.claimant, ARG.nonce)
   local more = 0
   local next_due, waited_ms
   -- fails here if somebody else's data is in the way, and not when tasks have left their lists
   redis.call('ZCARD', KEYS[1] .. 'lease')
   if not granted then
+    -- Claims make due tasks ready, so that delays and retries work without a supervisor.
     next_due = promote()
     local tasks
     tasks, more, next_due =

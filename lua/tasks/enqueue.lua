@@ -25,6 +25,7 @@ Enqueueing an id twice has one effect, so a call whose reply was lost may simply
 --- @include lib/layout
 --- @include durability/lib/require_replica
 --- @include tasks/lib/plain_enqueue
+-- The other includes come after this return, so that a plain task does not pay for their functions.
 if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
 
 -- The general path.
@@ -36,5 +37,7 @@ if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } 
 --- @include tasks/lib/create_tasks
 local groups = read_groups(ARGV, ARG_INDEX.groups)
 local refused = read_only_error(ARG.on_full)
+-- A call that is repeated after a lost reply must learn of its tasks, even if the fleet has become
+-- read-only since.
 if refused then return reply_if_created(groups) or refused end
 return create_tasks(ARG.on_full, groups)

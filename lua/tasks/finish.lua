@@ -111,6 +111,7 @@ local function finish()
   end
 
   local function retry(task, kind, delay_ms, body)
+    -- A step counts its own attempts, so the task gets back the one that its claim has used.
     if kind == OUTCOME.RETRY_STEP then task.attempt = math.max(0, task.attempt - 1) end
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     change_counter(task.queue, 'retried', 1)
@@ -157,6 +158,8 @@ local function finish()
   -- Returns the OUTCOME, the units and the body that count for a run which has written or spent.
   local function read_long_kind(task, text, body)
     local kind, units, serial, has_clean_up = string.match(text, '^(.) (%S+) (%d+) ?(%d?)$')
+    -- After a failover the journal may lack steps that the outcome relies on, so the task runs
+    -- again.
     if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
       return OUTCOME.RELEASE, tonumber(units), 'Redis had lost writes of its run'
     end
@@ -243,6 +246,7 @@ local function finish()
   local function refuse_outcome(member, task, was_leased)
     local id = string.sub(member, 1, LENGTH.ID)
     local fence = string.sub(member, LENGTH.ID + 2)
+    -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
     if task and task.fence == fence and task.state ~= STATE.RUNNING then return 'duplicate' end
     local has_gone = not task and redis.call('GET', KEYS[1] .. 'gone:' .. id) == fence
     if has_gone then return 'duplicate' end -- see tasks/lib/mark_gone
@@ -291,6 +295,8 @@ local function finish()
     return statuses
   end
 
+  -- The outcomes are stored before the claim, so that it finds the tasks which they have made
+  -- ready.
   local statuses = plain_statuses or commit_all()
   write_records()
   propagate_completions()

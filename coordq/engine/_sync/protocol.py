@@ -252,6 +252,7 @@ class ShardConnection(ABC, Generic[E, C]):
         except SchemaMismatch:
             self._look_for_loss()
             self._engine.confirm_layout(self.shard, self._deadline)
+            # It is packed again, since the request names the number of shards.
             return self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
         except RedisFull:
             trim = trim_history(self.shard)
@@ -274,6 +275,7 @@ class ShardConnection(ABC, Generic[E, C]):
         try:
             return self._round_trip(packed, call.script)
         except NoScriptError:
+            # A new or restarted server lacks the script. EVAL runs it and caches it in one request.
             return self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
     def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
@@ -300,6 +302,7 @@ class ShardConnection(ABC, Generic[E, C]):
                     if packed:
                         connection.send(packed)
                     reply = connection.receive()
+            # A replaced master may still answer, but what it stores will be lost.
             self._engine.check_not_replaced(connection, self._deadline)
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
@@ -316,6 +319,7 @@ class ShardConnection(ABC, Generic[E, C]):
         """Keeps or closes the connection of a failed request, and returns the error to raise."""
         translated = translate(error, operation, self._engine.address)
         if isinstance(translated, ConnectionLost | RedisAccessDenied):
+            # The next connection may lead to another server, or the rights may have changed.
             self._engine.rights_checked.clear()
         if isinstance(translated, ConnectionLost):
             self._discard(connection, translated)

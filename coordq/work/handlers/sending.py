@@ -24,8 +24,10 @@ AfterEnqueue = Callable[[Any], None]
 def send(handler: Handler, task: OutgoingTask, after_enqueue: AfterEnqueue) -> Any:
     """Enqueues a task, and returns its handle. Inside a transaction that is a `PendingHandle`."""
     tasks = get_client().tasks
+    # With Django's `EAGER`, `get_client` may just have started the runner, which missed this call.
     if inline.runner is not None:
         inline.runner.note_call(handler, task)
+    # No transaction can be open unless the application has imported Django.
     if "django.db" in sys.modules:
         with features.loading:
             from coordq.integrations.django.transactions import send_on_commit

@@ -445,6 +445,7 @@ class Signature:
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
             if name not in self.parameters and self.extra is _EMPTY:
                 raise self._invalid(name, no_such_parameter(self.parameters))
+        # Optional parameters may be missing anyway, so they need no codec of their own.
         if not deferred & self.required:
             return full_codec
         if deferred not in self._partial:

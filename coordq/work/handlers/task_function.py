@@ -202,6 +202,7 @@ class TaskFunction(Generic[P, R]):
         if "depends_on" in changes:
             changes["depends_on"] = dependency_ids(changes["depends_on"])
         options = merge_options(self._options, changes)
+        # This only validates, so that a mistake is raised here and not by a later `delay`.
         DEFAULTS.merge(**{name: value for name, value in options.items() if name != DEPENDS_ON})
         if "limits" in changes:
             warn_of_dropped_limits(self.name, self._options, changes)
@@ -353,8 +354,11 @@ class TaskFunction(Generic[P, R]):
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
         # A flow fills the keys itself, since only it knows which arguments are final.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
+        # A hook may change the options, so it gets a copy. `FunctionName` says that the declared
+        # ones are included, and need not be read from the catalog.
         task = OutgoingTask(FunctionName(self.name), arguments, dict(options))
         self.handler.hooks.before_enqueue(task)
+        # This comes after the hooks, which may have replaced the headers.
         if signature.secret_names:
             task.options.update(with_header(task.options, signature.secret_names))
         if inline.runner is not None:

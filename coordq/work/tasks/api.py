@@ -143,6 +143,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._client = client
         self._builder = TaskBuilder(engine.shards)
         self._catalog = AsyncCatalogCache(engine)
+        # With asyncio these hold futures, so each event loop needs its own.
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
         self._poller = AsyncTaskPoller(engine, TASKS)
@@ -254,6 +255,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             if result.no_room:
                 result = await self._enqueue_when_room(request)
         except NotReplicated as error:
+            # The task may exist. With its id, the caller can repeat the call without a duplicate.
             raise with_ids(error, [request.id]) from None
         enqueue.check_duplicate(request, result)
         return result
@@ -361,11 +363,13 @@ class AsyncTasksAPI(AsyncAPIBase):
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
                 if tenant := request.template.spec.tenant:
                     await check_tenant_slot(self._engine, f"task {name!r}", tenant)
+                # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
                 return await blobs.load_value(self._engine, result_of(await wait(limit)))
+        # Another task holds the unique key, so the wait above was for the wrong id.
         return await self.result(enqueued.id, timeout=limit)
 
     async def result(self, task_id: Id, *, timeout: Duration | None = None) -> Any:

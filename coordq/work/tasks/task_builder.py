@@ -75,11 +75,14 @@ class TaskBuilder:
             template, text = _dump_with_secrets(template, args)
         if tracing.tracer is not None or current_claims.get():
             template = self._with_trace(template)
+        # The client makes the id, so that Redis recognizes a call that is repeated after a lost
+        # reply. The id also names the shard.
         if not task_id and self.shards == 1:
             return TaskRequest(new_id(0), template, text, mailbox)
         if task_id:
             task_id = as_id(task_id)
             check_given_id(task_id, template.spec, self.shards)
+            # With this digest, Redis tells a repeat from another task that was given the same id.
             line = f"{template.spec_line} I={digest(name, read_json(text))}"
             template = replace(template, spec_line=line)
         else:

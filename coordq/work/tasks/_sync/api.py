@@ -143,6 +143,7 @@ class TasksAPI(APIBase):
         self._client = client
         self._builder = TaskBuilder(engine.shards)
         self._catalog = CatalogCache(engine)
+        # With asyncio these hold futures, so each event loop needs its own.
         self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
         self._poller = TaskPoller(engine, TASKS)
@@ -254,6 +255,7 @@ class TasksAPI(APIBase):
             if result.no_room:
                 result = self._enqueue_when_room(request)
         except NotReplicated as error:
+            # The task may exist. With its id, the caller can repeat the call without a duplicate.
             raise with_ids(error, [request.id]) from None
         enqueue.check_duplicate(request, result)
         return result
@@ -361,11 +363,13 @@ class TasksAPI(APIBase):
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
                 if tenant := request.template.spec.tenant:
                     check_tenant_slot(self._engine, f"task {name!r}", tenant)
+                # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
                 return blobs.load_value(self._engine, result_of(wait(limit)))
+        # Another task holds the unique key, so the wait above was for the wrong id.
         return self.result(enqueued.id, timeout=limit)
 
     def result(self, task_id: Id, *, timeout: Duration | None = None) -> Any:

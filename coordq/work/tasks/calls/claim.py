@@ -131,6 +131,7 @@ class ClaimResult:
 
 def join_routes(routes: Iterable[str]) -> str:
     """Joins routes for `ClaimRequest.served`."""
+    # With a space on both sides of each route, Lua finds one by a plain search.
     return f" {' '.join(sorted(routes))} "
 
 
@@ -149,6 +150,7 @@ def read_claim(task_id: bytes, record: bytes) -> Claim:
     try:
         return _read_claim(task_id, record)
     except READ_ERRORS as error:
+        # Raising would lose the other claims of this reply, which Redis has granted already.
         text_id = task_id.decode()
         fence = int(status_words(record)[StatusWord.FENCE])  # the script wrote it
         key = f"{text_id}|{fence}"

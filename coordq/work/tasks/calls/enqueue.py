@@ -74,6 +74,7 @@ def on_full_argument(on_full: str, template: TaskTemplate) -> str:
 
 
 def _script(on_full: str) -> str:
+    # Redis defines all functions of a script in each call, so shedding has a script of its own.
     return "tasks/enqueue_shedding" if on_full.startswith("shed") else "tasks/enqueue"
 
 

@@ -106,6 +106,7 @@ def finish(
     args: list[Argument] = [*(request or NO_CLAIM).args, release or "-"]
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
+        # Most outcomes have none of these, and stay one letter, which the short path requires.
         if outcome.units is not None or outcome.last_write or outcome.has_clean_up is not None:
             units = "-" if outcome.units is None else format_decimal(outcome.units)
             kind = f"{kind} {units} {outcome.last_write}"
@@ -114,6 +115,7 @@ def finish(
         args += (
             kind,
             f"{outcome.id}|{outcome.fence}",
+            # Only a success has conditions, and it has no delay, so they share an argument.
             outcome.condition_values or outcome.delay_ms,
             outcome.body,
         )

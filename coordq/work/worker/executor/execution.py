@@ -263,6 +263,7 @@ class Execution:
     def _cancel(self) -> None:
         if self.ended:
             return
+        # A cancellation would interrupt the clean-up steps, so it waits until their time is up.
         if left_s := self.clean_up_left_s():
             self._stop_timer()
             self._timer = self.task.get_loop().call_later(left_s, self._cancel)
@@ -301,6 +302,7 @@ class Execution:
         """Undoes the cancellations by `stop`, and raises `error` if somebody else's remains."""
         self.ended = True
         self._stop_timer()
+        # asyncio counts requests to cancel. Without ours, the count shows those of others.
         for _ in range(self._cancellations):
             self.task.uncancel()
         self._cancellations = 0

@@ -296,6 +296,8 @@ class Executor:
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
+            # A thread cannot be interrupted. The claim is held until it returns, or the next
+            # attempt could run beside it.
             if self.threads.calls.get(claim.key):
                 run.stop_remaining_threads()
                 await self.threads.wait(run)
@@ -352,6 +354,7 @@ class Executor:
 
     @staticmethod
     def _unknown(claim: Claim) -> TaskOutcome:
+        # During a deploy a newer worker may know it, so this is no failure of the task.
         _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
@@ -565,6 +568,7 @@ class Executor:
         match run.reason:
             case stop_reasons.LOST:
                 return None
+            # The task is not at fault in these two cases, so they use up no attempt.
             case stop_reasons.SHUTDOWN:
                 return outcomes.released(run.claim)
             case stop_reasons.WRITES_LOST:

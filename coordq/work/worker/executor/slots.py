@@ -124,6 +124,7 @@ class Slots:
     def add(self, claim: Claim, *, phase: ClaimPhase) -> ActiveClaim:
         """Puts a claim into a free slot. Call `update_waiters` after a series of changes."""
         row = self._free_rows.pop()
+        # The parent reads this table to renew the leases, so a blocked child does not lose them.
         self._claim_table.write(row, claim.key.encode(), phase=phase)
         active = ActiveClaim(row, claim, waiting=phase is ClaimPhase.WAITING)
         self.active[claim.key] = active

@@ -176,6 +176,7 @@ class TaskConsumer:
     # -- claiming ------------------------------------------------------------------------------
 
     def _claim_request(self, suffix: str, want: int) -> ClaimRequest:
+        # A call that is repeated after a lost reply keeps its nonce, and so gets the same tasks.
         self._nonce += 1
         name = f"{self._context.claimant}:{suffix}"
         claim_filter = self._claim_filter
@@ -201,6 +202,7 @@ class TaskConsumer:
         await self._context.options_applied[self.shard].wait()
         while self._open:
             self._context.waiting_shards.add(self.shard)
+            # The lock is fair, so the shards get a free slot in the order in which they asked.
             async with self._context.next_in_line:
                 await self._slots.wait_for_room()
             self._context.waiting_shards.discard(self.shard)
@@ -281,6 +283,8 @@ class TaskConsumer:
         """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
         saturated = self._slots.saturated_names()
         longest_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
+        # No wake-up comes when a name is no longer saturated, so that is polled. Otherwise the
+        # jitter keeps the children from claiming all at once.
         timeout_s = CHECK_S if saturated else longest_s * random.uniform(0.9, 1.0)
         if self._open and self._claim_filter.is_large:
             await self._window.wait(connection, timeout_s)
@@ -394,6 +398,7 @@ class TaskConsumer:
                 finished = await self._commit(connection, batch, request)
         finally:
             self._slots.release(reserved)
+        # Only now are the slots free: until Redis has an outcome, its lease must be renewed.
         self._free_slots(batch, finished)
 
         tasks_seen = COULD_NOT_CLAIM
@@ -458,6 +463,7 @@ class TaskConsumer:
             return await self._finish(connection, batch, request)
         except CoordqError as error:
             await self._refusals.pause("finishing", error)
+        # One bad outcome fails the whole call, and must not hold up the others.
         for active, outcome in batch:
             await self._commit_alone(connection, active, outcome)
         self._refusals.reset()

@@ -205,6 +205,7 @@ class TaskRunner:
         if active.task is None:
             return  # `_run` checks the reason when it begins
         if active.waiting:
+            # No handler runs, so the executor does not know this claim.
             active.task.cancel()
         else:
             self._executor.cancel(active.claim.key, reason)
@@ -291,6 +292,7 @@ class TaskRunner:
         active.started_at = 0.0
         active.took_s = clock.monotonic() - began
         self._times.add_run(active.took_s)
+        # Output is sent first, so that Redis has it before anybody sees the task end.
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
         inline_max = DECODED_MAX if claim.spec.conditions else PAYLOAD_MAX
@@ -331,6 +333,8 @@ class TaskRunner:
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
         """Counts an outcome and commits it. Without an outcome, the task is given back."""
+        # Redis still accepts a success if nobody has taken the claim back. Any other outcome may be
+        # a result of the stop, and must not use up an attempt.
         if active.reason == LOST and (outcome is None or outcome.kind != "succeeded"):
             outcome = released(active.claim, because="its worker could not renew its lease")
         elif outcome is None:
