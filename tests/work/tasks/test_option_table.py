@@ -17,10 +17,9 @@ from coordq.interfaces.cli.task_options import enqueue_options, execution_option
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.flows.file.values import FieldReader, read_data
-from coordq.work.flows.task_validation import NOT_IN_FLOWS
 from coordq.work.tasks.catalog.declared_options import with_declared_options
 from coordq.work.tasks.catalog.late_declarations import TOO_LATE, make_declaration
-from coordq.work.tasks.option_table import NAMES, OPTIONS, STORED, Option
+from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option
 from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.spec import LETTERS, TaskSpec, read_spec, write_spec
 from tests.raising import raises_code

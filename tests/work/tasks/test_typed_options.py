@@ -8,12 +8,11 @@ import pytest
 
 import coordq
 from coordq.work.flows.flow import EDGE_OPTIONS
-from coordq.work.flows.task_validation import NOT_IN_FLOWS
 from coordq.work.flows.typed_options import NodeOptionsDict
 from coordq.work.handlers.agent import _NOT_ALLOWED
 from coordq.work.handlers.injection import is_context
 from coordq.work.tasks import option_table, typed_options
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.option_table import NOT_IN_FLOWS, PRIORITIES
 
 NAMES = set(option_table.NAMES)
 
